@@ -25,7 +25,7 @@ import rayraft
 from rayraft.console import make_console, table
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import plain_class
-from rayraft.ray.settings import SIZES, bad_size
+from rayraft.ray.settings import GROUP_SIZES, bad_size_error
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -114,8 +114,8 @@ def flag(*names: str, help: str, panel: str | None = None) -> Any:
 
 
 def check_node_count(nodes: int) -> int:
-    if nodes not in SIZES:
-        raise typer.BadParameter(str(bad_size(nodes)))
+    if nodes not in GROUP_SIZES:
+        raise typer.BadParameter(str(bad_size_error(nodes)))
     return nodes
 
 

@@ -17,7 +17,7 @@ from rayraft.raft.types import Configuration
 from rayraft.ray.operate.group import newest_log
 from rayraft.ray.operate.places import places_of
 from rayraft.ray.placement import NOWHERE, Place
-from rayraft.ray.spec import NodeReport, NodeState, why_silent
+from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
 from rayraft.replica.durations import quantile
 from rayraft.replica.status import ReplicaStatus
 
@@ -190,7 +190,7 @@ def _status_row(node: int, report: NodeReport | Exception | None, committed: int
             "error": "this member has no actor: wait for the supervisor to start one, or use cluster.replace_node",
         }
     if isinstance(report, Exception):
-        return {**row, "state": "no answer", "error": why_silent(report)}
+        return {**row, "state": "no answer", "error": explain_no_reply(report)}
     row |= {
         "state": "stuck" if report.replica is not None and report.replica.stuck else report.state.value,
         "disk": report.disk_bytes,

@@ -13,7 +13,7 @@ from rayraft.cli.groups import LOG_COLUMNS, MEMBER_COLUMNS, PROCESS_COLUMNS, Gro
 from rayraft.console import make_console, table
 from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
-from rayraft.ray.names import list_groups, number_of
+from rayraft.ray.names import list_groups, shard_number_of
 from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import ShardedCluster, groups_of
@@ -130,7 +130,7 @@ def _show_sharded(
             out.print(line)
     _print_warnings(warnings)
     for part in groups:
-        if number_of(part) >= shards:
+        if shard_number_of(part) >= shards:
             typer.echo(f"{part} will shut down once it has no keys and no connected clients")
     out.print(f"[dim]for details on a shard, run: rayraft status '{escape(next(iter(groups)))}'[/]")
 

@@ -21,11 +21,11 @@ from rayraft.ray.context import is_ray_client
 from rayraft.ray.placement import HEAD_RESOURCE, NODE_GROUP_LABEL, NODE_ID_LABEL
 
 log = logging.getLogger("rayraft")
-ANSWER_SECONDS = 5.0
+REPLY_TIMEOUT_SECONDS = 5.0
 # Every Ray node has one unit of any resource with this prefix. Both autoscaler versions account for that.
 _ONE_PER_NODE = "node:__internal_implicit_resource_"
 # How long the autoscaler must ignore demand before it counts as rejected. v1 reports less detail, every five seconds.
-REFUSAL_SECONDS = {1: 15.0, 2: 3.0}
+REJECTION_SECONDS = {1: 15.0, 2: 3.0}
 
 
 class AutoscalerStatus(NamedTuple):
@@ -38,7 +38,7 @@ def autoscaler_status() -> AutoscalerStatus:
     try:
         if is_ray_client():
             task = ray.remote(num_cpus=0, resources={HEAD_RESOURCE: 0.001}, scheduling_strategy="DEFAULT")(_read_status)
-            status: AutoscalerStatus | None = ray.get(task.remote(), timeout=ANSWER_SECONDS)
+            status: AutoscalerStatus | None = ray.get(task.remote(), timeout=REPLY_TIMEOUT_SECONDS)
         else:
             status = _read_status()
         if status is not None:
@@ -54,14 +54,14 @@ def _read_status() -> AutoscalerStatus | None:
     from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 
     gcs = ray._private.worker.global_worker.gcs_client
-    reply = GetClusterStatusReply.FromString(gcs.get_cluster_status(timeout_s=ANSWER_SECONDS))
+    reply = GetClusterStatusReply.FromString(gcs.get_cluster_status(timeout_s=REPLY_TIMEOUT_SECONDS))
     is_launched = any(node.instance_id for node in reply.cluster_resource_state.node_states)
     if is_autoscaler_v2(fetch_from_server=True):
         names = [
             name for each in reply.autoscaling_state.infeasible_resource_requests for name in each.resources_bundle
         ]
         return AutoscalerStatus(2 * is_launched, {name: names.count(name) for name in names})
-    status = json.loads(gcs.internal_kv_get(b"__autoscaling_status", None, ANSWER_SECONDS) or "{}")
+    status = json.loads(gcs.internal_kv_get(b"__autoscaling_status", None, REPLY_TIMEOUT_SECONDS) or "{}")
     report = status.get("autoscaler_report")
     if not report or not report["active_nodes"]:
         return AutoscalerStatus(1) if is_launched else None
@@ -83,7 +83,7 @@ class MachineRequest:
         self._resource = ""
         self._version = 0
         self.count = 0  # the number of machines requested
-        self._refused = (0, 0.0)  # how many were rejected, and since when
+        self._rejected = (0, 0.0)  # how many were rejected, and since when
 
     def __enter__(self) -> MachineRequest:
         return self
@@ -91,7 +91,7 @@ class MachineRequest:
     def __exit__(self, *_: object) -> None:
         self.withdraw()
 
-    def ask(self, selectors: Sequence[Mapping[str, str]]) -> bool:
+    def submit(self, selectors: Sequence[Mapping[str, str]]) -> bool:
         """Request one new machine per label selector, replacing any earlier request.
 
         Return False if the cluster has no autoscaler. The v1 autoscaler ignores labels.
@@ -114,23 +114,23 @@ class MachineRequest:
             )
         return True
 
-    def refused(self) -> int:
+    def rejected_count(self) -> int:
         """Return the number of requested machines that the autoscaler has persistently declined to launch."""
         if not self.count:
             return 0
         count, now = autoscaler_status().refused.get(self._resource, 0), time.monotonic()
-        if count != self._refused[0]:
-            self._refused = count, now
-        return count if now - self._refused[1] >= REFUSAL_SECONDS[self._version] else 0
+        if count != self._rejected[0]:
+            self._rejected = count, now
+        return count if now - self._rejected[1] >= REJECTION_SECONDS[self._version] else 0
 
     def withdraw(self) -> None:
         while self._placeholders:
             with contextlib.suppress(Exception):  # the Ray head is down; the actor exits with its last handle
                 ray.kill(self._placeholders.pop())
-        self.count, self._refused = 0, (0, 0.0)
+        self.count, self._rejected = 0, (0, 0.0)
 
 
-class SharedRequest:
+class SharedMachineRequest:
     """One machine request for all shards of an object, since they can share a new machine."""
 
     def __init__(self) -> None:
@@ -147,5 +147,5 @@ class SharedRequest:
                 self._request.withdraw()
                 self._covered = set()
             elif selectors and (not lost <= self._covered or len(selectors) > self._request.count > 0):
-                self._request.ask(selectors)
+                self._request.submit(selectors)
                 self._covered = {machine for machines in self._lost.values() for machine in machines}

@@ -34,7 +34,7 @@ from rayraft.ray.names import (
     is_shard,
     is_worker_of,
     list_groups,
-    whole_of,
+    object_name_of,
 )
 from rayraft.ray.operate import members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import end_actor, gather, result_of
@@ -46,7 +46,7 @@ from rayraft.ray.operate.places import record_members
 from rayraft.ray.operate.rolling import Progress, ignore
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import forget_records
-from rayraft.ray.session import find_ray, use_parents_cluster
+from rayraft.ray.session import connect_to_ray, use_parents_cluster
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.supervision import Supervision
 from rayraft.replica.administration import PreferLeaders
@@ -56,7 +56,7 @@ from rayraft.versions import stored_with
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
-LAST_LAP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
+CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
 STOP_SECONDS = 10.0  # time allowed for a node to close its disk
 
 
@@ -107,7 +107,7 @@ class Cluster(GroupActors):
     def __repr__(self) -> str:
         return f"<rayraft cluster of {self._name!r}>"
 
-    def _learn_methods(self, newest: NodeReport) -> None:
+    def _update_methods(self, newest: NodeReport) -> None:
         self.commands = frozenset(name for name, is_command in newest.methods.items() if is_command)
         self.queries = frozenset(newest.methods) - self.commands
         self.sealed = newest.sealed
@@ -131,8 +131,8 @@ class Cluster(GroupActors):
         supervisor = find_supervisor(self._name)
         if supervisor is None:
             return None
-        found: Supervision | Exception = result_of(supervisor.status.remote(*_shard_argument(self._name)))
-        return found
+        status: Supervision | Exception = result_of(supervisor.status.remote(*_shard_argument(self._name)))
+        return status
 
     @sets_deadline
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> BackupHeader:
@@ -238,7 +238,7 @@ class Cluster(GroupActors):
         self.look_again()
         upgrade = repairing.upgrade_stuck if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
         version = upgrade(self, plain_class(machine), without_absent=without_absent)
-        self._learn_methods(newest_of(self.reports()))
+        self._update_methods(newest_of(self.reports()))
         return version
 
     @sets_deadline
@@ -286,7 +286,7 @@ class Cluster(GroupActors):
 
     def reshard(self, shards: int, **options: Any) -> NoReturn:
         """Raise BadConfiguration with instructions. Only an object started with ``shards`` can be resharded."""
-        whole = whole_of(self._name)
+        whole = object_name_of(self._name)
         if is_shard(self._name):
             raise BadConfiguration(
                 f"{self._name!r} is a shard of {whole!r}. Use rayraft.connect({whole!r}).cluster.reshard"
@@ -328,25 +328,25 @@ class Cluster(GroupActors):
         for client in self._clients:
             client.close()
         close_shared(self._name)
-        end_supervisor(self._name)  # first, or it would restart the nodes
+        stop_supervisor(self._name)  # first, or it would restart the nodes
         self.look_again()
         # An incompatible group must be stoppable, to restart it on this version.
         with contextlib.suppress(WrongVersion):
-            self.wait_until_all_have(min(timeout_s, LAST_LAP_SECONDS))
+            self.wait_until_all_have(min(timeout_s, CATCH_UP_SECONDS))
         record_members(self)
         gather({node: handle.stop.remote() for node, handle in self._handles.items()}, min(timeout_s, STOP_SECONDS))
         for _ in poll(timeout_s):
-            there = _end_all(self._name)  # includes actors that another client has started meanwhile
-            if not there:
+            remaining = _kill_actors(self._name)  # includes actors that another client has started meanwhile
+            if not remaining:
                 return
         raise GroupExists(
-            f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(there)}. Make sure that no "
+            f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(remaining)}. Make sure that no "
             "other client is starting or reconfiguring the group, then try again"
         )
 
     def handle(self, config: ClientConfig, timeout_s: float) -> Handle:
         newest = newest_of(self.quick_reports())
-        self._learn_methods(newest)
+        self._update_methods(newest)
         self.protocol = newest.protocol
         if is_ray_client():
             values.teach_ray_client()
@@ -404,14 +404,14 @@ def find_cluster(name: str, running: Groups | None = None) -> Cluster:
     ``running`` is a recent result of `list_groups`.
     """
     check_group_name(name, of_shard=True)
-    find_ray(name)
+    connect_to_ray(name)
     return Cluster(name, find_nodes(name, running))
 
 
 def shut_down(name: str, timeout_s: float = 30.0) -> None:
     """Shut down a group, even if only its supervisor is left. Raises NoSuchGroup."""
     check_group_name(name, of_shard=True)
-    find_ray(name)
+    connect_to_ray(name)
     try:
         nodes = find_nodes(name)
     except NoSuchGroup:
@@ -427,13 +427,13 @@ def forget(name: str) -> bool:
     No data is deleted. Return whether a record existed. Raises GroupExists while the object is running.
     """
     check_group_name(name)
-    find_ray(name)
-    if any(whole_of(group) == name for group in list_groups()):
+    connect_to_ray(name)
+    if any(object_name_of(group) == name for group in list_groups()):
         raise GroupExists(f"{name!r} is running. Shut it down first with `rayraft shutdown {name}`")
     return bool(forget_records(name))
 
 
-def end_supervisor(name: str) -> None:
+def stop_supervisor(name: str) -> None:
     """Stop the supervisor of a group or sharded object. For a single shard, only stop supervising that shard."""
     supervisor = find_supervisor(name)
     if supervisor is None:
@@ -448,16 +448,16 @@ def _shard_argument(name: str) -> tuple[str, ...]:
     return (name,) if is_shard(name) else ()
 
 
-def _end_all(name: str) -> list[str]:
+def _kill_actors(name: str) -> list[str]:
     """Kill all of a group's actors, and return their descriptions. An empty list means that none were left."""
-    found: dict[str, Any] = {}
+    actors: dict[str, Any] = {}
     if not is_shard(name) and (supervisor := find_supervisor(name)) is not None:
-        found["its supervisor"] = supervisor
+        actors["its supervisor"] = supervisor
     with contextlib.suppress(NoSuchGroup):
-        found |= {f"node {node}": actor for node, actor in find_nodes(name).items()}
+        actors |= {f"node {node}": actor for node, actor in find_nodes(name).items()}
     for worker in [actor for actor in actor_names() if is_worker_of(name, actor)]:
         with contextlib.suppress(ValueError):
-            found[worker] = ray.get_actor(worker, namespace=NAMESPACE)
-    for actor in found.values():
+            actors[worker] = ray.get_actor(worker, namespace=NAMESPACE)
+    for actor in actors.values():
         end_actor(actor)
-    return list(found)
+    return list(actors)

@@ -43,10 +43,10 @@ def connect(
     ``machine``.
     """
     cls = None if machine is None else plain_class(machine)
-    return checked_as(cls, _find(name, timeout_s, config))
+    return check_handle_class(cls, _connect(name, timeout_s, config))
 
 
-def checked_as(cls: type | None, handle: Handle) -> Handle:
+def check_handle_class(cls: type | None, handle: Handle) -> Handle:
     """Return the handle, or raise BadConfiguration if its group has no command in common with ``cls``.
 
     Other differences are allowed, because a client may be newer or older than its group during a deployment.
@@ -60,7 +60,7 @@ def checked_as(cls: type | None, handle: Handle) -> Handle:
     return handle
 
 
-def _find(name: str, timeout_s: float, config: ClientConfig | None) -> Handle:
+def _connect(name: str, timeout_s: float, config: ClientConfig | None) -> Handle:
     try:
         return cluster.connect(name, timeout_s=timeout_s, config=config)
     except NoSuchGroup:

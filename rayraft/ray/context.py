@@ -13,10 +13,10 @@ from rayraft.errors import ClientClosed
 CONNECT_SECONDS = 5.0
 
 _forked = False
-_ending = _was_connected = False
+_shutting_down = _was_connected = False
 
 
-def refuse_a_fork() -> None:
+def check_not_forked() -> None:
     """Raise ClientClosed in a forked child of a process that used Ray, since the connections are the parent's."""
     if _forked:
         raise ClientClosed(FORKED_MESSAGE)
@@ -33,13 +33,13 @@ def ray_is_up() -> bool:
     `ray.is_initialized` briefly stays true while Ray shuts down, and a call at that point may silently start another
     cluster.
     """
-    return ray.is_initialized() and not _ending
+    return ray.is_initialized() and not _shutting_down
 
 
-def ray_goes_down(*, over: bool = False) -> None:
+def record_ray_shutdown(*, finished: bool = False) -> None:
     """Record that Ray's shutdown has begun in this process, or that it has finished and Ray may be restarted."""
-    global _ending, _was_connected
-    _ending, _was_connected = not over, True
+    global _shutting_down, _was_connected
+    _shutting_down, _was_connected = not finished, True
 
 
 def was_connected() -> bool:
@@ -47,7 +47,7 @@ def was_connected() -> bool:
     return _was_connected or _forked
 
 
-def shut_down() -> ClientClosed:
+def ray_shutdown_error() -> ClientClosed:
     """Return the error for a call that needs Ray after it was shut down."""
     return ClientClosed(
         "Ray was shut down in this process. If the group is still running, call ray.init(...), then "
@@ -57,7 +57,7 @@ def shut_down() -> ClientClosed:
 
 def require_ray() -> None:
     """Raise ClientClosed if a Ray call would hang forever or silently start another Ray cluster."""
-    refuse_a_fork()
+    check_not_forked()
     if not ray.is_initialized():
         raise ClientClosed("Ray is not initialized in this process. Call ray.init(...) first")
 

@@ -10,7 +10,7 @@ import ray
 from rayraft.ray.context import is_ray_client
 
 log = logging.getLogger("rayraft")
-ANSWER_SECONDS = 5.0
+REPLY_TIMEOUT_SECONDS = 5.0
 
 
 def leaving() -> dict[str, float]:
@@ -22,11 +22,11 @@ def leaving() -> dict[str, float]:
     try:
         if is_ray_client():
             task = ray.remote(num_cpus=0, scheduling_strategy="DEFAULT")(leaving)
-            found: dict[str, float] = ray.get(task.remote(), timeout=ANSWER_SECONDS)
-            return found
+            deadlines: dict[str, float] = ray.get(task.remote(), timeout=REPLY_TIMEOUT_SECONDS)
+            return deadlines
         head = ray._private.worker.global_worker.gcs_client
         if hasattr(head, "get_draining_nodes"):
-            drained = head.get_draining_nodes(timeout=ANSWER_SECONDS)
+            drained = head.get_draining_nodes(timeout=REPLY_TIMEOUT_SECONDS)
         else:  # before Ray 2.60; has no timeout
             drained = ray._private.state.state.get_draining_nodes()
         return {str(node): deadline / 1000 if deadline else math.inf for node, deadline in drained.items()}

@@ -15,7 +15,7 @@ from typing import Any
 import ray
 
 _SIGACTION_BYTES = 512  # larger than the struct on any platform; it is treated as opaque
-connecting = threading.RLock()  # a server's request threads may all connect at once
+connect_lock = threading.RLock()  # a server's request threads may all connect at once
 
 
 def init_ray(**options: Any) -> None:
@@ -23,7 +23,7 @@ def init_ray(**options: Any) -> None:
     ray_log = logging.getLogger("ray")
     level = logging.ERROR if ray_log.level in (logging.NOTSET, logging.INFO) else ray_log.level  # INFO is Ray's default
     had_faulthandler = faulthandler.is_enabled()
-    with _keeping_sigterm(), keeping_variables(["PYTHONBREAKPOINT"]):
+    with _preserve_sigterm(), preserve_env_vars(["PYTHONBREAKPOINT"]):
         try:
             ray.init(logging_level=level, **options)
         finally:
@@ -32,7 +32,7 @@ def init_ray(**options: Any) -> None:
 
 
 @contextlib.contextmanager
-def keeping_variables(names: Iterable[str]) -> Iterator[None]:
+def preserve_env_vars(names: Iterable[str]) -> Iterator[None]:
     """Restore these environment variables on exit."""
     before = {name: os.environ.get(name) for name in names}
     try:
@@ -43,7 +43,7 @@ def keeping_variables(names: Iterable[str]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _keeping_sigterm() -> Iterator[None]:
+def _preserve_sigterm() -> Iterator[None]:
     """Restore the application's SIGTERM handler. If it has none, keep Ray's, which lets pending commands drain.
 
     Ray replaces the handler twice, in Python and in C++. Only ``sigaction`` can undo the latter from any thread.

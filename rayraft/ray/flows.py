@@ -33,7 +33,7 @@ from rayraft.ray.cluster import connect
 from rayraft.ray.context import ray_is_up, require_ray
 from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.notices import warn_once
-from rayraft.ray.scheduling import beside_nodes, is_misplaced
+from rayraft.ray.scheduling import colocation_options, is_misplaced
 from rayraft.ray.workflows.actors import create_actors, has_pools, pool_actors, serve_group
 from rayraft.ray.workflows.dispatching import Dispatching
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve
@@ -41,17 +41,17 @@ from rayraft.ray.workflows.tasks import block, externalize, launch
 
 log = logging.getLogger("rayraft")
 
-AT_ONCE = 64  # concurrent runs per worker
-BATCH, LINGER_SECONDS = 32, 0.04  # under load, runs that start together share step commits
-SUSPECT = 4  # from this attempt at a step onward, a run is isolated in its own process
+MAX_CONCURRENT_RUNS = 64  # concurrent runs per worker
+BATCH_SIZE, LINGER_SECONDS = 32, 0.04  # under load, runs that start together share step commits
+ISOLATE_FROM_ATTEMPT = 4  # from this attempt at a step onward, a run is isolated in its own process
 # Isolated processes per worker, and the wait before exceeding that limit, because they may be waiting on other runs.
-APART, ONE_MORE_SECONDS = 4, 10.0
-ASK_SECONDS = 600.0  # how often a shared-pool worker renews its long poll and sends the wall-clock time
+MAX_ISOLATED_RUNS, ISOLATION_WAIT_SECONDS = 4, 10.0
+LONG_POLL_SECONDS = 600.0  # how often a shared-pool worker renews its long poll and sends the wall-clock time
 IDLE_VARIABLE, IDLE_SECONDS = "RAYRAFT_WORKER_IDLE_S", 15.0  # the idle timeout of a pool
 POLL_SECONDS, MAINTENANCE_SECONDS = 0.5, 60.0  # dispatcher intervals
-MODULES = "+"  # separates the environment hash from the modules hash in a pool key
-_hosting = threading.Lock()
-GROUP_AWAY = (CommandTimeout, LockLost, Overloaded, SessionExpired)
+POOL_KEY_SEPARATOR = "+"  # separates the environment hash from the modules hash in a pool key
+_modules_lock = threading.Lock()
+TRANSIENT_ERRORS = (CommandTimeout, LockLost, Overloaded, SessionExpired)
 
 
 class FlowWorker:
@@ -67,8 +67,11 @@ class FlowWorker:
     def __init__(self, group: str) -> None:
         gc.freeze()  # each run leaves cycles, and collecting them need not scan Ray's modules
         self._group = group
-        self._slots, self._processes = threading.Semaphore(AT_ONCE), threading.Semaphore(APART)
-        self._next_apart = threading.Lock()
+        self._slots, self._isolation_slots = (
+            threading.Semaphore(MAX_CONCURRENT_RUNS),
+            threading.Semaphore(MAX_ISOLATED_RUNS),
+        )
+        self._isolation_lock = threading.Lock()
         threading.Thread(target=self._main, name="rayraft-worker", daemon=True).start()
 
     def _main(self) -> None:
@@ -76,7 +79,7 @@ class FlowWorker:
 
     def _serve(self, coordinator: Handle) -> None:
         while True:
-            _start_next_run(self, partial(serve, coordinator, ASK_SECONDS))
+            _start_next_run(self, partial(serve, coordinator, LONG_POLL_SECONDS))
 
     def _work(self, run: RunExecution) -> None:
         is_freed = threading.Lock()
@@ -88,28 +91,34 @@ class FlowWorker:
         with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group stores the run's error
             slot.callback(free_slot)
             FREE_SLOT.set(free_slot)
-            if run.start_count < SUSPECT and _host_modules(run, self._pool.partition(MODULES)[2]):
+            if run.start_count < ISOLATE_FROM_ATTEMPT and _install_modules(
+                run, self._pool.partition(POOL_KEY_SEPARATOR)[2]
+            ):
                 work(run)
                 return
             free_slot()
-            with self._next_apart:
-                if self._processes.acquire(timeout=ONE_MORE_SECONDS):
-                    slot.callback(self._processes.release)
+            with self._isolation_lock:
+                if self._isolation_slots.acquire(timeout=ISOLATION_WAIT_SECONDS):
+                    slot.callback(self._isolation_slots.release)
             try:
-                ray.get(_apart.options(**beside_nodes(self._group, run.start_count)).remote(self._group, run.ticket))
+                ray.get(
+                    _isolated_task.options(**colocation_options(self._group, run.start_count)).remote(
+                        self._group, run.ticket
+                    )
+                )
             finally:
                 # A no-op if the isolated process has taken the run over.
                 run._end("fail", "Ray did not start a process for this run")
 
 
-def _host_modules(run: RunExecution, allowed: str | None = None) -> bool:
+def _install_modules(run: RunExecution, allowed: str | None = None) -> bool:
     """Make the run's version of the user's modules importable. Return False if it is not the ``allowed`` one."""
     digest = code.modules_digest(run.load())
     if not digest or not supports_lifecycle(run.coordinator):
         return True
     if allowed not in (None, digest):
         return False
-    with _hosting:
+    with _modules_lock:
         if code.hosted.digest != digest:
             modules = code.Modules(digest, wait(run.call(run.coordinator.run_modules, digest)) or b"")
             modules.overlay().install()
@@ -120,7 +129,7 @@ def _host_modules(run: RunExecution, allowed: str | None = None) -> bool:
 def _start_next_run(worker: FlowWorker, take: Callable[[], RunExecution | None]) -> threading.Thread | None:
     """Wait for a free slot, claim a run, and return the thread that executes it, or None if there is no run."""
     run = None
-    with contextlib.suppress(*GROUP_AWAY), worker._slots:
+    with contextlib.suppress(*TRANSIENT_ERRORS), worker._slots:
         run = take()
     if run is None:
         return None
@@ -130,9 +139,9 @@ def _start_next_run(worker: FlowWorker, take: Callable[[], RunExecution | None])
 
 def _start_queued_runs(worker: PoolWorker, coordinator: Handle) -> list[threading.Thread]:
     """Claim queued runs for the free slots, and return their threads."""
-    slots, runs = sum(worker._slots.acquire(blocking=False) for _ in range(BATCH)), []
+    slots, runs = sum(worker._slots.acquire(blocking=False) for _ in range(BATCH_SIZE)), []
     try:
-        with contextlib.suppress(*GROUP_AWAY):
+        with contextlib.suppress(*TRANSIENT_ERRORS):
             runs = take_queued(coordinator, slots, worker._pool, worker._generation) if slots else []
     finally:
         for _ in range(slots - len(runs)):
@@ -174,9 +183,9 @@ class PoolWorker(FlowWorker):
                 is_busy = time.monotonic() - began < LINGER_SECONDS and supports_lifecycle(coordinator)
                 while is_busy and (threads := _start_queued_runs(self, coordinator)):
                     self._threads = [*filter(threading.Thread.is_alive, self._threads), *threads]
-                    time.sleep(LINGER_SECONDS if len(threads) < BATCH else 0)
+                    time.sleep(LINGER_SECONDS if len(threads) < BATCH_SIZE else 0)
                 continue
-            with contextlib.suppress(*GROUP_AWAY):
+            with contextlib.suppress(*TRANSIENT_ERRORS):
                 if self._close(coordinator):
                     break
         for thread in self._threads:  # a canceled run finishes its step
@@ -201,11 +210,11 @@ class PoolWorker(FlowWorker):
 def work_apart(group: str, ticket: str) -> None:
     """Take over a worker's run and execute it in this isolated process."""
     if (run := serve(connect(group), None, ticket)) is not None:
-        _host_modules(run)
+        _install_modules(run)
         work(run)
 
 
-_apart = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(work_apart)
+_isolated_task = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(work_apart)
 
 
 def idle_timeout(setting: str | None) -> float:
@@ -227,7 +236,7 @@ class FlowDispatcher:
     def _serve(self, coordinator: Handle) -> None:
         dispatching, next_maintenance, next_clock = Dispatching(coordinator, create_workers), 0.0, 0.0
         while has_pools(coordinator):
-            with contextlib.suppress(*GROUP_AWAY):
+            with contextlib.suppress(*TRANSIENT_ERRORS):
                 pools = coordinator.worker_pools()
                 if pools.get(DISPATCHER, {}).get("generation") != self._generation:
                     restore_workers(coordinator)  # creates the next dispatcher if this one is moving
@@ -239,7 +248,7 @@ class FlowDispatcher:
                     continue
                 if time.monotonic() >= next_clock:  # log time does not advance without a quorum
                     coordinator.open_pool(DISPATCHER, time.time())
-                    next_clock = time.monotonic() + ASK_SECONDS
+                    next_clock = time.monotonic() + LONG_POLL_SECONDS
                 if time.monotonic() >= next_maintenance:
                     dispatching.maintain_environments()
                     if (next_maintenance or self._was_restarted) and is_misplaced([self._group]):
@@ -283,7 +292,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
         return SHARED_POOL
     environment = Environment.current()
     idle_timeout(environment.runtime_env.get("env_vars", {}).get(IDLE_VARIABLE))
-    pool = environment.key(group) + (MODULES + modules if modules else "")
+    pool = environment.key(group) + (POOL_KEY_SEPARATOR + modules if modules else "")
     generation = coordinator.open_pool(pool, time.time(), [*replaces])
     if not {*pool_actors(group, pool, generation)} <= {*actor_names()}:
         preserve(group, pool, environment)
@@ -304,14 +313,14 @@ def resume_workers(coordinator: Handle) -> None:
 
     Runs whose environment this Ray cluster lacks continue in the environment of this process, with a warning.
     """
-    if "begin_run" not in coordinator._group.commands or not (kept := (coordinator.look(RUNS) or {}).get("kept")):
+    if "begin_run" not in coordinator._group.commands or not (unfinished := (coordinator.look(RUNS) or {}).get("kept")):
         return
     group = coordinator.name
     if not has_pools(coordinator):
         ensure_workers(coordinator)
         return
     pools, actors, own = coordinator.worker_pools(), {*actor_names()}, Environment.current().key(group)
-    pools[SHARED_POOL] = {"generation": 0, "runs": kept - sum(pool["runs"] for pool in pools.values())}
+    pools[SHARED_POOL] = {"generation": 0, "runs": unfinished - sum(pool["runs"] for pool in pools.values())}
     lost = {
         key: pool["runs"]
         for key, pool in pools.items()
@@ -319,12 +328,12 @@ def resume_workers(coordinator: Handle) -> None:
         and actors.isdisjoint(pool_actors(group, key, pool["generation"]))
         and find_environment(group, key) is None
     }
-    for modules in {key.partition(MODULES)[2] for key in pools.keys() - {DISPATCHER}}:
-        replaced = [key for key in lost if key.partition(MODULES)[2] == modules]
-        if replaced or coordinator.displaced_runs(own + (MODULES + modules if modules else "")):
+    for modules in {key.partition(POOL_KEY_SEPARATOR)[2] for key in pools.keys() - {DISPATCHER}}:
+        replaced = [key for key in lost if key.partition(POOL_KEY_SEPARATOR)[2] == modules]
+        if replaced or coordinator.displaced_runs(own + (POOL_KEY_SEPARATOR + modules if modules else "")):
             ensure_workers(coordinator, modules, replaced)
     restore_workers(coordinator)
-    if count := sum(runs for key, runs in lost.items() if key.partition(MODULES)[0] != own):
+    if count := sum(runs for key, runs in lost.items() if key.partition(POOL_KEY_SEPARATOR)[0] != own):
         log.warning(
             f"{count} unfinished workflow run(s) of {group!r} continue in the runtime environment of this program, "
             f"because this Ray cluster does not have the one they were started in. `rayraft flows list {group}` "

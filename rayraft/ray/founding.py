@@ -38,7 +38,7 @@ from rayraft.storage.identity import FoundingClass, Identity
 
 log = logging.getLogger("rayraft")
 CLASS_FILE = "class"
-FOUNDING_FILE = "founding-class"  # renamed to this at the first upgrade, after which `start` may get another class
+INITIAL_CLASS_FILE = "founding-class"  # renamed to this at the first upgrade, after which `start` may get another class
 
 
 class NodeMachine(ObjectMachine):
@@ -68,7 +68,7 @@ class NodeMachine(ObjectMachine):
             loaded.names.overlay.install()
 
 
-def open_founding(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]:
+def open_initial_class(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]:
     """Call `load_initial_class`, and raise ClassNotLoadable if it fails."""
     try:
         return load_initial_class(founding)
@@ -80,9 +80,9 @@ def open_founding(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]:
         ) from error
 
 
-def make_founding(founding: bytes) -> NodeMachine:
+def make_initial_machine(founding: bytes) -> NodeMachine:
     """Create the initial object. Raises ClassNotLoadable or BadConfiguration."""
-    cls, args, kwargs, names = open_founding(founding)
+    cls, args, kwargs, names = open_initial_class(founding)
     try:
         return NodeMachine(cls, args, kwargs, names)
     except RayraftError:
@@ -97,7 +97,7 @@ def make_founding(founding: bytes) -> NodeMachine:
 # --- storage ----------------------------------------------------------------------------------------------------------
 
 
-def store_founding(directory: str, founding: bytes) -> bytes:
+def store_initial_class(directory: str, founding: bytes) -> bytes:
     """Durably store ``founding`` unless the directory already has an initial class. Return the stored class.
 
     ``founding`` is the pickle of (class, args, kwargs). The source of their modules is attached if missing. Raises
@@ -122,17 +122,17 @@ def with_sources(founding: bytes) -> bytes:
     return attach_sources(founding, cls, args, kwargs)
 
 
-def forget_founding(directory: str) -> None:
+def delete_initial_class(directory: str) -> None:
     """Delete the class stored by a failed bootstrap attempt. Raises OSError."""
     (Path(directory) / CLASS_FILE).unlink(missing_ok=True)
 
 
-def expect_upgrades(directory: str) -> None:
+def mark_upgraded(directory: str) -> None:
     """Record on disk that the group's class may now differ from its initial class. Raises DiskFailed."""
     path = Path(directory) / CLASS_FILE
     try:
         if path.exists():
-            path.rename(path.with_name(FOUNDING_FILE))
+            path.rename(path.with_name(INITIAL_CLASS_FILE))
             sync_directory(path.parent)
     except OSError as error:
         raise DiskFailed(f"cannot rename {path}: {error}") from error
@@ -144,24 +144,24 @@ def founding_machine(directory: str) -> bytes | None:
     Return None if there is none, or if an old version of rayraft stored it under a different Python version. Raises
     StorageError.
     """
-    for name in (CLASS_FILE, FOUNDING_FILE):
+    for name in (CLASS_FILE, INITIAL_CLASS_FILE):
         path = Path(directory) / name
         try:
-            found = unpack_class(path.read_bytes())
+            stored = unpack_class(path.read_bytes())
         except FileNotFoundError:
             continue
         except (OSError, UpgradeFailed) as error:
             raise StorageError(f"{path} cannot be read: {error}") from error
-        founding = found.pickle
+        founding = stored.pickle
         if read_attached_sources(founding) is None:  # stored by an old version, without module sources
             return (
-                with_attached_sources(founding, legacy_keyvalue_sources()) if found.python == PYTHON_VERSION else None
+                with_attached_sources(founding, legacy_keyvalue_sources()) if stored.python == PYTHON_VERSION else None
             )
         return founding
     return None
 
 
-def stand_in(stored: bytes, given: bytes) -> tuple[bytes, str]:
+def substitute_class(stored: bytes, given: bytes) -> tuple[bytes, str]:
     """Substitute the class passed to `start` for an initial class compiled for a different Python version.
 
     Also return the reason why the substitute must not be used. The reason is empty if both classes have the same
@@ -180,7 +180,7 @@ def stand_in(stored: bytes, given: bytes) -> tuple[bytes, str]:
     return with_attached_sources(given, sources | ({MAIN: script} if script is not None else {})), reason
 
 
-def guess_founding(given: bytes, identity: Identity) -> tuple[bytes, bool]:
+def guess_initial_class(given: bytes, identity: Identity) -> tuple[bytes, bool]:
     """Return the class to run for a group bootstrapped by a version that did not store its class.
 
     The result is ``given``, the class passed to `start`, with that version's `rayraft.KeyValue`. Also return whether it
@@ -193,14 +193,14 @@ def guess_founding(given: bytes, identity: Identity) -> tuple[bytes, bool]:
     founding = identity.founding
     if founding is None or founding.python != PYTHON_VERSION or not founding.code:
         return given, False
-    cls, *_ = open_founding(given)
+    cls, *_ = open_initial_class(given)
     return given, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
 
 
 # --- identifying the initial class ------------------------------------------------------------------------------------
 
 
-def describe(cls: type) -> FoundingClass:
+def describe_class(cls: type) -> FoundingClass:
     marks = sorted(marked_methods(cls).items())
     return FoundingClass(
         name=cls.__name__,
@@ -211,7 +211,7 @@ def describe(cls: type) -> FoundingClass:
     )
 
 
-def check_founding(group: str, given: FoundingClass, founded: Iterable[FoundingClass]) -> bool:
+def check_initial_class(group: str, given: FoundingClass, recorded: Iterable[FoundingClass]) -> bool:
     """Return whether a group that was never upgraded may be started with the class ``given``.
 
     ``recorded`` lists the initial classes described on the group's disks. Return False if only some nodes have stored
@@ -219,16 +219,16 @@ def check_founding(group: str, given: FoundingClass, founded: Iterable[FoundingC
     command that may be in the log of a node with no stored class. Warn if `code_digest` shows that such nodes would
     replay their logs with edited code.
     """
-    founded = list(founded)
-    for known in founded:
+    recorded = list(recorded)
+    for known in recorded:
         if known.name != given.name:
-            raise _is_another(group, known, given)
-    if any(known.kept for known in founded) and any(not known.kept and known.code != given.code for known in founded):
+            raise _wrong_class_error(group, known, given)
+    if any(known.kept for known in recorded) and any(not known.kept and known.code != given.code for known in recorded):
         return False
-    for known in founded:
+    for known in recorded:
         if not known.kept and {*known.commands} - {*given.commands}:
-            raise _is_another(group, known, given)
-    for known in founded:
+            raise _wrong_class_error(group, known, given)
+    for known in recorded:
         if known.kept or known.python != given.python or "" in (known.code, given.code):
             continue
         if known.code != given.code:
@@ -242,12 +242,12 @@ def check_founding(group: str, given: FoundingClass, founded: Iterable[FoundingC
     return True
 
 
-def _is_another(group: str, known: FoundingClass, given: FoundingClass) -> BadConfiguration:
+def _wrong_class_error(group: str, known: FoundingClass, given: FoundingClass) -> BadConfiguration:
     return BadConfiguration(
-        f"{group!r} was bootstrapped with the class {_shown(known)}, not {_shown(given)}. Start it with its initial "
+        f"{group!r} was bootstrapped with the class {_format_class(known)}, not {_format_class(given)}. Start it with its initial "
         "class, then change the class with handle.cluster.upgrade(NewClass)"
     )
 
 
-def _shown(described: FoundingClass) -> str:
+def _format_class(described: FoundingClass) -> str:
     return f"{described.name} (methods: {', '.join(sorted(described.commands + described.queries))})"

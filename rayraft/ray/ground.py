@@ -17,7 +17,10 @@ import msgspec
 
 from rayraft.versions import between_versions, pickled_as
 
-_JOB = ("runtime_resources", "working_dir_files")  # where Ray unpacks `working_dir` in its session directory
+_WORKING_DIR_PARTS = (
+    "runtime_resources",
+    "working_dir_files",
+)  # where Ray unpacks `working_dir` in its session directory
 SESSION = re.compile(r"session_\d{4}-\d\d-\d\d_.*")
 MOUNTS, MOUNT_SOURCES = Path("/proc/self/mounts"), Path("/proc/self/mountinfo")
 _IN_MEMORY = {"tmpfs", "ramfs"}
@@ -51,25 +54,25 @@ class DirectoryUser(msgspec.Struct, frozen=True):
     session: str
 
 
-def ground_of(data_dir: str, nodes: Iterable[str]) -> Ground:
+def check_storage(data_dir: str, nodes: Iterable[str]) -> Ground:
     """Check the existing directories in ``nodes``, and ``data_dir``, where new ones would be created."""
     there = list(nodes)
-    volatile = (reason for path in there or [data_dir] if (reason := why_volatile(path)))
-    writable = (path for path in [data_dir, *there] if is_open_to_others(path))
+    volatile = (reason for path in there or [data_dir] if (reason := volatility_reason(path)))
+    writable = (path for path in [data_dir, *there] if is_writable_by_others(path))
     instance_disk = "KUBERNETES_SERVICE_HOST" not in os.environ and any(map(is_local_disk, there or [data_dir]))
     return Ground(next(volatile, ""), next(writable, ""), instance_disk)
 
 
-def is_in_job(path: str | Path) -> bool:
+def is_in_working_dir(path: str | Path) -> bool:
     """Return whether ``path`` is in a job's unpacked ``working_dir``, which changes with every code version."""
     parts = Path(path).parts
-    return _JOB in itertools.pairwise(parts)
+    return _WORKING_DIR_PARTS in itertools.pairwise(parts)
 
 
-def why_volatile(path: str | Path) -> str:
+def volatility_reason(path: str | Path) -> str:
     """Return why storage at ``path`` is not durable, or an empty string if no reason is known."""
     real = Path(path).resolve()
-    if is_in_job(real):
+    if is_in_working_dir(real):
         return "Ray unpacks a job's working_dir there, into a new directory for every version of the code"
     if any(SESSION.fullmatch(part) for part in real.parts):
         return "it is in the temporary directory of a Ray session"
@@ -92,14 +95,14 @@ def _is_empty_dir(mount: str) -> bool:
 
 def file_system(path: Path) -> tuple[str, str]:
     """Return the type and mount point of the file system that holds, or would hold, ``path``."""
-    found = ("unknown", "")
+    best = ("unknown", "")
     with contextlib.suppress(OSError, ValueError):
         for line in MOUNTS.read_text().splitlines():
             _, mount, kind, *_ = line.split(" ")
             mount = mount.replace("\\040", " ")
-            if path.is_relative_to(mount) and len(mount) >= len(found[1]):  # the last mount at a path wins
-                found = (kind, mount)
-    return found
+            if path.is_relative_to(mount) and len(mount) >= len(best[1]):  # the last mount at a path wins
+                best = (kind, mount)
+    return best
 
 
 def is_local_disk(path: str | Path) -> bool:
@@ -107,12 +110,12 @@ def is_local_disk(path: str | Path) -> bool:
     return file_system(Path(path).resolve())[0] in _LOCAL
 
 
-def is_open_to_others(path: str | Path) -> bool:
+def is_writable_by_others(path: str | Path) -> bool:
     """Return whether other users can create files in ``path``. A group whose ID equals the owner's is private."""
     with contextlib.suppress(OSError):
-        found = os.stat(path)
-        group = bool(found.st_mode & stat.S_IWGRP) and found.st_gid != found.st_uid
-        return (group or bool(found.st_mode & stat.S_IWOTH)) and not found.st_mode & stat.S_ISVTX
+        info = os.stat(path)
+        group = bool(info.st_mode & stat.S_IWGRP) and info.st_gid != info.st_uid
+        return (group or bool(info.st_mode & stat.S_IWOTH)) and not info.st_mode & stat.S_ISVTX
     return False
 
 

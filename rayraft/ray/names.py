@@ -20,15 +20,15 @@ from rayraft.ray.process.hosting.handle import HostedNode
 if TYPE_CHECKING:
     from rayraft.ray.spec import Vitals
 
-Key: TypeAlias = tuple[str, NodeId]  # a group name and a node ID
+NodeKey: TypeAlias = tuple[str, NodeId]  # a group name and a node ID
 Hosted: TypeAlias = "tuple[ActorHandle, Vitals | None]"  # a node's host, and the vitals it reports
 NAMESPACE = "rayraft"
 SHARD_DIRECTORY = "shard-"  # followed by the shard number, in a sharded object's data_dir
 _SHARD = re.compile(r"(.+)#(\d+)")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,100}")
-_HOST = "nodes-"  # starts the second part of a host actor's name
-HOST_SECONDS = 1.0  # timeout for a host to list its nodes
-_DICE: Final = random.Random()  # private, because the application may seed the global generator
+_HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name
+HOST_TIMEOUT_SECONDS = 1.0  # timeout for a host to list its nodes
+_RNG: Final = random.Random()  # private, because the application may seed the global generator
 
 
 def check_group_name(name: str, *, of_shard: bool = False) -> None:
@@ -36,7 +36,7 @@ def check_group_name(name: str, *, of_shard: bool = False) -> None:
 
     With ``of_shard``, also accept a shard name: the object's name, ``#`` and a number.
     """
-    whole = whole_of(name) if isinstance(name, str) and of_shard else name
+    whole = object_name_of(name) if isinstance(name, str) and of_shard else name
     if not isinstance(whole, str) or not _NAME.fullmatch(whole):
         raise BadConfiguration(f"a group name must be 1 to 100 letters, digits, '_', '.' or '-', not {name!r}")
 
@@ -48,8 +48,8 @@ def shard_name(name: str, number: int) -> str:
 
 def shards_in(groups: Mapping[str, Any], name: str) -> list[int]:
     """Return the numbers of the shards of the object ``name`` that are among ``groups``."""
-    found = (_SHARD.fullmatch(group) for group in groups)
-    return sorted(int(match[2]) for match in found if match is not None and match[1] == name)
+    matches = (_SHARD.fullmatch(group) for group in groups)
+    return sorted(int(match[2]) for match in matches if match is not None and match[1] == name)
 
 
 def is_shard(group: str) -> bool:
@@ -57,12 +57,12 @@ def is_shard(group: str) -> bool:
     return "#" in group
 
 
-def whole_of(group: str) -> str:
+def object_name_of(group: str) -> str:
     """Return the name of the object that a group belongs to."""
     return group.partition("#")[0]
 
 
-def number_of(group: str) -> int:
+def shard_number_of(group: str) -> int:
     """Return the shard number in a group name, or 0 for an unsharded object."""
     return int(group.partition("#")[2] or 0)
 
@@ -71,22 +71,24 @@ def actor_name(group: str, node: NodeId) -> str:
     return f"{group}:{node}"
 
 
-def host_name(nodes: Iterable[Key]) -> str:
+def host_name(nodes: Iterable[NodeKey]) -> str:
     """Return the name of the host actor for ``nodes``, which are (group, node) pairs from one object."""
     nodes = list(nodes)
-    return f"{whole_of(nodes[0][0])}:{_HOST}" + "+".join(f"{number_of(group)}.{node}" for group, node in nodes)
+    return f"{object_name_of(nodes[0][0])}:{_HOST_PREFIX}" + "+".join(
+        f"{shard_number_of(group)}.{node}" for group, node in nodes
+    )
 
 
-def hosted_by(name: str) -> list[Key]:
+def hosted_by(name: str) -> list[NodeKey]:
     """Return the nodes that the named actor was started with, or an empty list if it is not a host."""
-    whole, _, nodes = name.rpartition(f":{_HOST}")
+    whole, _, nodes = name.rpartition(f":{_HOST_PREFIX}")
     pairs = [pair.partition(".") for pair in nodes.split("+")] if whole else []
     return [(shard_name(whole, int(number)), int(node)) for number, _, node in pairs]
 
 
 def supervisor_name(group: str) -> str:
     """Return the name of a group's supervisor actor. All shards of an object share one."""
-    return f"{whole_of(group)}:supervisor"
+    return f"{object_name_of(group)}:supervisor"
 
 
 def worker_names(group: str) -> list[str]:
@@ -99,7 +101,7 @@ def is_worker_of(group: str, actor: str) -> bool:
     return actor.startswith(f"{group}:worker-")
 
 
-def pauses(first_s: float, longest_s: float) -> Iterator[float]:
+def backoff_delays(first_s: float, max_s: float) -> Iterator[float]:
     """Yield exponentially growing delays for retrying requests to the Ray head.
 
     The delays are jittered, because all processes lose the head at the same time and must not all retry at once when it
@@ -107,8 +109,8 @@ def pauses(first_s: float, longest_s: float) -> Iterator[float]:
     """
     pause = first_s
     while True:
-        yield _DICE.uniform(pause / 2, pause)
-        pause = min(2 * pause, longest_s)
+        yield _RNG.uniform(pause / 2, pause)
+        pause = min(2 * pause, max_s)
 
 
 def node_handle(group: str, node: NodeId) -> ActorHandle | HostedNode:
@@ -117,13 +119,13 @@ def node_handle(group: str, node: NodeId) -> ActorHandle | HostedNode:
         return ray.get_actor(actor_name(group, node), namespace=NAMESPACE)
     except ValueError:
         names = actor_names() if is_shard(group) else []
-        found = _find_hosted(name for name in names if (group, node) in hosted_by(name)).get((group, node))
-        if found is None:
+        hosted = _find_hosted(name for name in names if (group, node) in hosted_by(name)).get((group, node))
+        if hosted is None:
             raise
-        return HostedNode(found[0], group, node)
+        return HostedNode(hosted[0], group, node)
 
 
-def ask_for_address(handle: Any) -> Any:
+def prefetch_address(handle: Any) -> Any:
     """Make Ray resolve the actor's address now, because the Ray head may be down at the first call."""
     handle.__ray_ready__.remote()
     return handle
@@ -136,7 +138,7 @@ def find_supervisor(group: str) -> ActorHandle | None:
     return None
 
 
-def held_by_others(nodes: Collection[Key], ours: Collection[str]) -> bool:
+def has_other_actor(nodes: Collection[NodeKey], ours: Collection[str]) -> bool:
     """Return whether any of ``nodes`` has an actor whose name is not in ``ours``."""
     names = [name for name in actor_names() if name not in ours]
     hosted = _find_hosted(name for name in names if not {*hosted_by(name)}.isdisjoint(nodes))
@@ -152,10 +154,10 @@ def actor_names() -> list[str]:
 class Groups(dict[str, list[NodeId]]):
     """The groups in a Ray cluster, each with its node IDs."""
 
-    def __init__(self, nodes: Iterable[Key], hosted: Mapping[Key, Hosted], actors: Iterable[str] = ()) -> None:
+    def __init__(self, nodes: Iterable[NodeKey], hosted: Mapping[NodeKey, Hosted], actors: Iterable[str] = ()) -> None:
         """``nodes`` lists the nodes with their own actors, and ``hosted`` the hosted ones."""
         self.actors = frozenset(actors)  # all actor names
-        self._hosted = {key: found for key, found in hosted.items() if key not in nodes}
+        self._hosted = {key: entry for key, entry in hosted.items() if key not in nodes}
         for group, node in sorted([*nodes, *self._hosted]):
             self.setdefault(group, []).append(node)
 
@@ -163,17 +165,17 @@ class Groups(dict[str, list[NodeId]]):
         """Return a node's host, or None if the node has its own actor."""
         return self._hosted.get((group, node), (None,))[0]
 
-    def beside(self, group: str, node: NodeId) -> list[Key]:
+    def nodes_on_same_host(self, group: str, node: NodeId) -> list[NodeKey]:
         """Return the other nodes that share this node's host."""
         host = self.host(group, node)
         return [key for key, (other, _) in self._hosted.items() if other == host and key != (group, node)]
 
-    def is_well(self, group: str) -> bool:
+    def is_healthy(self, group: str) -> bool:
         """Return whether the hosts report all nodes as healthy and in agreement. Always False without hosts."""
         nodes = self.get(group, ())
         vitals = {self._hosted.get((group, node), (None, None))[1] for node in nodes}
-        found = vitals.pop() if len(vitals) == 1 else None
-        return found is not None and found.well and found.leader in nodes and {*found.members} == {*nodes}
+        agreed = vitals.pop() if len(vitals) == 1 else None
+        return agreed is not None and agreed.well and agreed.leader in nodes and {*agreed.members} == {*nodes}
 
 
 def list_groups() -> Groups:
@@ -183,23 +185,23 @@ def list_groups() -> Groups:
     return Groups({(group, int(node)) for group, _, node in parts if node.isdecimal()}, _find_hosted(names), names)
 
 
-def _find_hosted(names: Iterable[str]) -> dict[Key, Hosted]:
+def _find_hosted(names: Iterable[str]) -> dict[NodeKey, Hosted]:
     """Return the hosted nodes with their hosts. Each host is queried, because its name also lists stopped nodes."""
-    hosts: dict[Any, tuple[ActorHandle, list[Key]]] = {}
+    hosts: dict[Any, tuple[ActorHandle, list[NodeKey]]] = {}
     for name in names:
         if nodes := hosted_by(name):
             with contextlib.suppress(ValueError):  # it exited after the names were listed
                 host = ray.get_actor(name, namespace=NAMESPACE)
                 hosts[host.nodes.remote().future()] = host, nodes  # `ray.get` would warn in an async actor
-    answered = wait(hosts, HOST_SECONDS).done
-    found: dict[Key, Hosted] = {}
+    answered = wait(hosts, HOST_TIMEOUT_SECONDS).done
+    hosted: dict[NodeKey, Hosted] = {}
     for answer, (host, nodes) in sorted(hosts.items(), key=lambda item: item[0] in answered):  # responding hosts win
-        known: dict[Key, Vitals | None] = dict.fromkeys(nodes)
+        known: dict[NodeKey, Vitals | None] = dict.fromkeys(nodes)
         with contextlib.suppress(RayError):  # its process has exited, and Ray is restarting it
             if answer in answered:
                 known = answer.result()
-        found |= {key: (host, vitals) for key, vitals in known.items()}
-    return found
+        hosted |= {key: (host, vitals) for key, vitals in known.items()}
+    return hosted
 
 
 def find_nodes(group: str, groups: Groups | None = None) -> dict[NodeId, Any]:

@@ -24,8 +24,8 @@ from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NodeId
 from rayraft.ray.ends import which_ended
 from rayraft.ray.founding import (
-    expect_upgrades,
-    store_founding,
+    mark_upgraded,
+    store_initial_class,
 )
 from rayraft.ray.offers import Offer
 from rayraft.ray.process.backup_source import BackupSource
@@ -44,7 +44,7 @@ Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
 WATCH_SECONDS = 30.0
 PRESENCE_SECONDS = 60.0
-SMALL_STATE = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
+SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
 DIGEST_SECONDS = 120.0  # a forked child may queue for up to `forked.LONGEST_WAIT`
 
 
@@ -58,7 +58,7 @@ def concurrency_groups(links: bool) -> dict[str, int]:
     return {"peer": 24, "client": 64, "watch": 64, "presence": 10}
 
 
-def answered_in(threads: str) -> Callable[[Method], Method]:
+def in_concurrency_group(threads: str) -> Callable[[Method], Method]:
     """Assign a method to one of the `concurrency_groups`."""
 
     def mark(method: Method) -> Method:
@@ -82,7 +82,7 @@ class Node(Lifecycle):
 
     # --- calls from peers ---------------------------------------------------------------------------------------------
 
-    @answered_in("peer")
+    @in_concurrency_group("peer")
     def deliver(self, *parts: bytes) -> bytes:
         """Receive messages from a peer that has no link to this node, and return the messages for that peer."""
         if self._loop is None:
@@ -91,12 +91,12 @@ class Node(Lifecycle):
             return b""
         return self._loop.deliver(join(parts))
 
-    @answered_in("peer")
+    @in_concurrency_group("peer")
     def greet(self, node: NodeId, offer: Offer | None) -> Offer | None:
         """Exchange offers with a peer that has restarted or has lost its link to this node."""
         return self._loop.greeted(node, offer) if self._loop is not None else None
 
-    @answered_in("presence")
+    @in_concurrency_group("presence")
     def presence(self) -> None:
         """Block. Followers keep this call pending, and its failure signals at once that this process has died."""
         if self._loop is not None:
@@ -106,22 +106,22 @@ class Node(Lifecycle):
 
     # --- calls from clients -------------------------------------------------------------------------------------------
 
-    @answered_in("peer")
+    @in_concurrency_group("peer")
     def offer_link(self) -> Offer | None:
         """Return the address and key for opening a link to this process, or None if links are unavailable."""
         return self._loop.offer if self._loop is not None else None
 
-    @answered_in("client")
+    @in_concurrency_group("client")
     def submit(self, *parts: bytes) -> bytes:
         """Handle an encoded batch of commands, and return the encoded reply."""
         return self._ask("submit", join(parts))
 
-    @answered_in("client")
+    @in_concurrency_group("client")
     def query(self, *parts: bytes) -> bytes:
         """Handle an encoded batch of queries, and return the encoded reply."""
         return self._ask("query", join(parts))
 
-    @answered_in("client")
+    @in_concurrency_group("client")
     def order(self, data: bytes) -> bytes:
         """Handle an admin request (`rayraft.replica.administration`), and return the encoded reply."""
         return self._ask("order", data)
@@ -131,7 +131,7 @@ class Node(Lifecycle):
             return reply(Status.FAILED, str(self._error or self._state.value).encode())
         return self._loop.ask(kind, data)
 
-    @answered_in("watch")
+    @in_concurrency_group("watch")
     def watch(self, term: int, leader: NodeId) -> bytes:
         """Wait until the leader or term differs from the caller's, or the membership changes.
 
@@ -139,27 +139,27 @@ class Node(Lifecycle):
         """
         if self._loop is None:
             return View().encode()
-        with self._room_to_wait() as has_room:
-            if not has_room:
+        with self._room_to_wait() as has_slot:
+            if not has_slot:
                 return self._loop.view.encode()
             return self._loop.wait_for_view(term, leader, WATCH_SECONDS).encode()
 
-    @answered_in("watch")
+    @in_concurrency_group("watch")
     def poll(self, data: bytes) -> bytes:
         """Long-poll the event feed (`rayraft.machine.feed`), and return the encoded reply."""
-        with self._room_to_wait() as has_room:
-            return self._ask("watch", data) if has_room else reply(Status.BUSY)
+        with self._room_to_wait() as has_slot:
+            return self._ask("watch", data) if has_slot else reply(Status.BUSY)
 
     @contextlib.contextmanager
     def _room_to_wait(self) -> Iterator[bool]:
         with self._watch_lock:
-            has_room = self._watchers < self._max_watchers
-            self._watchers += has_room
+            has_slot = self._watchers < self._max_watchers
+            self._watchers += has_slot
         try:
-            yield has_room
+            yield has_slot
         finally:
             with self._watch_lock:
-                self._watchers -= has_room
+                self._watchers -= has_slot
 
     # --- admin calls --------------------------------------------------------------------------------------------------
 
@@ -202,8 +202,8 @@ class Node(Lifecycle):
         if stores:
             _check_upgrade_fits(self, len(state))
             machine.dry_run_upgrade(state, packed)
-        store_founding(self._spec.directory, self._spec.machine)
-        expect_upgrades(self._spec.directory)
+        store_initial_class(self._spec.directory, self._spec.machine)
+        mark_upgraded(self._spec.directory)
         self._spec = replace(self._spec, keep_class=True)
         return int(version)
 
@@ -256,7 +256,7 @@ class Node(Lifecycle):
         """Return the events that this node recorded during the last week."""
         return [tuple(event) for event in read_events(self._spec.directory)]  # type: ignore[misc]
 
-    @answered_in("peer")
+    @in_concurrency_group("peer")
     def which_ended(self, processes: Collection[str]) -> dict[str, bool | None]:
         """Return whether each process has exited, or None for a process that did not run on this machine."""
         return which_ended(processes)
@@ -275,11 +275,11 @@ class Node(Lifecycle):
     def take_snapshot(self) -> int:
         """Request a snapshot, and return the lowest index that it can have."""
 
-        def order(replica: Replica) -> int:
+        def request_snapshot(replica: Replica) -> int:
             replica.compaction.order()
             return replica.raft.log.applied
 
-        index: int = self._running().run(order)
+        index: int = self._running().run(request_snapshot)
         return index
 
     def backup_begin(self) -> str:
@@ -312,7 +312,7 @@ def _check_upgrade_fits(node: Node, pickled: int) -> None:
     same time. ``pickled`` is the size of the pickle that this process already holds, or 0 if it has none yet.
     """
     size = state_bytes() - pickled
-    if size < SMALL_STATE:
+    if size < SMALL_STATE_BYTES:
         return
     witnesses = node._identity.witnesses if node._identity is not None else ()
     here = sum(place == node._spec.home and other not in witnesses for other, place in node._places.items())

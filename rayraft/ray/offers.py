@@ -26,7 +26,7 @@ class Offer:
     port: int
     key: bytes
 
-    def accept(
+    def connect(
         self, node: NodeId = NO_NODE, timeout_s: float = CONNECT_SECONDS, *, is_peer: bool = False
     ) -> tuple[socket.socket, int]:
         """Connect to this endpoint, as ``node`` or as a client. Return the socket and the protocol version.

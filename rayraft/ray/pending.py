@@ -17,7 +17,7 @@ from ray.exceptions import GetTimeoutError
 
 from rayraft.ray.context import is_ray_client
 
-OnEnd: TypeAlias = Callable[[Any], None]  # receives the reply or the error
+OnReply: TypeAlias = Callable[[Any], None]  # receives the reply or the error
 
 # After this long, a Ray thread takes over, because a thread that is blocked in Ray cannot react to anything else.
 WAIT_SECONDS = 0.02
@@ -28,7 +28,7 @@ class PendingCall:
 
     __slots__ = ("_on_end", "_reference")
 
-    def __init__(self, reference: Any, on_end: OnEnd) -> None:
+    def __init__(self, reference: Any, on_end: OnReply) -> None:
         self._reference = reference
         self._on_end = on_end
 
@@ -41,7 +41,7 @@ class PendingCall:
             on_end(error)
             return
         if is_ray_client():  # keep its thread free, because ``on_end`` may wait for another reply
-            future.add_done_callback(lambda ended: _answers().put((on_end, ended)))
+            future.add_done_callback(lambda ended: _reply_queue().put((on_end, ended)))
         else:
             future.add_done_callback(lambda ended: on_end(_outcome(ended)))
 
@@ -64,12 +64,12 @@ class PendingCall:
 
 
 @functools.cache
-def _answers() -> SimpleQueue[tuple[OnEnd, Any]]:
+def _reply_queue() -> SimpleQueue[tuple[OnReply, Any]]:
     """Start a thread that handles Ray Client replies, and return its queue.
 
     An executor would reject the replies that arrive during interpreter shutdown, while the process is waiting for them.
     """
-    queue: SimpleQueue[tuple[OnEnd, Any]] = SimpleQueue()
+    queue: SimpleQueue[tuple[OnReply, Any]] = SimpleQueue()
 
     def run() -> None:
         while True:

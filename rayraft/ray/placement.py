@@ -85,7 +85,7 @@ class Machine:
     host: str
     labels: Mapping[str, str]
     ray_nodes: tuple[str, ...]  # Ray node IDs, valid until the next restart
-    leaves: float | None = None  # its wall-clock drain deadline (inf if unknown), or None if it is not draining
+    drain_deadline: float | None = None  # its wall-clock drain deadline (inf if unknown), or None if it is not draining
     is_head: bool = False
     has_gpu: bool = False  # or another accelerator
 
@@ -144,13 +144,13 @@ def machines_of(
     ``leaving`` maps the draining Ray nodes to their deadlines. Raises BadConfiguration if two hosts have the same name,
     because a node bound to that name could start on the wrong disk.
     """
-    found: dict[Place, Machine] = {}
+    machines: dict[Place, Machine] = {}
     for node in ray_nodes:
         if not node["Alive"]:
             continue
         address, host, labels = node["NodeManagerAddress"], node["NodeManagerHostname"], node.get("Labels") or {}
         place = Place(label, labels[label]) if label in labels else Place("", address)
-        known = found.get(place)
+        known = machines.get(place)
         if known is not None and known.address != address and known.host != host:
             raise BadConfiguration(
                 f"two machines have the label {label}={place.value}: {known.host} ({known.address}) and {host} "
@@ -158,15 +158,15 @@ def machines_of(
                 "label"
             )
         ids = (*(known.ray_nodes if known is not None else ()), node["NodeID"])
-        leaves = max(leaving[each] for each in ids) if leaving.keys() >= set(ids) else None
+        drain_deadline = max(leaving[each] for each in ids) if leaving.keys() >= set(ids) else None
         resources = node.get("Resources") or {}
         is_head = HEAD_RESOURCE in resources or (known is not None and known.is_head)
         has_gpu = bool(resources.get("GPU")) or ACCELERATOR_LABEL in labels or (known is not None and known.has_gpu)
-        found[place] = Machine(place, address, host, labels, ids, leaves, is_head, has_gpu)
-    return sorted(found.values(), key=lambda machine: machine.name)
+        machines[place] = Machine(place, address, host, labels, ids, drain_deadline, is_head, has_gpu)
+    return sorted(machines.values(), key=lambda machine: machine.name)
 
 
-def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
+def eligible_machines(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
     """Return the ``machines`` that the placement allows, in the order that it lists them.
 
     Draining machines are excluded, because Ray would not start a node on them.
@@ -174,8 +174,8 @@ def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
     fitting = [
         machine
         for machine in machines
-        if machine.leaves is None
-        and all(_selects(selector, machine.labels.get(key)) for key, selector in rules.where.items())
+        if machine.drain_deadline is None
+        and all(_selector_matches(selector, machine.labels.get(key)) for key, selector in rules.where.items())
     ]
     if not rules.machines:
         return fitting
@@ -187,15 +187,15 @@ def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
 def free_machines(machines: Iterable[Machine], rules: Placement, homes: Iterable[Place]) -> list[Machine]:
     """Return the eligible machines that can take another node, given existing nodes at ``homes``."""
     homes = [] if rules.allow_colocated else list(homes)
-    return [machine for machine in eligible(machines, rules) if not any(map(machine.is_at, homes))]
+    return [machine for machine in eligible_machines(machines, rules) if not any(map(machine.is_at, homes))]
 
 
-def preferred(machines: Iterable[Machine], rules: Placement, size: int) -> list[Machine]:
+def preferred_machines(machines: Iterable[Machine], rules: Placement, size: int) -> list[Machine]:
     """Return the eligible machines that an object's shards should share, if each shard has ``size`` nodes.
 
     A costlier machine is included only if there are too few others, or if it is the cheapest in a required zone.
     """
-    candidates = eligible(machines, rules)
+    candidates = eligible_machines(machines, rules)
     if rules.machines or len(candidates) <= size:
         return candidates
     limit = sorted(machine.cost for machine in candidates)[size - 1]
@@ -219,7 +219,7 @@ def label_selector(rules: Placement, machines: Iterable[Machine]) -> dict[str, s
     }
 
 
-def _selects(selector: str, value: str | None) -> bool:
+def _selector_matches(selector: str, value: str | None) -> bool:
     negated, values = _parse(selector)
     return (value in values) is not negated
 
@@ -251,10 +251,10 @@ def plan(
     lists machines that cannot be chosen but provide the zones of ``homes``.
     """
     machines = list(machines)
-    candidates = eligible(machines, rules)
+    candidates = eligible_machines(machines, rules)
     number = group.partition("#")[2]
     if number and candidates:
-        pool = preferred(machines, rules, len(nodes) + len(homes))
+        pool = preferred_machines(machines, rules, len(nodes) + len(homes))
         first = int(number) * len(nodes) % len(pool)
         candidates = [*pool[first:], *pool[:first], *(machine for machine in candidates if machine not in pool)]
     else:
@@ -275,7 +275,7 @@ def plan(
     for node in nodes:
         free = [machine for machine in candidates if rules.allow_colocated or not load[machine.place]]
         if not free:
-            raise _not_enough(group, len(nodes), candidates, machines, rules, homes)
+            raise _not_enough_machines_error(group, len(nodes), candidates, machines, rules, homes)
         best = min(free, key=rank)
         load[best.place] += 1
         zones[best.zone] += bool(best.zone)
@@ -295,17 +295,17 @@ def majority_zone(voters: Collection[NodeId], zones: Mapping[NodeId, str]) -> st
     return next((zone for zone, count in counts.items() if 2 * count >= len(voters) > 1), "")
 
 
-def leaders_apart(places: Mapping[int, Mapping[NodeId, Place]]) -> dict[int, NodeId]:
+def choose_leaders(places: Mapping[int, Mapping[NodeId, Place]]) -> dict[int, NodeId]:
     """Choose a leader for each shard, balancing the number of leaders per machine."""
     led: Counter[Place] = Counter()
-    found: dict[int, NodeId] = {}
+    leaders: dict[int, NodeId] = {}
     for group, homes in places.items():
-        found[group] = min(homes, key=lambda node: (led[homes[node]], node))
-        led[homes[found[group]]] += 1
-    return found
+        leaders[group] = min(homes, key=lambda node: (led[homes[node]], node))
+        led[homes[leaders[group]]] += 1
+    return leaders
 
 
-def evening_out(
+def rebalancing_moves(
     places: Mapping[int, Mapping[NodeId, Place]],
     machines: Sequence[Place],
     zones: Mapping[Place, str] = MappingProxyType({}),
@@ -338,18 +338,18 @@ def evening_out(
             for node, place in sorted(nodes.items())
             if place == source and target not in nodes.values() and keeps_zones(nodes, source, target)
         )
-        if (found := next(moves, None)) is None:
+        if (move := next(moves, None)) is None:
             return
-        group, node, target = found
+        group, node, target = move
         load[homes[group][node]] -= 1
         load[target] += 1
         homes[group][node] = target
-        yield found
+        yield move
 
 
-def _not_enough(
+def _not_enough_machines_error(
     group: str,
-    wanted: int,
+    needed: int,
     candidates: Sequence[Machine],
     up: Sequence[Machine],
     rules: Placement,
@@ -358,16 +358,16 @@ def _not_enough(
     fitting = " that placement allows" if rules.machines or rules.where else ""
     names = ", ".join(machine.name for machine in candidates) or "none"
     used = f", of which its existing nodes use {', '.join(sorted(map(str, set(homes.values()))))}" if homes else ""
-    what = f"{wanted} more" if homes else f"{wanted}"
+    what = f"{needed} more" if homes else f"{needed}"
     if not candidates:
-        there = ", ".join(f"{each.name}{' (draining)' * (each.leaves is not None)}" for each in up) or "none"
+        there = ", ".join(f"{each.name}{' (draining)' * (each.drain_deadline is not None)}" for each in up) or "none"
         return NotEnoughMachines(
             f"group {group!r} found no machine{fitting} (machines: {there}). Name machines by label, address or "
             "hostname. `ray status` shows which are up"
         )
     first = "shut the group down and " if homes else ""
     return NotEnoughMachines(
-        f"group {group!r} needs {what} machine{'s' if wanted > 1 else ''}, one per node, but this Ray cluster has "
+        f"group {group!r} needs {what} machine{'s' if needed > 1 else ''}, one per node, but this Ray cluster has "
         f"{len(candidates)}{fitting} ({names}){used}. Add machines with `ray start`, request fewer nodes, or "
         f"{first}start it with allow_colocated=True to let nodes share a machine (losing that machine then costs "
         "several votes)"

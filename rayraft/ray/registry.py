@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rayraft.raft.types import NodeId
-from rayraft.ray.names import NAMESPACE, whole_of
+from rayraft.ray.names import NAMESPACE, object_name_of
 from rayraft.ray.placement import Machine, Place
 from rayraft.ray.spec import NodeSpec
 from rayraft.versions import between_versions
@@ -57,7 +57,9 @@ def find_record(group: str, data_dir: str = "") -> GroupRecord | None:
 
 def forget_records(name: str) -> int:
     """Delete the records of the object ``name`` and its shards, and return how many were deleted."""
-    keys = [key for key in _store("list", name.encode()) or () if whole_of(key.decode().partition(":")[0]) == name]
+    keys = [
+        key for key in _store("list", name.encode()) or () if object_name_of(key.decode().partition(":")[0]) == name
+    ]
     for key in keys:
         _store("del", key)
     return len(keys)

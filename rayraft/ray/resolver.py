@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 log = logging.getLogger("rayraft")
-FIRST_BACKOFF, LONGEST_BACKOFF = 0.1, 5.0  # seconds between lookups while calls keep failing
+INITIAL_BACKOFF, MAX_BACKOFF = 0.1, 5.0  # seconds between lookups while calls keep failing
 
 
 class ActorResolver:
@@ -25,7 +25,7 @@ class ActorResolver:
         self._find, self._on_change = find, on_change
         self._lock = threading.Lock()
         self._running = self._requested = False
-        self._next_lookup, self._backoff = 0.0, FIRST_BACKOFF
+        self._next_lookup, self._backoff = 0.0, INITIAL_BACKOFF
 
     def update(self, handle: Any) -> None:
         """Use ``handle`` from now on."""
@@ -33,19 +33,19 @@ class ActorResolver:
         if previous != handle:
             self._on_change()
 
-    def suspect(self) -> None:
+    def on_call_failed(self) -> None:
         """Look up the actor after a failed call, with exponential backoff."""
         now = time.monotonic()
         if now < self._next_lookup:
             return
-        if now > self._next_lookup + LONGEST_BACKOFF:  # a new series of failures
-            self._backoff = FIRST_BACKOFF
-        self._next_lookup, self._backoff = now + self._backoff, min(2 * self._backoff, LONGEST_BACKOFF)
+        if now > self._next_lookup + MAX_BACKOFF:  # a new series of failures
+            self._backoff = INITIAL_BACKOFF
+        self._next_lookup, self._backoff = now + self._backoff, min(2 * self._backoff, MAX_BACKOFF)
         self._request()
 
     def refresh(self) -> None:
         """Look up the actor immediately, because it is known to have a new process."""
-        self._next_lookup, self._backoff = 0.0, FIRST_BACKOFF
+        self._next_lookup, self._backoff = 0.0, INITIAL_BACKOFF
         self._request()
 
     def _request(self) -> None:

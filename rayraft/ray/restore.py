@@ -15,7 +15,7 @@ from rayraft.machine.parting import check_reshardable
 from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.names import is_shard, number_of
+from rayraft.ray.names import is_shard, shard_number_of
 from rayraft.ray.operate.actors import failures, gather, listed
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.start_options import check_arguments
@@ -26,14 +26,14 @@ from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.backups import backup_files, only_one_shard, verify_complete
 from rayraft.ray.spread.cluster import check_routes
-from rayraft.ray.starting import bring_up
+from rayraft.ray.starting import start_object
 from rayraft.spread.resharding import stored
 from rayraft.storage.backup import BackupHeader, open_backup
 
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
-_AGAIN = "empty the new group's directories on every machine, and restore the backup again"
+_RETRY_ADVICE = "empty the new group's directories on every machine, and restore the backup again"
 
 
 def restore(
@@ -71,25 +71,25 @@ def restore(
     path = Path(path).expanduser()
     headers = verify_complete(path)
     files, (header, *_) = list(headers), headers.values()
-    spread = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
+    sharded = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
     if machine is None:
-        machine, args, kwargs = _class_in(header, path)
+        machine, args, kwargs = _class_from_backup(header, path)
     machine = plain_class(machine)
     voters = tuple(range(1, nodes + 1))
     configuration = Configuration(voters=voters, witnesses=voters[nodes - witnesses :])
 
     def plant(cluster: Cluster) -> None:
-        _plant(cluster, files[number_of(cluster.name)], configuration)
+        _seed_nodes(cluster, files[shard_number_of(cluster.name)], configuration)
 
-    if spread:
+    if sharded:
         check_routes(machine, len(files) if shards is None else shards)
     if shards not in (None, len(files)):
         check_reshardable(machine)
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, plant=plant)
-    handle = bring_up(options, len(files) if spread else None)
-    if not spread and is_shard(header.group):
+    handle = start_object(options, len(files) if sharded else None)
+    if not sharded and is_shard(header.group):
         with deadline(start_timeout_s):
             _require_all_keys(handle.cluster, path, header)
     if shards not in (None, len(files)):
@@ -103,13 +103,13 @@ def _require_all_keys(cluster: Cluster, path: Path, header: BackupHeader) -> Non
     If the file was renamed, only the state reveals this.
     """
     leader = cluster.leader()
-    part, _ = _answers(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]
+    part, _ = _gather_or_raise(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]
     if part and len(stored(part.get("table", b""), part["of"]).joined) > 1:
         cluster.shutdown()
         raise DamagedBackup(f"{only_one_shard(path, header)}, after emptying the new group's directories")
 
 
-def _class_in(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:
+def _class_from_backup(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:
     try:
         cls, args, kwargs = cloudpickle.loads(header.machine)
     except Exception as error:
@@ -121,28 +121,28 @@ def _class_in(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Ma
     return cls, args, kwargs
 
 
-def _plant(cluster: Cluster, path: Path, configuration: Configuration) -> None:
+def _seed_nodes(cluster: Cluster, path: Path, configuration: Configuration) -> None:
     """Stream the backup to all nodes in parallel, chunk by chunk."""
     with open_backup(path) as (header, file):
         meta, offset = SnapshotMeta(header.index, header.term, configuration), 0
         while data := file.read(CHUNK_BYTES):
             calls = {node: cluster.actor(node).plant.remote(meta, offset, data) for node in full_members(configuration)}
             offset += len(data)
-            for node, held in _answers(cluster, calls).items():
+            for node, held in _gather_or_raise(cluster, calls).items():
                 if held != offset:
                     raise StorageError(
-                        f"node {node} stored {held} bytes of the backup, but {offset} were sent: {_AGAIN}"
+                        f"node {node} stored {held} bytes of the backup, but {offset} were sent: {_RETRY_ADVICE}"
                     )
     calls = {node: cluster.actor(node).planted.remote(meta) for node in cluster.nodes}
-    for node, report in _answers(cluster, calls).items():
+    for node, report in _gather_or_raise(cluster, calls).items():
         if not isinstance(report, NodeReport):
-            raise StorageError(f"node {node} could not store the backup ({report}): {_AGAIN}")
+            raise StorageError(f"node {node} could not store the backup ({report}): {_RETRY_ADVICE}")
         if report.error is not None:
             raise report.error
 
 
-def _answers(cluster: Cluster, calls: Mapping[NodeId, Any]) -> dict[NodeId, Any]:
+def _gather_or_raise(cluster: Cluster, calls: Mapping[NodeId, Any]) -> dict[NodeId, Any]:
     answers = gather(calls)
     if failed := failures(answers):
-        raise NoQuorum(f"{cluster.name!r} could not be restored ({listed(failed)}): {_AGAIN}")
+        raise NoQuorum(f"{cluster.name!r} could not be restored ({listed(failed)}): {_RETRY_ADVICE}")
     return answers

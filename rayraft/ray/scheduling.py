@@ -16,16 +16,16 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from rayraft.errors import NoSuchGroup
 from rayraft.ray.names import find_nodes
 from rayraft.ray.operate.actors import gather
-from rayraft.ray.placement import ANYWHERE, HEAD_RESOURCE, Place, Placement, eligible, label_selector
+from rayraft.ray.placement import ANYWHERE, HEAD_RESOURCE, Place, Placement, eligible_machines, label_selector
 from rayraft.ray.registry import find_record
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import alive_machines
-from rayraft.ray.surveying import survey
+from rayraft.ray.survey_tasks import survey
 
-ANSWER_SECONDS = 5.0
+REPLY_TIMEOUT_SECONDS = 5.0
 
 
-def beside_nodes(group: str, index: int = 0) -> dict[str, Any]:
+def colocation_options(group: str, index: int = 0) -> dict[str, Any]:
     """Return Ray options that start an actor or task on a node's machine, within the group's placement.
 
     Consecutive values of ``index`` choose different machines. If the machine is lost, Ray restarts an actor on any
@@ -33,7 +33,7 @@ def beside_nodes(group: str, index: int = 0) -> dict[str, Any]:
     """
     rules, homes = placement_of_group(group)
     machines = alive_machines(rules.label)
-    allowed = eligible(machines, rules)
+    allowed = eligible_machines(machines, rules)
     hosts = [machine for machine in allowed if any(map(machine.is_at, homes))] or allowed
     options: dict[str, Any] = {"scheduling_strategy": "DEFAULT"}
     if hosts:
@@ -52,9 +52,9 @@ def supervisor_options(group: str) -> dict[str, Any]:
     rules, _ = placement_of_group(group)
     if not rules.where and not rules.machines:
         heads = [machine for machine in alive_machines(rules.label) if machine.is_head]
-        if survey(os.devnull, heads, ANSWER_SECONDS, strict=False).answers:  # rayraft is installed there
+        if survey(os.devnull, heads, REPLY_TIMEOUT_SECONDS, strict=False).answers:  # rayraft is installed there
             return {"resources": {HEAD_RESOURCE: 0.0001}, "scheduling_strategy": "DEFAULT"}
-    return beside_nodes(group)
+    return colocation_options(group)
 
 
 def is_misplaced(groups: Iterable[str]) -> bool:
@@ -64,7 +64,9 @@ def is_misplaced(groups: Iterable[str]) -> bool:
         return False
     placements = [placement_of_group(group) for group in groups]
     rules, homes = placements[0][0], {home for _, homes in placements for home in homes}
-    hosts = [machine for machine in eligible(alive_machines(rules.label), rules) if any(map(machine.is_at, homes))]
+    hosts = [
+        machine for machine in eligible_machines(alive_machines(rules.label), rules) if any(map(machine.is_at, homes))
+    ]
     return bool(hosts) and not any(context.get_node_id() in machine.ray_nodes for machine in hosts)
 
 
@@ -73,7 +75,9 @@ def placement_of_group(group: str) -> tuple[Placement, Collection[Place]]:
     if (record := find_record(group)) is not None:
         return record.template.placement, record.places.values()
     with contextlib.suppress(NoSuchGroup):
-        answers = gather({node: actor.spec.remote() for node, actor in find_nodes(group).items()}, ANSWER_SECONDS)
+        answers = gather(
+            {node: actor.spec.remote() for node, actor in find_nodes(group).items()}, REPLY_TIMEOUT_SECONDS
+        )
         if specs := [spec for spec in answers.values() if isinstance(spec, NodeSpec)]:
             return specs[0].placement, [spec.home for spec in specs]
     return ANYWHERE, ()

@@ -12,8 +12,8 @@ from typing import Any
 import ray
 
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError
-from rayraft.ray.context import check_reachable, is_ray_client, refuse_a_fork, was_connected
-from rayraft.ray.embedding import connecting, init_ray, keeping_variables
+from rayraft.ray.context import check_not_forked, check_reachable, is_ray_client, was_connected
+from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
 from rayraft.ray.ground import SESSION
 from rayraft.ray.operate.actors import QUICK_DEATHS
 
@@ -39,7 +39,7 @@ def ray_session(
         yield
         return
     address = address or os.environ.get("RAY_ADDRESS") or ("local" if local else "auto")
-    with keeping_variables([*QUICK_DEATHS, "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "RAY_USAGE_STATS_ENABLED"]):
+    with preserve_env_vars([*QUICK_DEATHS, "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "RAY_USAGE_STATS_ENABLED"]):
         _begin_session(address, local, runtime_env)
         try:
             yield
@@ -70,10 +70,10 @@ def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None
         ) from error
 
 
-def find_ray(group: str) -> None:
+def connect_to_ray(group: str) -> None:
     """Connect to an existing Ray cluster, since a new one would not have ``group``. Raises NoSuchGroup."""
-    refuse_a_fork()
-    with connecting:
+    check_not_forked()
+    with connect_lock:
         if not is_connected():
             _connect_to_running(group)
     ensure_ray()
@@ -105,11 +105,11 @@ def use_parents_cluster(address: str) -> None:
     _parents_address = address
 
 
-def find_ray_for_handle(group: str) -> None:
+def connect_to_ray_for_handle(group: str) -> None:
     """Connect to Ray for a passed handle, unless this process has already disconnected. Raises ClientClosed."""
     if not was_connected() and not is_connected():
         try:
-            find_ray(group)
+            connect_to_ray(group)
         except NoSuchGroup as error:
             raise ClientClosed(str(error)) from None
 
@@ -119,7 +119,7 @@ def is_connected() -> bool:
     return bool(ray.is_initialized()) or is_ray_client()
 
 
-def is_own_ray() -> bool:
+def owns_ray_cluster() -> bool:
     """Return whether this process started its own single-machine Ray cluster.
 
     The name of a Ray session ends with the PID of the process that started it.
@@ -135,13 +135,13 @@ def session_name() -> str:
 
 def ensure_ray() -> None:
     """Connect to Ray if not yet connected: at RAY_ADDRESS, to a cluster on this machine, or to a new one."""
-    refuse_a_fork()
+    check_not_forked()
     if is_ray_client():
         log.warning(
             "this driver is connected through Ray Client (ray://), which is limited to about 500 calls per second. "
             "Run code that sends many commands as a Ray task or actor"
         )
         return
-    with connecting:
+    with connect_lock:
         if not ray.is_initialized():
             init_ray(log_to_driver=True)

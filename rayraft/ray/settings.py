@@ -15,10 +15,10 @@ from rayraft.versions import stored_with
 
 MAX_NODES = 9
 IDLE_TIMEOUTS = 5  # a group counts as idle after this many election timeouts without work
-SIZES = range(1, MAX_NODES + 1, 2)  # the valid numbers of voters
+GROUP_SIZES = range(1, MAX_NODES + 1, 2)  # the valid numbers of voters
 
 
-def bad_size(nodes: object) -> BadConfiguration:
+def bad_size_error(nodes: object) -> BadConfiguration:
     even = ": an even number adds no fault tolerance" if isinstance(nodes, int) and nodes % 2 == 0 else ""
     return BadConfiguration(f"nodes must be 1, 3, 5, 7 or 9, not {nodes!r}{even}")
 

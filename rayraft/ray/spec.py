@@ -39,7 +39,7 @@ class Vitals(NamedTuple):
     well: bool  # healthy and, if it is the leader, in contact with all followers
 
 
-def why_silent(error: Exception) -> str:
+def explain_no_reply(error: Exception) -> str:
     """Explain to an operator why a node did not report."""
     if isinstance(error, TimeoutError):
         return f"{error}: check that its machine is up and reachable"

@@ -16,7 +16,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
-from rayraft.ray.cluster import Origin, end_supervisor
+from rayraft.ray.cluster import Origin, stop_supervisor
 from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.operate.actors import side_by_side
@@ -27,7 +27,7 @@ from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.operate.start_options import StartOptions, check_arguments
 from rayraft.ray.operate.start_plan import in_use, is_whole, survey_when_ready
 from rayraft.ray.placement import PlacementLike, placement_of
-from rayraft.ray.session import ensure_ray, is_own_ray
+from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
 from rayraft.ray.spread.cluster import check_routes, handle_of_all, lead_apart
 from rayraft.ray.supervisor import ensure_supervisor
@@ -106,33 +106,33 @@ def start(
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)
-    return cast("Instance", bring_up(options, shards))
+    return cast("Instance", start_object(options, shards))
 
 
-def bring_up(options: StartOptions, shards: int | None) -> Handle:
+def start_object(options: StartOptions, shards: int | None) -> Handle:
     """Implement `start` for validated options."""
     for warning in (class_state_warning(options.cls), determinism_warning(options.cls)):
         if warning:
             warn_once(warning, warning)
     ensure_ray()
     rules = options.template.placement
-    if not (rules.allow_colocated or rules.where or rules.machines) and is_own_ray():  # there is only one machine
+    if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
     running = list_groups()
-    there = 1 + max(shards_in(running, options.name), default=-1)
+    existing = 1 + max(shards_in(running, options.name), default=-1)
     if options.name in running:
         if shards is not None:
             raise is_whole(options.name)
         return _start_group(options)
-    if shards is None and not there:
+    if shards is None and not existing:
         with deadline(options.start_timeout_s):
             disks = survey_when_ready(options)
             if not disks.shards:
                 return _start_group(options, launch([options], [disks]).get(options.name))
         if options.plant is not None:
             raise in_use(options.data_dir)
-        there = disks.shards
-    return _start_spread(options, shards, there)
+        existing = disks.shards
+    return _start_sharded(options, shards, existing)
 
 
 def _start_group(options: StartOptions, launched: Launch | None = None) -> Handle:
@@ -145,29 +145,29 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
                     f"{options.name!r} did not start within {options.start_timeout_s:g} s because other clients keep "
                     "starting and stopping it. Check `rayraft list` and try again"
                 )
-        rest = max(seconds_left(), GRACE_SECONDS)
-    with own_deadline(rest):
+        remaining = max(seconds_left(), GRACE_SECONDS)
+    with own_deadline(remaining):
         if options.supervise:
             ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
-        found = cluster.found
-        assert found is not None
-        log.log(logging.WARNING if found.lost else logging.INFO, "%r: %s", cluster.name, found)
-        if found.origin is not Origin.NEW:
-            reconcile_code(cluster, found, options)
+        result = cluster.found
+        assert result is not None
+        log.log(logging.WARNING if result.lost else logging.INFO, "%r: %s", cluster.name, result)
+        if result.origin is not Origin.NEW:
+            reconcile_code(cluster, result, options)
         handle = cluster.handle(options.settings.client, options.timeout_s)
     resume_workers(handle)
     return handle
 
 
-def _start_spread(options: StartOptions, shards: int | None, there: int) -> ShardedHandle:
+def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> ShardedHandle:
     """Start the shards of an object, and return a handle to the whole object.
 
     If ``shards`` is None, keep the existing number, for which ``existing`` is the best estimate. The first shard stores
     the actual number, so it starts before the others. If any shard fails, the shards that were not already running are
     shut down again.
     """
-    name, there = options.name, there if shards is None else shards
-    routes = check_routes(options.cls, there)
+    name, existing = options.name, existing if shards is None else shards
+    routes = check_routes(options.cls, existing)
     launches: dict[str, Launch] = {}
     started: dict[int, Handle] = {}
 
@@ -178,7 +178,7 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
             with deadline(options.start_timeout_s):
                 launches.update(launch(parts))
 
-    def start_part(number: int, of: int) -> int:
+    def start_shard(number: int, of: int) -> int:
         """Start a shard, and return the number of shards at bootstrap."""
         part = options.for_shard(number)
         handle = started[number] = _start_group(part, launches.pop(part.name, None))
@@ -188,8 +188,8 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
         return known
 
     try:
-        create_actors(range(there))
-        of = start_part(0, there)
+        create_actors(range(existing))
+        of = start_shard(0, existing)
         client, _ = started[0]._access.client(options.timeout_s)
         table = stored(client.query(encode_call(ROUTING_TABLE, (), {}), options.timeout_s).result(), of)
         if shards not in (None, table.groups):
@@ -204,7 +204,7 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
             options = replace(options, create=False)
             abort([launches.pop(part) for part in [*launches] if launches[part].plan.is_new])
         create_actors(range(1, len(table.joined)))
-        if wrong := {*side_by_side(lambda number: start_part(number, of), range(1, len(table.joined)))} - {of}:
+        if wrong := {*side_by_side(lambda number: start_shard(number, of), range(1, len(table.joined)))} - {of}:
             raise BadConfiguration(
                 f"{name!r} includes shards of another object, which was bootstrapped with {wrong.pop()} shards"
             )
@@ -216,7 +216,7 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
             if handle.cluster.found.origin is not Origin.RUNNING:
                 handle.cluster.shutdown()
         if not shards_in(list_groups(), name):
-            end_supervisor(name)
+            stop_supervisor(name)
         raise
     finally:
         abort(launches.values())

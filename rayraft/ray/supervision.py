@@ -28,18 +28,18 @@ import msgspec
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, NodeId
 
-STRANGER_SECONDS = 15.0  # time for the operator who removed a node to stop its actor
-HALFWAY_SECONDS = 60.0  # time for an operator to finish a replacement
-ABANDONED_SECONDS = 300.0  # time for an operator to add a newly started node to the group
-MOST_PATIENCE = 64  # the largest multiple of `restart_after` for a node that is killed repeatedly
+REMOVED_GRACE_SECONDS = 15.0  # time for the operator who removed a node to stop its actor
+REPLACEMENT_GRACE_SECONDS = 60.0  # time for an operator to finish a replacement
+JOIN_GRACE_SECONDS = 300.0  # time for an operator to add a newly started node to the group
+MAX_RESTART_BACKOFF_FACTOR = 64  # the largest multiple of `restart_after` for a node that is killed repeatedly
 
 
 class Health(enum.Enum):
-    WELL = "well"
-    LEAVING = "leaving"  # healthy, but its machine is draining
-    AWAY = "away"  # unresponsive or not running; it may come back
+    HEALTHY = "well"
+    DRAINING = "leaving"  # healthy, but its machine is draining
+    DOWN = "away"  # unresponsive or not running; it may come back
     DAMAGED = "damaged"  # its disk is lost or damaged, so it cannot recover on its own
-    GONE = "gone"  # it has no actor, so Ray will not restart it
+    NO_ACTOR = "gone"  # it has no actor, so Ray will not restart it
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,8 +49,8 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     rebuild_after: float | None = 30.0  # for a node whose disk is damaged
     restart_after: float | None = 60.0  # for an unresponsive process
 
-    def patience(self, health: Health) -> float | None:
-        if health is Health.LEAVING:
+    def replacement_delay(self, health: Health) -> float | None:
+        if health is Health.DRAINING:
             return None if self.replace_after is None else 0.0
         return self.rebuild_after if health is Health.DAMAGED else self.replace_after
 
@@ -60,11 +60,15 @@ class Silence:
     """A period in which a node with an actor has responded to neither the supervisor nor a peer. It may be hung."""
 
     since: float  # the start of the period, or the last kill
-    ended: int = 0  # the number of kills since the node last responded
+    kill_count: int = 0  # the number of kills since the node last responded
 
-    def patience(self, rules: Rules) -> float | None:
+    def restart_delay(self, rules: Rules) -> float | None:
         """Return the delay before killing the process. It doubles each time, in case the node is slow to start."""
-        return None if rules.restart_after is None else rules.restart_after * min(2**self.ended, MOST_PATIENCE)
+        return (
+            None
+            if rules.restart_after is None
+            else rules.restart_after * min(2**self.kill_count, MAX_RESTART_BACKOFF_FACTOR)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,32 +76,32 @@ class Member:
     """A member of the group as the supervisor sees it."""
 
     node: NodeId
-    votes: bool
+    is_voter: bool
     health: Health
     since: float  # when its current health was first observed
     machine_up: bool = True
-    room: bool = True  # a machine is free for a replacement
+    has_spare_machine: bool = True  # a machine is free for a replacement
     replaces: NodeId = NO_NODE  # the node that it was started to replace
-    ordered: bool = False  # True if an operator requested the replacement
+    operator_requested: bool = False  # True if an operator requested the replacement
     silence: Silence | None = None
-    leads: bool = False
+    is_leader: bool = False
     may_lead: bool = True  # False for a witness
     can_move: bool = False  # another machine has its disk
     may_move_soon: bool = False  # a machine has yet to report its disks, or the disk is on the head, a last resort
     on_volume: bool = False  # its disk outlives its machine, so a drain is no reason to copy its data
     retired: bool = False  # its disk is marked as removed, because adding it was abandoned
-    trouble: str = ""  # the problem as shown by `rayraft status`; if empty, ``health`` is shown
+    problem: str = ""  # the problem as shown by `rayraft status`; if empty, ``health`` is shown
 
     @property
     def serves(self) -> bool:
-        return self.health in (Health.WELL, Health.LEAVING)
+        return self.health in (Health.HEALTHY, Health.DRAINING)
 
     def __str__(self) -> str:
-        return f"node {self.node} {self.trouble or f'is {self.health.value}'}"
+        return f"node {self.node} {self.problem or f'is {self.health.value}'}"
 
 
 @dataclass(frozen=True, slots=True)
-class Stranger:
+class NonMember:
     """A node actor that is not a member of the group."""
 
     node: NodeId
@@ -111,10 +115,10 @@ class GroupView:
     """The group at one moment, as the supervisor sees it."""
 
     members: tuple[Member, ...]
-    strangers: tuple[Stranger, ...] = ()
-    unmarked: Set[NodeId] = frozenset()  # removed nodes whose disks are not marked yet
-    led: bool = True  # the group has a serving leader
-    changing: bool = False  # a membership change is in progress
+    non_members: tuple[NonMember, ...] = ()
+    unmarked_disks: Set[NodeId] = frozenset()  # removed nodes whose disks are not marked yet
+    has_leader: bool = True  # the group has a serving leader
+    is_reconfiguring: bool = False  # a membership change is in progress
     stuck: bool = False  # the nodes are up but stuck on a poison command, waiting for an operator
 
 
@@ -124,20 +128,20 @@ class GroupView:
 class Action(enum.Enum):
     """The kind of an operation. Each value is the description shown by `rayraft status`."""
 
-    REVIVE = "restarting node {node} on its existing machine and disk"
+    RECREATE_ACTOR = "restarting node {node} on its existing machine and disk"
     MOVE = "moving node {node} to the machine that has its disk"
     RESTART = "killing the unresponsive process of node {node} so that Ray restarts it"
     TRANSFER = "transferring leadership to node {successor} because the machine of node {node} is draining"
-    BEGIN = "starting a new node to replace node {node}"
-    FINISH = "replacing node {node} with node {successor}"
-    WITHDRAW = "removing node {node}, a replacement that is no longer needed or usable"
-    DROP = "removing node {node}, a learner that could not be added"
-    DISMISS = "stopping the actor of node {node}, which is not a member"
+    BEGIN_REPLACEMENT = "starting a new node to replace node {node}"
+    FINISH_REPLACEMENT = "replacing node {node} with node {successor}"
+    WITHDRAW_REPLACEMENT = "removing node {node}, a replacement that is no longer needed or usable"
+    REMOVE_LEARNER = "removing node {node}, a learner that could not be added"
+    STOP_NON_MEMBER = "stopping the actor of node {node}, which is not a member"
     MARK_DISK = "marking the disk of node {node}, which was removed while it was down"
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Operation:
     action: Action
     node: NodeId
     successor: NodeId = NO_NODE
@@ -150,7 +154,7 @@ class Step:
 class Decision:
     """The next operation, if any, and notes for the operator."""
 
-    step: Step | None = None
+    operation: Operation | None = None
     notes: tuple[str, ...] = ()  # why an expected operation is not being run
     about: tuple[NodeId, ...] = ()  # the node that each of the leading notes refers to
 
@@ -159,65 +163,69 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
     """Return the next operation, or the reasons why there is none."""
     for member in view.members:
         if member.can_move and not member.serves:
-            return Decision(Step(Action.MOVE, member.node))
-        if member.health is Health.GONE and member.machine_up:
-            return Decision(Step(Action.REVIVE, member.node))
-        if _hangs(member, rules, now):
-            return Decision(Step(Action.RESTART, member.node))
-    if not view.led and view.stuck:
+            return Decision(Operation(Action.MOVE, member.node))
+        if member.health is Health.NO_ACTOR and member.machine_up:
+            return Decision(Operation(Action.RECREATE_ACTOR, member.node))
+        if _is_hung(member, rules, now):
+            return Decision(Operation(Action.RESTART, member.node))
+    if not view.has_leader and view.stuck:
         return Decision(notes=("the nodes are stuck on a poison command and need an operator's decision",))
-    if not view.led:
+    if not view.has_leader:
         return Decision(
             notes=(
                 "the group has no serving leader, so nothing can be replaced until a majority of the voters is back",
             )
         )
-    if (transfer := _transfer_lead(view)) is not None:
+    if (transfer := _leadership_transfer(view)) is not None:
         return Decision(transfer)
-    for stranger in view.strangers:
-        if now - stranger.since >= _patience_with(stranger):
-            return Decision(Step(Action.DISMISS, stranger.node))
-    if view.unmarked:
-        return Decision(Step(Action.MARK_DISK, min(view.unmarked)))
-    if view.changing:
+    for non_member in view.non_members:
+        if now - non_member.since >= _grace_period(non_member):
+            return Decision(Operation(Action.STOP_NON_MEMBER, non_member.node))
+    if view.unmarked_disks:
+        return Decision(Operation(Action.MARK_DISK, min(view.unmarked_disks)))
+    if view.is_reconfiguring:
         return Decision(notes=("a membership change is in progress",))
     for member in view.members:
-        if member.retired and not member.votes:
-            return Decision(Step(Action.DROP, member.node))
+        if member.retired and not member.is_voter:
+            return Decision(Operation(Action.REMOVE_LEARNER, member.node))
     for member in view.members:
-        if member.can_move and _majority_is_well(view, member.node):
-            return Decision(Step(Action.MOVE, member.node))
-    return _continue_replacement(view, rules, now) or _begin(view, rules, now)
+        if member.can_move and _majority_is_healthy(view, member.node):
+            return Decision(Operation(Action.MOVE, member.node))
+    return _continue_replacement(view, rules, now) or _begin_replacement(view, rules, now)
 
 
-def steps_of(view: GroupView, decision: Decision) -> list[Step]:
+def operations_of(view: GroupView, decision: Decision) -> list[Operation]:
     """Return the operations to run. Nodes that are down move together, because a quorum may need several."""
-    moves = [Step(Action.MOVE, member.node) for member in view.members if member.can_move and not member.serves]
-    return moves if decision.step in moves else [decision.step] if decision.step is not None else []
+    moves = [Operation(Action.MOVE, member.node) for member in view.members if member.can_move and not member.serves]
+    return moves if decision.operation in moves else [decision.operation] if decision.operation is not None else []
 
 
-def _transfer_lead(view: GroupView) -> Step | None:
-    leader = next((member for member in view.members if member.leads and member.health is Health.LEAVING), None)
-    able = [member.node for member in view.members if member.votes and member.may_lead and member.health is Health.WELL]
-    return Step(Action.TRANSFER, leader.node, min(able)) if leader is not None and able else None
+def _leadership_transfer(view: GroupView) -> Operation | None:
+    leader = next((member for member in view.members if member.is_leader and member.health is Health.DRAINING), None)
+    able = [
+        member.node
+        for member in view.members
+        if member.is_voter and member.may_lead and member.health is Health.HEALTHY
+    ]
+    return Operation(Action.TRANSFER, leader.node, min(able)) if leader is not None and able else None
 
 
-def _hangs(member: Member, rules: Rules, now: float) -> bool:
+def _is_hung(member: Member, rules: Rules, now: float) -> bool:
     if member.silence is None or not member.machine_up:
         return False
-    patience = member.silence.patience(rules)
-    return patience is not None and now - member.silence.since >= patience
+    delay = member.silence.restart_delay(rules)
+    return delay is not None and now - member.silence.since >= delay
 
 
-def _is_with_operator(new: Member, now: float) -> bool:
+def _operator_may_be_active(new: Member, now: float) -> bool:
     """Return whether the operator who started the node may still be working on it."""
-    return new.ordered and now - new.since < HALFWAY_SECONDS
+    return new.operator_requested and now - new.since < REPLACEMENT_GRACE_SECONDS
 
 
-def _patience_with(stranger: Stranger) -> float:
-    if stranger.was_member:
-        return STRANGER_SECONDS
-    return HALFWAY_SECONDS if stranger.replaces else ABANDONED_SECONDS
+def _grace_period(non_member: NonMember) -> float:
+    if non_member.was_member:
+        return REMOVED_GRACE_SECONDS
+    return REPLACEMENT_GRACE_SECONDS if non_member.replaces else JOIN_GRACE_SECONDS
 
 
 def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision | None:
@@ -226,62 +234,62 @@ def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision
     claimed: set[NodeId] = set()
     for new in sorted(view.members, key=lambda member: member.node):
         old = members.get(new.replaces)
-        if not new.replaces or (old is None and new.votes):
+        if not new.replaces or (old is None and new.is_voter):
             continue  # the replacement is complete
-        if old is None or (old.health is Health.WELL and not new.ordered) or new.replaces in claimed:
-            return Decision(Step(Action.WITHDRAW, new.node))
+        if old is None or (old.health is Health.HEALTHY and not new.operator_requested) or new.replaces in claimed:
+            return Decision(Operation(Action.WITHDRAW_REPLACEMENT, new.node))
         claimed.add(new.replaces)
     for new in sorted(view.members, key=lambda member: member.node):
         if new.replaces not in claimed:
             continue
         if not new.serves:
-            if now - new.since >= HALFWAY_SECONDS:
-                return Decision(Step(Action.WITHDRAW, new.node))
+            if now - new.since >= REPLACEMENT_GRACE_SECONDS:
+                return Decision(Operation(Action.WITHDRAW_REPLACEMENT, new.node))
             return Decision(notes=(f"node {new.node}, started to replace node {new.replaces}, is not responding",))
-        if not _majority_is_well(view, new.replaces):
-            return Decision(notes=(f"node {new.replaces} cannot be replaced: {_too_few(view)}",))
-        if _is_with_operator(new, now):
+        if not _majority_is_healthy(view, new.replaces):
+            return Decision(notes=(f"node {new.replaces} cannot be replaced: {_too_few_voters_note(view)}",))
+        if _operator_may_be_active(new, now):
             return Decision(notes=(f"an operator is replacing node {new.replaces} with node {new.node}",))
-        return Decision(Step(Action.FINISH, new.replaces, new.node))
+        return Decision(Operation(Action.FINISH_REPLACEMENT, new.replaces, new.node))
     return None
 
 
-def _begin(view: GroupView, rules: Rules, now: float) -> Decision:
+def _begin_replacement(view: GroupView, rules: Rules, now: float) -> Decision:
     """Replace the member that has been unhealthy the longest, if the rules and the quorum allow it."""
     notes, about = [], []
     for member in sorted(view.members, key=lambda member: (member.since, member.node)):
-        waits = member.health is Health.LEAVING and member.on_volume
-        patience = rules.patience(Health.AWAY if waits else member.health)
-        if member.health is Health.WELL:
+        waits = member.health is Health.DRAINING and member.on_volume
+        delay = rules.replacement_delay(Health.DOWN if waits else member.health)
+        if member.health is Health.HEALTHY:
             continue
         about.append(member.node)
-        if patience is None:
+        if delay is None:
             notes.append(f"{member} and will not be replaced, because the settings disable replacement")
-        elif now - member.since < patience:
-            left = patience - (now - member.since)
+        elif now - member.since < delay:
+            left = delay - (now - member.since)
             notes.append(f"{member} and will be replaced in {left:.0f} s")
-        elif not _majority_is_well(view, member.node):
-            notes.append(f"node {member.node} cannot be replaced: {_too_few(view)}")
+        elif not _majority_is_healthy(view, member.node):
+            notes.append(f"node {member.node} cannot be replaced: {_too_few_voters_note(view)}")
         elif member.may_move_soon:
             notes.append(f"{member} and will not be replaced while it may still move to a machine that has its disk")
-        elif not member.room:
+        elif not member.has_spare_machine:
             notes.append(
                 f"{member}, and no machine is free to replace it. Add one, or let nodes share a machine "
                 "(allow_colocated)"
             )
         else:
-            return Decision(Step(Action.BEGIN, member.node), tuple(notes), tuple(about))
+            return Decision(Operation(Action.BEGIN_REPLACEMENT, member.node), tuple(notes), tuple(about))
     return Decision(notes=tuple(notes), about=tuple(about))
 
 
-def _majority_is_well(view: GroupView, without: NodeId) -> bool:
-    voters = [member for member in view.members if member.votes]
+def _majority_is_healthy(view: GroupView, without: NodeId) -> bool:
+    voters = [member for member in view.members if member.is_voter]
     well = [member for member in voters if member.serves and member.node != without]
     return len(well) >= majority(len(voters))
 
 
-def _too_few(view: GroupView) -> str:
-    voters = [member for member in view.members if member.votes]
+def _too_few_voters_note(view: GroupView) -> str:
+    voters = [member for member in view.members if member.is_voter]
     well = sum(member.serves for member in voters)
     return f"only {well} of {len(voters)} voters are healthy, too few to replace a node safely"
 
@@ -301,47 +309,54 @@ class Supervision:
 # --- invariants -------------------------------------------------------------------------------------------------------
 
 
-def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None:
+def check_invariants(view: GroupView, rules: Rules, now: float, decision: Decision) -> None:
     """Verify the module's invariants independently of `decide`. The AssertionError names the violated one."""
-    step = decision.step
-    if step is None:
+    operation = decision.operation
+    if operation is None:
         return
     members = {member.node: member for member in view.members}
-    if step.action is Action.RESTART:
-        hanging = members[step.node]
+    if operation.action is Action.RESTART:
+        hanging = members[operation.node]
         assert hanging.machine_up, "6: its machine is up"
         assert hanging.silence is not None, "6: it is unresponsive"
         assert rules.restart_after is not None, "6: the rules allow it"
         assert now - hanging.silence.since >= rules.restart_after, "6: it was silent for long enough"
-    voters = [member for member in view.members if member.votes]
-    others = [member for member in voters if member.serves and member.node != step.node]
-    if step.action is Action.MOVE:
-        assert members[step.node].can_move, "7: its disk is elsewhere"
-        assert not members[step.node].serves or 2 * len(others) > len(voters), "7: a majority stays"
-    if step.action is Action.DROP:
-        assert members[step.node].retired, "8: it has retired"
-        assert not members[step.node].votes, "8: it is a learner"
-    if step.action in (Action.BEGIN, Action.FINISH, Action.WITHDRAW, Action.DROP):
-        assert view.led, "1: a leader can commit the change"
-        assert not view.changing, "1: one change at a time"
-    if step.action in (Action.BEGIN, Action.FINISH):
-        old = members[step.node]
-        ordered = step.action is Action.FINISH and members[step.successor].ordered
-        assert old.health is not Health.WELL or ordered, "5: a healthy member stays"
+    voters = [member for member in view.members if member.is_voter]
+    others = [member for member in voters if member.serves and member.node != operation.node]
+    if operation.action is Action.MOVE:
+        assert members[operation.node].can_move, "7: its disk is elsewhere"
+        assert not members[operation.node].serves or 2 * len(others) > len(voters), "7: a majority stays"
+    if operation.action is Action.REMOVE_LEARNER:
+        assert members[operation.node].retired, "8: it has retired"
+        assert not members[operation.node].is_voter, "8: it is a learner"
+    if operation.action in (
+        Action.BEGIN_REPLACEMENT,
+        Action.FINISH_REPLACEMENT,
+        Action.WITHDRAW_REPLACEMENT,
+        Action.REMOVE_LEARNER,
+    ):
+        assert view.has_leader, "1: a leader can commit the change"
+        assert not view.is_reconfiguring, "1: one change at a time"
+    if operation.action in (Action.BEGIN_REPLACEMENT, Action.FINISH_REPLACEMENT):
+        old = members[operation.node]
+        ordered = operation.action is Action.FINISH_REPLACEMENT and members[operation.successor].operator_requested
+        assert old.health is not Health.HEALTHY or ordered, "5: a healthy member stays"
         assert 2 * len(others) > len(voters), "2: a majority is healthy"
-    if step.action is Action.BEGIN:
-        patience = rules.rebuild_after if old.health is Health.DAMAGED else rules.replace_after
-        assert patience is not None, "3: the rules allow it"
-        is_urgent = old.health is Health.LEAVING and not old.on_volume
-        assert now - old.since >= patience or is_urgent, "3: it was unhealthy for long enough"
-        assert old.votes or not old.retired, "8: a retired learner is not replaced"
-        assert old.room, "3: a machine is free"
+    if operation.action is Action.BEGIN_REPLACEMENT:
+        delay = rules.rebuild_after if old.health is Health.DAMAGED else rules.replace_after
+        assert delay is not None, "3: the rules allow it"
+        is_urgent = old.health is Health.DRAINING and not old.on_volume
+        assert now - old.since >= delay or is_urgent, "3: it was unhealthy for long enough"
+        assert old.is_voter or not old.retired, "8: a retired learner is not replaced"
+        assert old.has_spare_machine, "3: a machine is free"
         assert not old.can_move, "7: a move comes first"
         assert not old.may_move_soon, "7: the search for its disk comes first"
-        halfway = [m for m in view.members if m.replaces and (m.replaces in members or not m.votes)]
+        halfway = [m for m in view.members if m.replaces and (m.replaces in members or not m.is_voter)]
         assert not halfway, "4: a replacement in progress finishes first"
-    if step.action is Action.FINISH:
-        new = members[step.successor]
-        assert new.replaces == step.node, "4: the new node was started to replace this one"
+    if operation.action is Action.FINISH_REPLACEMENT:
+        new = members[operation.successor]
+        assert new.replaces == operation.node, "4: the new node was started to replace this one"
         assert new.serves, "4: the new node is healthy"
-        assert now - new.since >= HALFWAY_SECONDS or not new.ordered, "5: its operator is not interrupted"
+        assert now - new.since >= REPLACEMENT_GRACE_SECONDS or not new.operator_requested, (
+            "5: its operator is not interrupted"
+        )

@@ -20,76 +20,86 @@ from typing import Any
 import ray
 
 from rayraft.errors import NoQuorum, NoSuchGroup
-from rayraft.ray.autoscaler import SharedRequest
+from rayraft.ray.autoscaler import SharedMachineRequest
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.draining import leaving
 from rayraft.ray.flows import WorkerKeeper
-from rayraft.ray.inspection import Inspection, Knowledge
-from rayraft.ray.names import Groups, find_nodes, find_supervisor, is_shard, list_groups, supervisor_name, whole_of
+from rayraft.ray.names import (
+    Groups,
+    find_nodes,
+    find_supervisor,
+    is_shard,
+    list_groups,
+    object_name_of,
+    supervisor_name,
+)
 from rayraft.ray.operate import rolling
 from rayraft.ray.operate.actors import DETACHED, creating, process_of
 from rayraft.ray.operate.deadlines import poll
 from rayraft.ray.operate.environments import call_in_any, in_group_environment
 from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.reconcile import ReconcilePass, SupervisorCache
 from rayraft.ray.scheduling import is_misplaced, supervisor_options
 from rayraft.ray.spread.balancer import Balancer
-from rayraft.ray.supervision import Decision, Rules, Supervision, decide, steps_of
+from rayraft.ray.supervision import Decision, Rules, Supervision, decide, operations_of
 
 POLL_SECONDS = 2.0  # between passes
 # While the hosts report full health: the check interval, and the longest time without a full pass.
-CALM_SECONDS, LONGEST_CALM = 10.0, 900.0
-MANY_GROUPS = 32  # beyond this, passes slow down to keep a supervisor under a tenth of a core
-GONE_SECONDS = 180.0  # a supervisor exits after its group has been missing this long
-REHOME_SECONDS = 20.0  # between checks for whether only the supervisor keeps its machine alive
-KEPT_STEPS = 100
+IDLE_POLL_SECONDS, MAX_IDLE_SECONDS = 10.0, 900.0
+FULL_RATE_GROUP_LIMIT = 32  # beyond this, passes slow down to keep a supervisor under a tenth of a core
+MISSING_GROUP_TIMEOUT_SECONDS = 180.0  # a supervisor exits after its group has been missing this long
+RELOCATE_CHECK_SECONDS = 20.0  # between checks for whether only the supervisor keeps its machine alive
+OPERATION_HISTORY_SIZE = 100
 
 
-class Listing:
+class GroupListCache:
     """A cached list of the Ray cluster's groups, shared by the group supervisors in this process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._groups = Groups((), {})
-        self._asked = 0.0
+        self._fetched_at = 0.0
         self.machines: frozenset[str] = frozenset()  # live Ray nodes that are not draining
-        self.supervised = 1
-        self.request = SharedRequest()
+        self.supervised_count = 1
+        self.request = SharedMachineRequest()
 
     @property
-    def pause(self) -> float:
+    def poll_interval(self) -> float:
         """The seconds between passes, which grow with the number of supervised groups."""
-        return POLL_SECONDS * max(1.0, self.supervised / MANY_GROUPS)
+        return POLL_SECONDS * max(1.0, self.supervised_count / FULL_RATE_GROUP_LIMIT)
 
     def groups(self, newer_than_s: float = POLL_SECONDS / 2) -> Groups:
         with self._lock:
-            if time.monotonic() - self._asked > newer_than_s:
+            if time.monotonic() - self._fetched_at > newer_than_s:
                 up = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
                 self.machines = frozenset(up - leaving().keys())
-                self._groups, self._asked = list_groups(), time.monotonic()
+                self._groups, self._fetched_at = list_groups(), time.monotonic()
             return self._groups
 
 
 class GroupSupervisor:
     """Supervises one group on its own thread."""
 
-    def __init__(self, group: str, rules: Rules, listing: Listing) -> None:
+    def __init__(self, group: str, rules: Rules, listing: GroupListCache) -> None:
         self._group, self._rules, self._listing = group, rules, listing
-        self._knowledge = Knowledge()
-        self._looks = 0
+        self._cache = SupervisorCache()
+        self._passes = 0
         self._workers = WorkerKeeper(group)
         self._decision = Decision()
-        self._calm_until = 0.0
+        self._skip_until = 0.0
         self._machines: frozenset[str] = frozenset()  # the live Ray nodes at the last pass
         self._error: str | None = None
-        self._steps: deque[str] = deque(maxlen=KEPT_STEPS)
+        self._operations: deque[str] = deque(maxlen=OPERATION_HISTORY_SIZE)
         self._stopped = threading.Event()
-        self.gone_since = float("inf")
+        self.missing_since = float("inf")
         self._thread = threading.Thread(target=self._main, name="rayraft-supervisor", daemon=True)
         self._thread.start()
 
     def status(self) -> Supervision:
         decision = self._decision
-        return Supervision(self._rules, self._looks, decision.notes, list(self._steps), self._error, decision.about)
+        return Supervision(
+            self._rules, self._passes, decision.notes, list(self._operations), self._error, decision.about
+        )
 
     def stop(self) -> None:
         """Start no further operations, and wait for the current one to finish."""
@@ -98,47 +108,47 @@ class GroupSupervisor:
 
     def _main(self) -> None:
         while not self._stopped.is_set():
-            if self._is_calm():
-                self._stopped.wait(CALM_SECONDS)
+            if self._can_skip_pass():
+                self._stopped.wait(IDLE_POLL_SECONDS)
                 continue
             try:
                 groups = self._listing.groups()
-                inspection = Inspection(Cluster(self._group, find_nodes(self._group, groups)), self._knowledge)
+                inspection = ReconcilePass(Cluster(self._group, find_nodes(self._group, groups)), self._cache)
                 if not self._stopped.is_set():
                     self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
                 inspection.request_machines(self._listing.request, self._rules)
-                for step in () if self._stopped.is_set() else steps_of(inspection.view, self._decision):
-                    self._steps.append(f"{time.strftime('%H:%M:%S')} {step}")
-                    inspection.carry_out(step)
+                for operation in () if self._stopped.is_set() else operations_of(inspection.view, self._decision):
+                    self._operations.append(f"{time.strftime('%H:%M:%S')} {operation}")
+                    inspection.execute(operation)
                 self._error = None
-                self.gone_since = float("inf")
+                self.missing_since = float("inf")
                 if self._decision == Decision():  # jitter keeps the groups out of step
-                    self._calm_until = time.monotonic() + random.uniform(LONGEST_CALM / 2, LONGEST_CALM)
+                    self._skip_until = time.monotonic() + random.uniform(MAX_IDLE_SECONDS / 2, MAX_IDLE_SECONDS)
                     self._machines = self._listing.machines
             except NoSuchGroup as error:  # the group is shutting down, or all its actors are lost
                 self._error = str(error)
-                self.gone_since = min(self.gone_since, time.monotonic())
+                self.missing_since = min(self.missing_since, time.monotonic())
             except Exception as error:  # the Ray head is down, or a machine failed mid-operation; retry
                 self._error = f"{type(error).__name__}: {error}"
-            self._looks += 1
-            self._stopped.wait(self._listing.pause)
+            self._passes += 1
+            self._stopped.wait(self._listing.poll_interval)
         self._listing.request.update(self._group)
 
     @property
     def is_idle(self) -> bool:
         """Whether the last pass found nothing to do or to wait for."""
-        return bool(self._looks) and self._decision == Decision() and self._error is None
+        return bool(self._passes) and self._decision == Decision() and self._error is None
 
-    def _is_calm(self) -> bool:
+    def _can_skip_pass(self) -> bool:
         """Return whether this pass can be skipped: the group was healthy recently, and its hosts report no change."""
-        if time.monotonic() >= self._calm_until:
+        if time.monotonic() >= self._skip_until:
             return False
         with contextlib.suppress(Exception):  # the Ray head is down
-            groups = self._listing.groups(CALM_SECONDS / 2)
-            if groups.is_well(self._group) and self._listing.machines == self._machines:
+            groups = self._listing.groups(IDLE_POLL_SECONDS / 2)
+            if groups.is_healthy(self._group) and self._listing.machines == self._machines:
                 return True
-        self._calm_until = 0.0
+        self._skip_until = 0.0
         return False
 
 
@@ -152,9 +162,9 @@ class Supervisor:
         """``name`` is a group name, or the name of a sharded object followed by ``#``."""
         self._name, self._rules = name, rules
         self._supervised: dict[str, GroupSupervisor] = {}
-        self._listing = Listing()
+        self._listing = GroupListCache()
         self._released: set[str] = set()
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
         self._stopped = threading.Event()
         self._balancer = Balancer(name[:-1], rules) if name.endswith("#") else None
         if self._balancer is None:
@@ -171,7 +181,7 @@ class Supervisor:
 
     def follow(self, group: str) -> None:
         """Supervise a group, even one that was passed to `stop` earlier."""
-        with self._changing:
+        with self._lock:
             self._released.discard(group)
             self._watch(group)
 
@@ -179,7 +189,7 @@ class Supervisor:
         """Supervise a group unless it was released. The caller holds ``_lock`` to prevent a race with `stop`."""
         if group not in self._supervised and group not in self._released and not self._stopped.is_set():
             self._supervised[group] = GroupSupervisor(group, self._rules, self._listing)
-            self._listing.supervised = len(self._supervised)
+            self._listing.supervised_count = len(self._supervised)
 
     def stop(self, group: str = "") -> None:
         """Stop supervising one group, or by default all groups, and wait for current operations to finish."""
@@ -187,7 +197,7 @@ class Supervisor:
             self._stopped.set()
             if self._balancer is not None:
                 self._balancer.stop()
-        with self._changing:
+        with self._lock:
             named = [group] if group else list(self._supervised)
             self._released |= set(named)
             stopped = [self._supervised.pop(name) for name in named if name in self._supervised]
@@ -195,20 +205,22 @@ class Supervisor:
             each.stop()
 
     def _main(self) -> None:
-        rehome_at = time.monotonic() + REHOME_SECONDS
+        rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
         while not self._stopped.is_set():
             if time.monotonic() >= rehome_at:
-                rehome_at = time.monotonic() + REHOME_SECONDS
+                rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
                 with contextlib.suppress(Exception):  # retried later
-                    _rehome(dict(self._supervised), self._rules)
+                    _relocate_if_misplaced(dict(self._supervised), self._rules)
             if self._name.endswith("#"):
                 with contextlib.suppress(Exception):  # the Ray head is down
-                    found = [group for group in self._listing.groups(CALM_SECONDS / 2) if group.startswith(self._name)]
-                    with self._changing:
-                        for group in found:
+                    shards = [
+                        group for group in self._listing.groups(IDLE_POLL_SECONDS / 2) if group.startswith(self._name)
+                    ]
+                    with self._lock:
+                        for group in shards:
                             self._watch(group)
-            gone = [each.gone_since for each in list(self._supervised.values())]
-            if gone and time.monotonic() - max(gone) >= GONE_SECONDS:
+            gone = [each.missing_since for each in list(self._supervised.values())]
+            if gone and time.monotonic() - max(gone) >= MISSING_GROUP_TIMEOUT_SECONDS:
                 self._end()
             self._stopped.wait(POLL_SECONDS)
 
@@ -222,7 +234,7 @@ class Supervisor:
 # --- lifecycle --------------------------------------------------------------------------------------------------------
 
 
-def _rehome(supervised: Mapping[str, GroupSupervisor], rules: Rules) -> None:
+def _relocate_if_misplaced(supervised: Mapping[str, GroupSupervisor], rules: Rules) -> None:
     """Ask a node to replace this supervisor if Ray has restarted it on a machine that the group does not use."""
     if supervised and all(each.is_idle for each in supervised.values()) and is_misplaced(supervised.keys()):
         group = min(supervised)
@@ -248,14 +260,16 @@ def create_supervisor(group: str, rules: Rules) -> Any:
     options = {"name": supervisor_name(group), "get_if_exists": True, "max_concurrency": 4}
     options |= DETACHED | supervisor_options(group)
     with creating:
-        return _actor_class().options(**options).remote(f"{whole_of(group)}#" if is_shard(group) else group, rules)
+        return (
+            _actor_class().options(**options).remote(f"{object_name_of(group)}#" if is_shard(group) else group, rules)
+        )
 
 
 def replace_supervisor(group: str, rules: Rules) -> None:
     """Replace the group's supervisor, if it has one, with one in this process's environment. Raises NoQuorum."""
     if (old := find_supervisor(group)) is not None:
         ray.kill(old, no_restart=True)
-        if not any(create_supervisor(group, rules) != old for _ in poll(GONE_SECONDS)):
+        if not any(create_supervisor(group, rules) != old for _ in poll(MISSING_GROUP_TIMEOUT_SECONDS)):
             raise NoQuorum(f"Ray did not stop the old supervisor of {group!r}. Call rayraft.start again")
 
 

@@ -19,9 +19,9 @@ from msgspec.structs import astuple, replace
 from rayraft.errors import StorageError
 from rayraft.raft.types import NodeId
 from rayraft.ray.draining import leaving
-from rayraft.ray.founding import FOUNDING_FILE
-from rayraft.ray.ground import DirectoryUser, Ground, directory_user, ground_of
-from rayraft.ray.names import SHARD_DIRECTORY, whole_of
+from rayraft.ray.founding import INITIAL_CLASS_FILE
+from rayraft.ray.ground import DirectoryUser, Ground, check_storage, directory_user
+from rayraft.ray.names import SHARD_DIRECTORY, object_name_of
 from rayraft.ray.placement import MACHINE_FIELD, Machine, Place, machines_of
 from rayraft.storage.files import make_directory, sync_directory, write_file
 from rayraft.storage.identity import IDENTITY_FILE, Identity, read_identity, retire
@@ -30,7 +30,7 @@ from rayraft.versions import between_versions, pickled_as
 
 _NODE = re.compile(r"node-[1-9][0-9]*")
 _SHARD = re.compile(rf"{SHARD_DIRECTORY}(\d+)")
-PLACES_FILE = "places"  # next to the identity file; the node locations known to this node
+LOCATIONS_FILE = "places"  # next to the identity file; the node locations known to this node
 
 
 @between_versions
@@ -120,14 +120,16 @@ class Survey:
         self.machines = [machine for machine in machines if machine.place in answers]
         self.shards = max((answer.shards for answer in answers.values()), default=0)
         self.in_whole = any(answer.in_whole for answer in answers.values())
-        self.aside = {node: directory for answer in answers.values() for node, directory in answer.aside.items()}
-        there = [(place, found) for place, answer in answers.items() for found in answer.directories]
-        siblings = _missing_siblings(answers, [found for _, found in there])
-        there += [(place, found) for place, found in siblings if not found.copied]
-        self.copies = sorted({found.directory for _, found in siblings if found.copied})  # no node starts on these
-        own = [found.identity for _, found in there if found.identity is not None and not found.strange]
+        self.nonstandard_directories = {
+            node: directory for answer in answers.values() for node, directory in answer.aside.items()
+        }
+        located = [(place, entry) for place, answer in answers.items() for entry in answer.directories]
+        siblings = _missing_siblings(answers, [entry for _, entry in located])
+        located += [(place, entry) for place, entry in siblings if not entry.copied]
+        self.copies = sorted({entry.directory for _, entry in siblings if entry.copied})  # no node starts on these
+        own = [entry.identity for _, entry in located if entry.identity is not None and not entry.strange]
         removed = {identity.disk_id for identity in own if identity.removed}
-        self.disks = [Disk(*astuple(found), place=place, kind=DiskKind.of(found, removed)) for place, found in there]
+        self.disks = [Disk(*astuple(entry), place=place, kind=DiskKind.of(entry, removed)) for place, entry in located]
         highest = {disk.node: disk.kind for disk in sorted(self.disks, key=lambda disk: disk.kind)}
         # The highest kind per node.
         self.best = [disk for disk in self.disks if disk.kind is highest[disk.node] > DiskKind.COPY]
@@ -142,14 +144,14 @@ class Survey:
     def best_of(self, *kinds: DiskKind) -> list[Disk]:
         return [disk for disk in self.best if disk.kind in kinds]
 
-    def used(self) -> set[NodeId]:
+    def used_node_ids(self) -> set[NodeId]:
         """Return every node ID that was ever used, in an identity or in a directory name.
 
         This includes nodes that never became members.
         """
         return {node for disk in self.disks if disk.kind is not DiskKind.EMPTY for node in (disk.node, disk.number)}
 
-    def recorded(self) -> dict[NodeId, Place]:
+    def recorded_locations(self) -> dict[NodeId, Place]:
         """Return each node's location as recorded by most disks. A node that was down may have missed a move."""
         current = [disk for disk in self.disks if disk.kind not in (DiskKind.COPY, DiskKind.REMOVED)]
         votes: Counter[tuple[NodeId, Place]] = Counter()
@@ -162,13 +164,15 @@ def _missing_siblings(
     answers: Mapping[Place, Answer], own: Iterable[NodeDirectory]
 ) -> list[tuple[Place, NodeDirectory]]:
     """Return the sibling directories of the nodes that no machine has among its ``own`` directories."""
-    identities = [found.identity for found in own if found.identity is not None]
+    identities = [directory.identity for directory in own if directory.identity is not None]
     nodes, clusters = {each.node_id for each in identities}, {each.cluster_id for each in identities}
     return [
-        (place, found)
+        (place, directory)
         for place, answer in answers.items()
-        for found in answer.siblings
-        if found.identity and found.node not in nodes and (not clusters or found.identity.cluster_id in clusters)
+        for directory in answer.siblings
+        if directory.identity
+        and directory.node not in nodes
+        and (not clusters or directory.identity.cluster_id in clusters)
     ]
 
 
@@ -182,7 +186,7 @@ def directory_of(data_dir: str, place: Place, node: NodeId) -> str:
     return str(Path(data_dir.replace(MACHINE_FIELD, place.value)) / f"node-{node}")
 
 
-def machine_in(data_dir: str, path: str | Path) -> str | None:
+def machine_name_in(data_dir: str, path: str | Path) -> str | None:
     """Return the machine name that expands ``data_dir`` to ``path``: "" for a plain path, None for no match."""
     first, *rest = map(re.escape, data_dir.split(MACHINE_FIELD))
     match = re.fullmatch(f"{first}(?P<name>[^/]+){'(?P=name)'.join(rest)}" if rest else first, str(path))
@@ -201,21 +205,24 @@ def examine_machine(data_dir: str, machine: str, group: str = "", *, insist: boo
     siblings: list[NodeDirectory] = []
     for name in _other_machines(data_dir, machine) if group else ():
         path = data_dir.replace(MACHINE_FIELD, name)
-        if not _holds(path, whole_of(group)):
+        if not _holds_object(path, object_name_of(group)):
             continue
         other = examine(path)
         answer = replace(answer, shards=max(answer.shards, other.shards), in_whole=answer.in_whole or other.in_whole)
-        for found in other.directories:
-            if found.identity is not None and found.identity.group == group and not found.strange:
-                home = found.places.get(found.node)
-                is_unproven = found.copied is None and (home is None or home.value != name)
-                siblings.append(replace(found, copied=True) if is_unproven else found)
-    real = {os.path.realpath(found.directory): found for found in sorted(siblings, key=_is_link, reverse=True)}
+        for directory in other.directories:
+            if directory.identity is not None and directory.identity.group == group and not directory.strange:
+                home = directory.places.get(directory.node)
+                is_unproven = directory.copied is None and (home is None or home.value != name)
+                siblings.append(replace(directory, copied=True) if is_unproven else directory)
+    real = {
+        os.path.realpath(directory.directory): directory
+        for directory in sorted(siblings, key=_is_symlink, reverse=True)
+    }
     return replace(answer, siblings=list(real.values()))
 
 
-def _is_link(found: NodeDirectory) -> bool:
-    return os.path.islink(found.directory)
+def _is_symlink(directory: NodeDirectory) -> bool:
+    return os.path.islink(directory.directory)
 
 
 def _other_machines(data_dir: str, machine: str) -> Iterator[str]:
@@ -223,17 +230,17 @@ def _other_machines(data_dir: str, machine: str) -> Iterator[str]:
     before, field, after = data_dir.partition(MACHINE_FIELD)
     template = Path(before + field + after.partition("/")[0])
     for entry in sorted(_names_in(template.parent)) if field else ():
-        if (name := machine_in(template.name, entry)) and name != machine:
+        if (name := machine_name_in(template.name, entry)) and name != machine:
             yield name
 
 
-def _holds(data_dir: str, name: str) -> bool:
+def _holds_object(data_dir: str, name: str) -> bool:
     """Return whether ``data_dir``, which may be a shard directory, holds data of the object ``name``."""
     root = Path(data_dir).parent if _SHARD.fullmatch(Path(data_dir).name) else Path(data_dir)
     for directory in [root, *(root / shard for shard in _names_in(root) if _SHARD.fullmatch(shard))]:
         for node in filter(_NODE.fullmatch, _names_in(directory)):
             with contextlib.suppress(StorageError):
-                if (identity := read_identity(directory / node)) is not None and whole_of(identity.group) == name:
+                if (identity := read_identity(directory / node)) is not None and object_name_of(identity.group) == name:
                     return True
     return False
 
@@ -244,15 +251,17 @@ def examine(data_dir: str, *, insist: bool = False) -> Answer:
     With ``insist``, raise PermissionError instead of treating an unreadable directory as missing.
     """
     directories = read_directories(data_dir, insist=insist)
-    used = [found.directory for found in directories if found.identity is not None]
+    used = [directory.directory for directory in directories if directory.identity is not None]
     beside = _names_in(Path(data_dir).parent) if _SHARD.fullmatch(Path(data_dir).name) else []
     shards = [int(match[1]) + 1 for name in _names_in(data_dir) if (match := _SHARD.fullmatch(name))]
     in_whole = any(map(_NODE.fullmatch, beside))
     ground, later = (
-        ground_of(data_dir, used),
+        check_storage(data_dir, used),
         any(_SHARD.fullmatch(name) and name != Path(data_dir).name for name in beside),
     )
-    return Answer(directories, ground, _aside(data_dir), max(shards, default=0), in_whole, other_shards=later)
+    return Answer(
+        directories, ground, _nonstandard_directories(data_dir), max(shards, default=0), in_whole, other_shards=later
+    )
 
 
 def _names_in(directory: str | Path, *, insist: bool = False) -> list[str]:
@@ -272,16 +281,16 @@ def read_directories(data_dir: str, *, insist: bool = False) -> list[NodeDirecto
     entries that its node has acknowledged since.
     """
     numbers = sorted(int(name[5:]) for name in _names_in(data_dir, insist=insist) if _NODE.fullmatch(name))
-    return _each_once([_read_directory(Path(data_dir) / f"node-{number}", number, insist) for number in numbers])
+    return _deduplicate([_read_directory(Path(data_dir) / f"node-{number}", number, insist) for number in numbers])
 
 
-def _aside(data_dir: str) -> dict[NodeId, str]:
-    found = {}
+def _nonstandard_directories(data_dir: str) -> dict[NodeId, str]:
+    directories = {}
     for path in (Path(data_dir) / name for name in sorted(_names_in(data_dir)) if not _NODE.fullmatch(name)):
         with contextlib.suppress(StorageError, OSError):
             if (path / IDENTITY_FILE).exists() and (item := read_identity(path)):
-                found[item.node_id] = str(path)
-    return found
+                directories[item.node_id] = str(path)
+    return directories
 
 
 def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
@@ -301,8 +310,8 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
         directory=str(path),
         identity=identity,
         unclear=unclear,
-        places=read_places(path),
-        keeps_class=(path / FOUNDING_FILE).exists(),
+        places=read_locations(path),
+        keeps_class=(path / INITIAL_CLASS_FILE).exists(),
         file=file,
         holder=directory_user(path) if took_part else None,
         strange=node != number and path.is_symlink(),
@@ -310,10 +319,10 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
     )
 
 
-def _each_once(found: Sequence[NodeDirectory]) -> list[NodeDirectory]:
+def _deduplicate(directories: Sequence[NodeDirectory]) -> list[NodeDirectory]:
     """Deduplicate symlinked directories, preferring the path that is named after the node's ID."""
     same: dict[str, list[NodeDirectory]] = {}
-    for item in found:
+    for item in directories:
         same.setdefault(os.path.realpath(item.directory), []).append(item)
     best = []
     for items in same.values():
@@ -337,10 +346,10 @@ def _retire(directory: str, node: NodeId, cluster_id: str) -> None:
         retire(directory)
 
 
-def read_places(directory: str | Path) -> dict[NodeId, Place]:
+def read_locations(directory: str | Path) -> dict[NodeId, Place]:
     """Return the locations that `write_locations` stored. They are only hints, so ignore a missing or bad file."""
     try:
-        line, _, rest = (Path(directory) / PLACES_FILE).read_bytes().partition(b"\n")
+        line, _, rest = (Path(directory) / LOCATIONS_FILE).read_bytes().partition(b"\n")
         if rest != b"%08x\n" % zlib.crc32(line):
             return {}
         return msgspec.json.decode(line, type=dict[NodeId, Place])
@@ -348,7 +357,7 @@ def read_places(directory: str | Path) -> dict[NodeId, Place]:
         return {}
 
 
-def write_places(directory: str | Path, places: Mapping[NodeId, Place]) -> None:
+def write_locations(directory: str | Path, places: Mapping[NodeId, Place]) -> None:
     """Store the location of each node in the group. Raises OSError."""
     line = msgspec.json.encode(dict(places))
-    write_file(Path(directory) / PLACES_FILE, b"%s\n%08x\n" % (line, zlib.crc32(line)))
+    write_file(Path(directory) / LOCATIONS_FILE, b"%s\n%08x\n" % (line, zlib.crc32(line)))

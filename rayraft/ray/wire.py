@@ -14,7 +14,7 @@ from rayraft.raft.types import AnyMessage
 PROTOCOL_VERSION = 10
 OLDEST_PROTOCOL = 10
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
-MAX_ARGUMENT = 96 << 10
+MAX_INLINE_BYTES = 96 << 10
 
 encode_messages: Callable[[Sequence[AnyMessage]], bytes] = msgspec.msgpack.Encoder().encode
 decode_messages: Callable[[bytes], list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage]).decode
@@ -28,23 +28,23 @@ def check_version(group: str, newest: int, oldest: int, machine: str = "") -> No
     if max(OLDEST_PROTOCOL, oldest) > min(PROTOCOL_VERSION, newest):
         where = f" on {machine}" if machine else ""
         raise WrongVersion(
-            f"the nodes of {group!r}{where} run a version of rayraft with {_span(min(oldest, newest), newest)}, "
+            f"the nodes of {group!r}{where} run a version of rayraft with {_describe_protocols(min(oldest, newest), newest)}, "
             "which is incompatible with the version installed here, with "
-            f"{_span(OLDEST_PROTOCOL, PROTOCOL_VERSION)}. Shut the group down with `rayraft shutdown {group}`, "
+            f"{_describe_protocols(OLDEST_PROTOCOL, PROTOCOL_VERSION)}. Shut the group down with `rayraft shutdown {group}`, "
             "install the same version everywhere, and restart it on its existing directories, which loses no data. "
             "Alternatively, install the group's version here"
         )
 
 
-def _span(oldest: int, newest: int) -> str:
+def _describe_protocols(oldest: int, newest: int) -> str:
     return f"protocol {newest}" if oldest == newest else f"protocols {oldest} to {newest}"
 
 
 def split(data: bytes) -> list[bytes]:
     """Split ``data`` into arguments that are small enough for Ray to inline. `join` reassembles them."""
-    if len(data) <= MAX_ARGUMENT:
+    if len(data) <= MAX_INLINE_BYTES:
         return [data]
-    return [data[start : start + MAX_ARGUMENT] for start in range(0, len(data), MAX_ARGUMENT)]
+    return [data[start : start + MAX_INLINE_BYTES] for start in range(0, len(data), MAX_INLINE_BYTES)]
 
 
 def join(parts: Sequence[bytes]) -> bytes:

@@ -15,7 +15,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import plain_class
-from rayraft.ray.connecting import checked_as
+from rayraft.ray.connecting import check_handle_class
 from rayraft.ray.names import check_group_name
 from rayraft.ray.starting import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint
@@ -107,7 +107,7 @@ class Sandbox:
         """Return a new handle for an object in this sandbox, like `rayraft.connect`. Raises NoSuchGroup."""
         check_timeout(timeout_s)
         cls = None if machine is None else plain_class(machine)
-        return checked_as(cls, self._group(name).connect(timeout_s, config))
+        return check_handle_class(cls, self._group(name).connect(timeout_s, config))
 
     def restart(self, name: str | None = None) -> None:
         """Restart one object's node, or all nodes, from a snapshot. Handles, locks and watches keep working.

@@ -25,16 +25,16 @@ from rayraft.ray.placement import (
     ZONE_LABEL,
     Machine,
     Placement,
-    evening_out,
     label_selector,
     machines_of,
     majority_zone,
     plan,
+    rebalancing_moves,
 )
 from rayraft.ray.registry import GroupRecord, make_record
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.survey import Answer, NodeDirectory, Survey, examine_machine, write_places
+from rayraft.ray.survey import Answer, NodeDirectory, Survey, examine_machine, write_locations
 from rayraft.storage.identity import Identity
 from tests.ray.test_survey import at, decided, founded
 
@@ -85,7 +85,7 @@ def test_ray_s_own_resources_and_labels_say_what_a_machine_is() -> None:
 def test_rebalancing_keeps_each_shard_in_three_zones() -> None:
     zones = {at(name): name[0] for name in ("a1", "b1", "c1", "a2")}
     homes = {shard: {1: at("a1"), 2: at("b1"), 3: at("c1")} for shard in range(6)}
-    for shard, node, place in evening_out(homes, [*zones], zones):
+    for shard, node, place in rebalancing_moves(homes, [*zones], zones):
         homes[shard][node] = place
     assert Counter(names(each)[0] for each in homes.values()) == {"a1": 3, "a2": 3}
     assert all(names(each)[1:] == ["b1", "c1"] for each in homes.values())
@@ -160,8 +160,8 @@ def test_machines_that_have_exchanged_their_volumes_exchange_their_nodes() -> No
 def test_a_disk_that_has_missed_a_move_is_outvoted(tmp_path: Path) -> None:
     for node, home in ((1, "old"), (2, "new"), (3, "new")):
         founded(tmp_path / f"node-{node}", node)
-        write_places(tmp_path / f"node-{node}", {2: at(home)})
-    assert Survey({at("a"): examine_machine(str(tmp_path), "a")}).recorded() == {2: at("new")}
+        write_locations(tmp_path / f"node-{node}", {2: at(home)})
+    assert Survey({at("a"): examine_machine(str(tmp_path), "a")}).recorded_locations() == {2: at("new")}
 
 
 # --- never empty ------------------------------------------------------------------------------------------------------
@@ -233,5 +233,5 @@ def test_an_empty_dir_volume_is_not_permanent(monkeypatch: pytest.MonkeyPatch, t
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "mounts")
     monkeypatch.setattr(ground, "MOUNT_SOURCES", tmp_path / "mountinfo")
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "set by Kubernetes")
-    assert "/scratch is an emptyDir volume" in ground.ground_of("/scratch/kv", []).volatile
-    assert ground.ground_of("/volume/kv", []) == Ground()
+    assert "/scratch is an emptyDir volume" in ground.check_storage("/scratch/kv", []).volatile
+    assert ground.check_storage("/volume/kv", []) == Ground()

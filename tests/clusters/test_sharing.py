@@ -6,19 +6,19 @@ from collections.abc import Sequence
 
 import pytest
 
-from rayraft.ray import surveying
-from rayraft.ray.autoscaler import MachineRequest, SharedRequest
+from rayraft.ray import survey_tasks
+from rayraft.ray.autoscaler import MachineRequest, SharedMachineRequest
 from rayraft.ray.operate import relocation
 from rayraft.ray.operate.relocation import DiskFinder
-from rayraft.ray.surveying import BackgroundSurvey
+from rayraft.ray.survey_tasks import BackgroundSurvey
 from tests.clusters.test_decisions import record
 from tests.ray.test_survey import M1, NOTHING, Workers
 
 
 @pytest.fixture
 def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
-    monkeypatch.setattr(surveying, "POLL_SECONDS", 0.0)
-    monkeypatch.setattr(BackgroundSurvey, "_turns", {})
+    monkeypatch.setattr(survey_tasks, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(BackgroundSurvey, "_latest_tasks", {})
     found = Workers(monkeypatch)
     monkeypatch.setattr(found, "wait", lambda tasks, timeout: Workers.wait(found, tasks, 1, timeout))
     return found
@@ -33,7 +33,7 @@ def test_a_slow_machine_starts_one_worker_for_all_shards_and_is_not_asked_anew(w
 
 
 def test_a_worker_that_hangs_does_not_keep_a_machine_s_turn(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(surveying, "HANG_SECONDS", 0.0)
+    monkeypatch.setattr(survey_tasks, "HANG_SECONDS", 0.0)
     workers.answers, survey = [None, NOTHING], BackgroundSurvey()
     assert [bool(survey.poll("/data", [M1]).answers) for _ in range(3)] == [False, False, True]
     assert workers.cancelled == [0]
@@ -66,9 +66,9 @@ def test_machines_are_asked_for_once_for_each_loss(monkeypatch: pytest.MonkeyPat
         request.count = len(selectors)
         calls.append(request.count)
 
-    monkeypatch.setattr(MachineRequest, "ask", ask)
+    monkeypatch.setattr(MachineRequest, "submit", ask)
     monkeypatch.setattr(MachineRequest, "withdraw", lambda _: calls.append(0))
-    request = SharedRequest()
+    request = SharedMachineRequest()
     for shard in ("kv#0", "kv#1"):
         request.update(shard, {"a"}, [{}])
     request.update("kv#0")

@@ -160,7 +160,7 @@ class Caller:
 
     def __init__(self, loop: RaftLoop) -> None:
         assert loop.offer is not None
-        self.link = Link(loop.offer.accept()[0])
+        self.link = Link(loop.offer.connect()[0])
         self._number = 0
         self._session = int.from_bytes(self._served(encode_open_session(1, 60_000)), "little")
 

@@ -18,7 +18,7 @@ import ray
 
 import rayraft
 from rayraft.client.identity import has_exited
-from rayraft.ray.ends import ask_machines
+from rayraft.ray.ends import query_process_exits
 from tests.ray.support import signal_node, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -244,4 +244,4 @@ def test_the_machine_of_a_process_is_asked(coord: rayraft.Handle) -> None:
     me = rayraft.this_process()
     elsewhere = f"elsewhere/1/{'0' * 12}"
     for nodes in (coord.cluster.nodes, ()):  # without a node there, one of Ray's workers looks
-        assert ask_machines("coord", nodes, [dead, me, elsewhere]) == {dead: True, me: False}
+        assert query_process_exits("coord", nodes, [dead, me, elsewhere]) == {dead: True, me: False}

@@ -20,14 +20,14 @@ from rayraft.machine.code.modules import Source
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from rayraft.ray.founding import (
     CLASS_FILE,
-    check_founding,
-    describe,
-    expect_upgrades,
-    forget_founding,
+    check_initial_class,
+    delete_initial_class,
+    describe_class,
     founding_machine,
-    make_founding,
-    stand_in,
-    store_founding,
+    make_initial_machine,
+    mark_upgraded,
+    store_initial_class,
+    substitute_class,
     with_sources,
 )
 from rayraft.ray.survey import read_directories
@@ -39,7 +39,7 @@ HEAD = """
 import sys
 import cloudpickle
 from rayraft.ray import founding
-from rayraft.ray.founding import founding_machine, store_founding, make_founding
+from rayraft.ray.founding import founding_machine, store_initial_class, make_initial_machine
 from tests.machine.support import run
 from tests.machine.test_upgrade import Purse
 """
@@ -122,9 +122,9 @@ def test_a_class_that_is_not_kept_is_noticed(files: Files) -> None:
 
 def test_nothing_is_kept_before_the_founding(tmp_path: Path) -> None:
     assert founding_machine(str(tmp_path)) is None
-    store_founding(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
+    store_initial_class(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
     assert founding_machine(str(tmp_path)) is not None
-    forget_founding(str(tmp_path))
+    delete_initial_class(str(tmp_path))
     assert founding_machine(str(tmp_path)) is None
 
 
@@ -160,9 +160,9 @@ def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
     monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
     assert not is_python_compatible(kept)
     assert is_python_compatible(with_sources(cloudpickle.dumps((Purse, (), {}))))
-    machine, reason = stand_in(kept, given)
+    machine, reason = substitute_class(kept, given)
     assert is_python_compatible(machine)
-    founded = make_founding(machine)
+    founded = make_initial_machine(machine)
     if runs:
         assert reason == ""
         return
@@ -175,14 +175,14 @@ def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
 def test_where_the_log_begins_after_an_upgrade_the_founding_class_does_not_matter() -> None:
     upgraded = ObjectMachine(Purse)
     run(upgraded, UPGRADE, 0, pack_class(Wallet))
-    founded = make_founding(cloudpickle.dumps((Purse, (), {})))
+    founded = make_initial_machine(cloudpickle.dumps((Purse, (), {})))
     founded.serve_only_upgraded("another Python")
     founded.restore(io.BytesIO(saved(upgraded)))
     assert run(founded, "put", 5) == 5
 
 
 def test_a_damaged_founding_class_is_an_error(tmp_path: Path) -> None:
-    store_founding(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
+    store_initial_class(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
     content = bytearray((tmp_path / CLASS_FILE).read_bytes())
     content[len(content) // 2] ^= 1
     (tmp_path / CLASS_FILE).write_bytes(content)
@@ -190,13 +190,13 @@ def test_a_damaged_founding_class_is_an_error(tmp_path: Path) -> None:
         founding_machine(str(tmp_path))
 
 
-FOUNDED = describe(Purse)
+FOUNDED = describe_class(Purse)
 
 
 def test_nodes_that_kept_no_class_get_that_of_the_others() -> None:
     kept, edited = changed(kept=True), changed(code="edited")
-    assert check_founding("bank", FOUNDED, [kept, FOUNDED])
-    assert not check_founding("bank", edited, [kept, FOUNDED])
+    assert check_initial_class("bank", FOUNDED, [kept, FOUNDED])
+    assert not check_initial_class("bank", edited, [kept, FOUNDED])
 
 
 def changed(**parts: object) -> FoundingClass:
@@ -206,13 +206,13 @@ def changed(**parts: object) -> FoundingClass:
 @pytest.mark.parametrize("other", [changed(name="Wallet"), changed(commands=())])
 def test_another_class_is_not_let_near_a_log(other: FoundingClass) -> None:
     with pytest.raises(BadConfiguration, match=r"bootstrapped with the class Purse .*upgrade\(NewClass\)"):
-        check_founding("bank", other, [FOUNDED])
+        check_initial_class("bank", other, [FOUNDED])
 
 
 def test_a_kept_class_may_have_lost_a_method(caplog: pytest.LogCaptureFixture) -> None:
-    check_founding("bank", changed(commands=()), [changed(kept=True, code="edited")])
+    check_initial_class("bank", changed(commands=()), [changed(kept=True, code="edited")])
     with pytest.raises(BadConfiguration, match=r"Purse .*not Wallet"):
-        check_founding("bank", changed(name="Wallet"), [changed(kept=True)])
+        check_initial_class("bank", changed(name="Wallet"), [changed(kept=True)])
     assert not caplog.text
 
 
@@ -229,7 +229,7 @@ def test_a_kept_class_may_have_lost_a_method(caplog: pytest.LogCaptureFixture) -
 def test_edited_code_is_warned_of_once_where_it_can_be_told(
     founded: list[FoundingClass], warned: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    check_founding("bank", FOUNDED, founded)
+    check_initial_class("bank", FOUNDED, founded)
     assert caplog.text.count("the code of Purse was edited since 'bank' was bootstrapped") == warned
 
 
@@ -240,8 +240,8 @@ def test_what_lies_on_a_disk_tells_which_class_was_founded_and_whether_that_is_k
     (found,) = read_directories(str(tmp_path))
     assert found.identity is not None
     assert (found.identity.founding, found.keeps_class) == (FOUNDED, False)
-    store_founding(directory, cloudpickle.dumps((Purse, (), {})))
+    store_initial_class(directory, cloudpickle.dumps((Purse, (), {})))
     assert not read_directories(str(tmp_path))[0].keeps_class, "`start` may not be given another one yet"
-    expect_upgrades(directory)
+    mark_upgraded(directory)
     assert read_directories(str(tmp_path))[0].keeps_class
     assert founding_machine(directory) is not None

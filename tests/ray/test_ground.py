@@ -13,11 +13,11 @@ import pytest
 from rayraft.ray import ground
 from rayraft.ray.ground import (
     DirectoryUser,
+    check_storage,
     directory_user,
-    ground_of,
-    is_in_job,
-    is_open_to_others,
-    why_volatile,
+    is_in_working_dir,
+    is_writable_by_others,
+    volatility_reason,
 )
 
 SESSION = "tmp/ray/session_2026-01-02_03-04-05_678901_23"
@@ -38,16 +38,16 @@ def test_what_ray_will_delete_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, reason: str
 ) -> None:
     monkeypatch.setattr(ground, "file_system", lambda path: ("ext4", "/"))
-    found = why_volatile(tmp_path / place)
+    found = volatility_reason(tmp_path / place)
     assert reason in found
     assert bool(reason) is bool(found)
-    assert is_in_job(tmp_path / place) is (place.startswith(JOB))
+    assert is_in_working_dir(tmp_path / place) is (place.startswith(JOB))
 
 
 def test_a_link_into_a_passing_folder_is_seen_through(tmp_path: Path) -> None:
     (tmp_path / SESSION).mkdir(parents=True)
     (tmp_path / "data").symlink_to(tmp_path / SESSION)
-    assert "directory of a Ray session" in why_volatile(tmp_path / "data" / "kv")
+    assert "directory of a Ray session" in volatility_reason(tmp_path / "data" / "kv")
 
 
 MOUNTS = """\
@@ -74,15 +74,15 @@ def test_what_ends_with_the_machine_or_its_container_is_named(
 ) -> None:
     (tmp_path / "mounts").write_text(MOUNTS)
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "mounts")
-    assert why_volatile(path).startswith(words)
-    assert bool(words) is bool(why_volatile(path))
+    assert volatility_reason(path).startswith(words)
+    assert bool(words) is bool(volatility_reason(path))
 
 
 def test_what_a_system_without_these_files_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "nothing")
-    assert why_volatile(tmp_path) == ""
+    assert volatility_reason(tmp_path) == ""
     assert directory_user(tmp_path) is None
-    assert not is_open_to_others(tmp_path / "nothing")
+    assert not is_writable_by_others(tmp_path / "nothing")
 
 
 @pytest.mark.parametrize(
@@ -97,22 +97,22 @@ def test_a_directory_to_which_others_can_write(
     With the sticky bit, users can only change their own files.
     """
     monkeypatch.setattr(ground.os, "stat", lambda path: os.stat_result((mode, 0, 0, 0, 5, group, 0, 0, 0, 0)))
-    assert is_open_to_others("data") is is_open
+    assert is_writable_by_others("data") is is_open
 
 
 def test_where_there_are_disks_they_count_and_not_the_folder_above(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of them may be mounted separately."""
-    monkeypatch.setattr(ground, "why_volatile", lambda path: f"{path} passes")
+    monkeypatch.setattr(ground, "volatility_reason", lambda path: f"{path} passes")
     tmp_path.chmod(0o700)
     (tmp_path / "node-1").mkdir(0o700)
     disk = str(tmp_path / "node-1")
-    assert ground_of(str(tmp_path), []).volatile == f"{tmp_path} passes"
-    assert ground_of(str(tmp_path), [disk]).volatile == f"{disk} passes"
-    assert ground_of(str(tmp_path), [disk]).writable == ""
+    assert check_storage(str(tmp_path), []).volatile == f"{tmp_path} passes"
+    assert check_storage(str(tmp_path), [disk]).volatile == f"{disk} passes"
+    assert check_storage(str(tmp_path), [disk]).writable == ""
     (tmp_path / "node-1").chmod(0o777)
-    assert ground_of(str(tmp_path), [disk]).writable == disk
+    assert check_storage(str(tmp_path), [disk]).writable == disk
 
 
 RAYLET = """

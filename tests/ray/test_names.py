@@ -11,7 +11,7 @@ import ray
 
 from rayraft.errors import NoSuchGroup
 from rayraft.ray import names
-from rayraft.ray.names import NAMESPACE, find_nodes, pauses
+from rayraft.ray.names import NAMESPACE, backoff_delays, find_nodes
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def head(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 def test_the_head_is_asked_less_and_less_and_never_by_all_at_once() -> None:
-    waits = [list(islice(pauses(0.05, 2.0), 12)) for _ in range(20)]
+    waits = [list(islice(backoff_delays(0.05, 2.0), 12)) for _ in range(20)]
     for each in waits:
         assert all(
             most / 2 <= pause <= most for pause, most in zip(each, [0.05, 0.1, 0.2, 0.4, 0.8, 1.6], strict=False)

@@ -27,7 +27,7 @@ def homes(handle: rayraft.Handle) -> dict[int, str]:
 def test_too_few_machines_are_refused_before_anything_is_written(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(starting, "is_own_ray", lambda: False)
+    monkeypatch.setattr(starting, "owns_ray_cluster", lambda: False)
     with pytest.raises(rayraft.NotEnoughMachines, match=r"needs 3 machines, .* has 1 .*allow_colocated=True"):
         rayraft.start(Ledger, name="crowd", data_dir=tmp_path / "crowd")
     assert not (tmp_path / "crowd").exists()

@@ -18,16 +18,16 @@ from rayraft.ray.placement import (
     Machine,
     Place,
     Placement,
-    eligible,
-    evening_out,
-    leaders_apart,
+    choose_leaders,
+    eligible_machines,
     machines_of,
     placement_of,
     plan,
+    rebalancing_moves,
 )
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.survey import Answer, NodeDirectory, Survey, read_directories, read_places, write_places
+from rayraft.ray.survey import Answer, NodeDirectory, Survey, read_directories, read_locations, write_locations
 from rayraft.storage.identity import Identity, create_identity
 
 
@@ -58,7 +58,7 @@ def check_plan(
 ) -> None:
     """Check the rules for every plan, independently of how it is made."""
     assert sorted(places) == sorted(nodes)
-    allowed = {found.place for found in eligible(machines, rules)}
+    allowed = {found.place for found in eligible_machines(machines, rules)}
     assert set(places.values()) <= allowed, "a node outside the machines that the placement allows"
     everyone = [*places.values(), *homes.values()]
     if not rules.allow_colocated:
@@ -97,12 +97,12 @@ def test_what_was_bound_to_the_address_is_still_at_home_when_the_machine_got_a_l
     [("x", "ac"), ("!x", "b"), ("in(x, y)", "abc"), ("!in(x,y)", ""), ("z", "")],
 )
 def test_labels_select_machines_as_rays_selectors_do(selector: str, names: str) -> None:
-    assert "".join(found.name for found in eligible(THREE, Placement(where={"zone": selector}))) == names
+    assert "".join(found.name for found in eligible_machines(THREE, Placement(where={"zone": selector}))) == names
 
 
 def test_a_list_names_machines_by_label_address_or_host_and_gives_their_order() -> None:
     rules = placement_of(["host-c", "ip-a", "nobody"])
-    assert [found.name for found in eligible(THREE, rules)] == ["c", "a"]
+    assert [found.name for found in eligible_machines(THREE, rules)] == ["c", "a"]
 
 
 @pytest.mark.parametrize("given", ["m1", [1, 2], {"zone": 1}, 3])
@@ -148,7 +148,7 @@ def test_the_groups_of_one_object_share_the_machines_evenly(machines: int, group
     used = Counter(place for places in homes.values() for place in places.values())
     assert max(used.values()) - min(used.get(one.place, 0) for one in up) <= 1
     assert all(len(set(places.values())) == 3 for places in homes.values()), "a machine has one vote in a group"
-    leaders = leaders_apart(homes)
+    leaders = choose_leaders(homes)
     led = Counter(homes[number][node] for number, node in leaders.items())
     assert max(led.values()) <= -(-groups // machines) + 1
 
@@ -160,7 +160,7 @@ def test_the_groups_of_one_object_share_the_machines_evenly(machines: int, group
 def test_moves_even_the_machines_out(groups: dict[int, list[int]], up: set[int]) -> None:
     homes = {group: {node: at(f"m{place}") for node, place in enumerate(places, 1)} for group, places in groups.items()}
     machines = [at(f"m{number}") for number in sorted(up)]
-    for moves, (group, node, place) in enumerate(evening_out(homes, machines)):
+    for moves, (group, node, place) in enumerate(rebalancing_moves(homes, machines)):
         assert place in machines
         assert place not in homes[group].values(), "a machine has one vote in a group"
         homes[group][node] = place
@@ -186,7 +186,7 @@ def test_every_plan_keeps_the_rules_and_none_is_missed(
     machines: list[Machine], rules: Placement, homes: dict[int, Place], count: int
 ) -> None:
     nodes = list(range(10, 10 + count))
-    candidates = eligible(machines, rules)
+    candidates = eligible_machines(machines, rules)
     free = [item for item in candidates if item.place not in homes.values()]
     try:
         places = plan("g", nodes, machines, rules, homes)
@@ -284,7 +284,7 @@ def test_a_node_that_moves_away_from_its_disk_is_noticed(monkeypatch: pytest.Mon
 
 def test_a_machine_tells_what_it_has(tmp_path: Path) -> None:
     create_identity(tmp_path / "node-1", group="g", cluster_id="c", node_id=1, voters=(1, 2, 3))
-    write_places(tmp_path / "node-1", {2: at("b")})
+    write_locations(tmp_path / "node-1", {2: at("b")})
     (tmp_path / "node-2").mkdir()
     (tmp_path / "node-3").mkdir()
     (tmp_path / "node-3" / "identity").write_bytes(b"rubbish")
@@ -298,9 +298,9 @@ def test_a_machine_tells_what_it_has(tmp_path: Path) -> None:
 
 
 def test_a_record_of_places_that_is_damaged_says_nothing(tmp_path: Path) -> None:
-    write_places(tmp_path, {1: at("a")})
-    assert read_places(tmp_path) == {1: at("a")}
+    write_locations(tmp_path, {1: at("a")})
+    assert read_locations(tmp_path) == {1: at("a")}
     data = bytearray((tmp_path / "places").read_bytes())
     data[3] ^= 1
     (tmp_path / "places").write_bytes(data)
-    assert read_places(tmp_path) == {}
+    assert read_locations(tmp_path) == {}

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from rayraft.ray import resolver
-from rayraft.ray.resolver import LONGEST_BACKOFF, ActorResolver
+from rayraft.ray.resolver import MAX_BACKOFF, ActorResolver
 
 
 def test_the_old_handle_stays_in_use_while_the_head_is_away() -> None:
     head_is_back, changed = threading.Event(), threading.Event()
     actor = ActorResolver(lambda: head_is_back.wait() and "new", changed.set, "old")
-    actor.suspect()
+    actor.on_call_failed()
     assert actor.handle == "old"
     head_is_back.set()
     assert changed.wait(60.0)
@@ -28,8 +28,8 @@ def test_lookups_back_off_while_calls_keep_failing(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(actor, "_request", lambda: lookups.append(clock[0]))
     for tick in range(6000):
         clock[0] = tick / 10
-        actor.suspect()
-    assert 0.9 * 600 / LONGEST_BACKOFF < len(lookups) < 1.1 * 600 / LONGEST_BACKOFF
+        actor.on_call_failed()
+    assert 0.9 * 600 / MAX_BACKOFF < len(lookups) < 1.1 * 600 / MAX_BACKOFF
     lookups.clear()
     actor.refresh()
     assert lookups

@@ -55,7 +55,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[type]:
 
     # The classes here have no methods.
     monkeypatch.setattr(restore, "check_arguments", lambda cls, *_: StartOptions(None, cls, None, 3, 0))
-    monkeypatch.setattr(restore, "bring_up", start)
+    monkeypatch.setattr(restore, "start_object", start)
     monkeypatch.setattr("rayraft.cli.backup.ray_session", lambda *_, **__: contextlib.nullcontext())
     return classes
 

@@ -12,19 +12,19 @@ from hypothesis import strategies as st
 
 from rayraft.ray import supervision
 from rayraft.ray.supervision import (
-    ABANDONED_SECONDS,
-    HALFWAY_SECONDS,
-    STRANGER_SECONDS,
+    JOIN_GRACE_SECONDS,
+    REMOVED_GRACE_SECONDS,
+    REPLACEMENT_GRACE_SECONDS,
     Action,
     Decision,
     GroupView,
     Health,
     Member,
+    NonMember,
+    Operation,
     Rules,
     Silence,
-    Step,
-    Stranger,
-    check,
+    check_invariants,
     decide,
 )
 
@@ -32,8 +32,8 @@ RULES = Rules(replace_after=100.0, rebuild_after=10.0, restart_after=20.0)
 NOW = 1000.0
 
 
-def member(node: int, health: Health = Health.WELL, ill_for: float = 0.0, **rest: object) -> Member:
-    return replace(Member(node=node, votes=True, health=health, since=NOW - ill_for), **rest)
+def member(node: int, health: Health = Health.HEALTHY, ill_for: float = 0.0, **rest: object) -> Member:
+    return replace(Member(node=node, is_voter=True, health=health, since=NOW - ill_for), **rest)
 
 
 def view(*others: Member, **rest: object) -> GroupView:
@@ -43,13 +43,13 @@ def view(*others: Member, **rest: object) -> GroupView:
 
 def step(seen: GroupView, rules: Rules = RULES) -> object:
     decision = decide(seen, rules, NOW)
-    check(seen, rules, NOW, decision)
-    return decision.step
+    check_invariants(seen, rules, NOW, decision)
+    return decision.operation
 
 
 def notes(seen: GroupView, rules: Rules = RULES) -> str:
     decision = decide(seen, rules, NOW)
-    assert decision.step is None
+    assert decision.operation is None
     return "; ".join(decision.notes)
 
 
@@ -58,25 +58,25 @@ def test_nothing_is_done_while_everybody_is_well() -> None:
 
 
 def test_a_node_that_stays_away_is_replaced_when_its_time_is_over() -> None:
-    assert "replaced in 1 s" in notes(view(member(3, Health.AWAY, 99)))
-    assert step(view(member(3, Health.AWAY, 100))) == Step(Action.BEGIN, 3)
+    assert "replaced in 1 s" in notes(view(member(3, Health.DOWN, 99)))
+    assert step(view(member(3, Health.DOWN, 100))) == Operation(Action.BEGIN_REPLACEMENT, 3)
 
 
-@pytest.mark.parametrize("health", [Health.AWAY, Health.GONE, Health.DAMAGED])
+@pytest.mark.parametrize("health", [Health.DOWN, Health.NO_ACTOR, Health.DAMAGED])
 def test_a_node_follows_its_disk_at_once_also_without_a_leader(health: Health) -> None:
     for ill_for in (0, 500):
-        assert step(view(member(3, health, ill_for, can_move=True), led=False)) == Step(Action.MOVE, 3)
+        assert step(view(member(3, health, ill_for, can_move=True), led=False)) == Operation(Action.MOVE, 3)
 
 
 def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
-    leaving = member(3, Health.LEAVING, can_move=True)
-    assert step(view(leaving)) == Step(Action.MOVE, 3)
-    assert step(GroupView((member(1), member(2, Health.AWAY), leaving))) is None
+    leaving = member(3, Health.DRAINING, can_move=True)
+    assert step(view(leaving)) == Operation(Action.MOVE, 3)
+    assert step(GroupView((member(1), member(2, Health.DOWN), leaving))) is None
 
 
 def test_a_drained_node_on_a_volume_is_not_rebuilt_before_its_successor_can_mount_it() -> None:
-    assert step(view(member(3, Health.LEAVING))) == Step(Action.BEGIN, 3)
-    assert "replaced in 100 s" in notes(view(member(3, Health.LEAVING, on_volume=True)))
+    assert step(view(member(3, Health.DRAINING))) == Operation(Action.BEGIN_REPLACEMENT, 3)
+    assert "replaced in 100 s" in notes(view(member(3, Health.DRAINING, on_volume=True)))
 
 
 def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None:
@@ -84,81 +84,86 @@ def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None
 
 
 def test_nodes_that_are_down_move_together() -> None:
-    seen = GroupView((member(1), *(member(node, Health.AWAY, can_move=True) for node in (2, 3))), led=False)
-    assert supervision.steps_of(seen, decide(seen, RULES, NOW)) == [Step(Action.MOVE, 2), Step(Action.MOVE, 3)]
+    seen = GroupView((member(1), *(member(node, Health.DOWN, can_move=True) for node in (2, 3))), has_leader=False)
+    assert supervision.operations_of(seen, decide(seen, RULES, NOW)) == [
+        Operation(Action.MOVE, 2),
+        Operation(Action.MOVE, 3),
+    ]
 
 
 def test_a_step_says_what_is_done() -> None:
-    assert str(Step(Action.BEGIN, 3)) == "starting a new node to replace node 3"
-    assert str(Step(Action.FINISH, 3, 4)) == "replacing node 3 with node 4"
+    assert str(Operation(Action.BEGIN_REPLACEMENT, 3)) == "starting a new node to replace node 3"
+    assert str(Operation(Action.FINISH_REPLACEMENT, 3, 4)) == "replacing node 3 with node 4"
 
 
 def test_a_damaged_disk_has_a_shorter_time() -> None:
-    assert step(view(member(3, Health.DAMAGED, 10))) == Step(Action.BEGIN, 3)
+    assert step(view(member(3, Health.DAMAGED, 10))) == Operation(Action.BEGIN_REPLACEMENT, 3)
     assert "replaced in" in notes(view(member(3, Health.DAMAGED, 9)))
 
 
 def test_never_is_an_answer() -> None:
     patient = Rules(replace_after=None, rebuild_after=None)
-    assert "settings disable replacement" in notes(view(member(3, Health.AWAY, 1e9)), patient)
+    assert "settings disable replacement" in notes(view(member(3, Health.DOWN, 1e9)), patient)
 
 
 def test_who_was_ill_first_comes_first() -> None:
-    five = view(member(3), member(4, Health.AWAY, 150), member(5, Health.DAMAGED, 200))
-    assert step(five) == Step(Action.BEGIN, 5)
+    five = view(member(3), member(4, Health.DOWN, 150), member(5, Health.DAMAGED, 200))
+    assert step(five) == Operation(Action.BEGIN_REPLACEMENT, 5)
 
 
 def test_without_a_majority_that_is_well_nobody_is_replaced() -> None:
-    seen = GroupView((member(1), member(2, Health.AWAY, 500), member(3, Health.AWAY, 500)))
+    seen = GroupView((member(1), member(2, Health.DOWN, 500), member(3, Health.DOWN, 500)))
     assert "only 1 of 3 voters" in notes(seen)
-    assert "no serving leader" in notes(replace(view(member(3, Health.AWAY, 500)), led=False))
+    assert "no serving leader" in notes(replace(view(member(3, Health.DOWN, 500)), has_leader=False))
 
 
 def test_without_a_free_machine_it_says_so() -> None:
-    assert "no machine is free" in notes(view(member(3, Health.AWAY, 500, room=False)))
+    assert "no machine is free" in notes(view(member(3, Health.DOWN, 500, room=False)))
 
 
 def test_a_change_of_somebody_else_is_waited_for() -> None:
-    assert "in progress" in notes(view(member(3, Health.AWAY, 500), changing=True))
+    assert "in progress" in notes(view(member(3, Health.DOWN, 500), changing=True))
 
 
 def test_a_replacement_is_finished_by_whoever_sees_it() -> None:
     learner = member(4, votes=False, replaces=3)
-    assert step(view(member(3, Health.AWAY, 500), learner)) == Step(Action.FINISH, 3, 4)
+    assert step(view(member(3, Health.DOWN, 500), learner)) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
 
 
 def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_took_the_place() -> None:
-    assert step(view(member(3), member(4, votes=False, replaces=3))) == Step(Action.WITHDRAW, 4)
-    assert step(view(member(4, replaces=3), member(5, votes=False, replaces=3))) == Step(Action.WITHDRAW, 5)
-    two = view(member(3, Health.AWAY, 500), member(4, votes=False, replaces=3), member(5, votes=False, replaces=3))
-    assert step(two) == Step(Action.WITHDRAW, 5)
+    assert step(view(member(3), member(4, votes=False, replaces=3))) == Operation(Action.WITHDRAW_REPLACEMENT, 4)
+    assert step(view(member(4, replaces=3), member(5, votes=False, replaces=3))) == Operation(
+        Action.WITHDRAW_REPLACEMENT, 5
+    )
+    two = view(member(3, Health.DOWN, 500), member(4, votes=False, replaces=3), member(5, votes=False, replaces=3))
+    assert step(two) == Operation(Action.WITHDRAW_REPLACEMENT, 5)
 
 
 def test_a_replacement_that_does_not_come_up_is_given_up() -> None:
-    old = member(3, Health.AWAY, 500)
-    assert "is not responding" in notes(view(old, member(4, Health.AWAY, 5, votes=False, replaces=3)))
-    slow = member(4, Health.AWAY, HALFWAY_SECONDS, votes=False, replaces=3)
-    assert step(view(old, slow)) == Step(Action.WITHDRAW, 4)
+    old = member(3, Health.DOWN, 500)
+    assert "is not responding" in notes(view(old, member(4, Health.DOWN, 5, votes=False, replaces=3)))
+    slow = member(4, Health.DOWN, REPLACEMENT_GRACE_SECONDS, votes=False, replaces=3)
+    assert step(view(old, slow)) == Operation(Action.WITHDRAW_REPLACEMENT, 4)
 
 
 def test_a_node_that_took_a_place_is_a_member_like_any_other() -> None:
     assert step(view(member(4, replaces=3))) is None
-    assert step(view(member(4, Health.AWAY, 500, replaces=3))) == Step(Action.BEGIN, 4)
+    assert step(view(member(4, Health.DOWN, 500, replaces=3))) == Operation(Action.BEGIN_REPLACEMENT, 4)
 
 
 def test_an_actor_that_ray_gave_up_is_created_again_where_its_machine_is_up_also_without_a_leader() -> None:
-    assert step(view(member(3, Health.GONE))) == Step(Action.REVIVE, 3)
-    assert step(view(member(3, Health.GONE), led=False)) == Step(Action.REVIVE, 3)
-    assert step(view(member(3, Health.GONE, 500, machine_up=False))) == Step(Action.BEGIN, 3)
+    assert step(view(member(3, Health.NO_ACTOR))) == Operation(Action.RECREATE_ACTOR, 3)
+    assert step(view(member(3, Health.NO_ACTOR), led=False)) == Operation(Action.RECREATE_ACTOR, 3)
+    assert step(view(member(3, Health.NO_ACTOR, 500, machine_up=False))) == Operation(Action.BEGIN_REPLACEMENT, 3)
 
 
 def silent(node: int, seconds: float, ended: int = 0, **rest: object) -> Member:
-    return member(node, Health.AWAY, seconds, silence=Silence(NOW - seconds, ended), **rest)
+    return member(node, Health.DOWN, seconds, silence=Silence(NOW - seconds, ended), **rest)
 
 
 def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
-    assert step(view(silent(3, 20))) == Step(Action.RESTART, 3)
-    assert step(view(silent(3, 20), led=False)) == Step(Action.RESTART, 3)
+    assert step(view(silent(3, 20))) == Operation(Action.RESTART, 3)
+    assert step(view(silent(3, 20), led=False)) == Operation(Action.RESTART, 3)
     assert step(view(silent(3, 19))) is None
     assert step(view(silent(3, 20, machine_up=False))) is None
     assert step(view(silent(3, 20)), Rules(restart_after=None)) is None
@@ -166,67 +171,69 @@ def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
 
 def test_a_process_that_was_ended_gets_twice_the_time() -> None:
     assert step(view(silent(3, 39, ended=1))) is None
-    assert step(view(silent(3, 40, ended=1))) == Step(Action.RESTART, 3)
+    assert step(view(silent(3, 40, ended=1))) == Operation(Action.RESTART, 3)
     assert step(view(silent(3, 99, ended=1000))) is None
 
 
 def test_a_node_that_hangs_again_and_again_is_replaced() -> None:
-    assert step(view(replace(silent(3, 5, ended=3), since=NOW - 100))) == Step(Action.BEGIN, 3)
+    assert step(view(replace(silent(3, 5, ended=3), since=NOW - 100))) == Operation(Action.BEGIN_REPLACEMENT, 3)
 
 
 def test_a_learner_that_was_given_up_is_removed_and_not_replaced() -> None:
     for ill_for in (0, 500):
-        learner = member(4, Health.AWAY, ill_for, votes=False, retired=True)
-        assert step(view(member(3), learner)) == Step(Action.DROP, 4)
+        learner = member(4, Health.DOWN, ill_for, votes=False, retired=True)
+        assert step(view(member(3), learner)) == Operation(Action.REMOVE_LEARNER, 4)
     assert step(view(member(3), learner, led=False)) is None
     assert step(view(member(3), learner, changing=True)) is None
-    assert step(view(member(3, Health.AWAY, retired=True))) is None
+    assert step(view(member(3, Health.DOWN, retired=True))) is None
 
 
 def test_a_removed_node_that_came_back_is_told() -> None:
-    back = Stranger(3, was_member=True, since=NOW - STRANGER_SECONDS)
-    assert step(view(member(4), strangers=(back,))) == Step(Action.DISMISS, 3)
+    back = NonMember(3, was_member=True, since=NOW - REMOVED_GRACE_SECONDS)
+    assert step(view(member(4), strangers=(back,))) == Operation(Action.STOP_NON_MEMBER, 3)
     assert step(view(member(4), strangers=(replace(back, since=NOW),))) is None
-    assert step(view(member(4), unmarked=frozenset({3}))) == Step(Action.MARK_DISK, 3)
+    assert step(view(member(4), unmarked=frozenset({3}))) == Operation(Action.MARK_DISK, 3)
 
 
 def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:
     new = member(4, votes=False, replaces=3, ordered=True)
     assert "an operator is replacing node 3" in notes(view(member(3), new))
-    assert "an operator is replacing node 3" in notes(view(member(3, Health.AWAY, 500), new))
-    old_order = replace(new, since=NOW - HALFWAY_SECONDS)
-    assert step(view(member(3), old_order)) == Step(Action.FINISH, 3, 4)
-    assert step(view(member(3), member(5, Health.AWAY, 500), member(6), old_order)) == Step(Action.FINISH, 3, 4), (
-        "then the next"
-    )
+    assert "an operator is replacing node 3" in notes(view(member(3, Health.DOWN, 500), new))
+    old_order = replace(new, since=NOW - REPLACEMENT_GRACE_SECONDS)
+    assert step(view(member(3), old_order)) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
+    assert step(view(member(3), member(5, Health.DOWN, 500), member(6), old_order)) == Operation(
+        Action.FINISH_REPLACEMENT, 3, 4
+    ), "then the next"
     assert step(view(member(4, replaces=3, ordered=True))) is None, "it is done"
 
 
 def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
-    joining = Stranger(4, was_member=False, since=NOW - HALFWAY_SECONDS)
+    joining = NonMember(4, was_member=False, since=NOW - REPLACEMENT_GRACE_SECONDS)
     assert step(view(member(3), strangers=(joining,))) is None
-    assert step(view(member(3), strangers=(replace(joining, since=NOW - ABANDONED_SECONDS),))) == Step(
-        Action.DISMISS, 4
+    assert step(view(member(3), strangers=(replace(joining, since=NOW - JOIN_GRACE_SECONDS),))) == Operation(
+        Action.STOP_NON_MEMBER, 4
     )
-    assert step(view(member(3), strangers=(replace(joining, replaces=3),))) == Step(Action.DISMISS, 4)
+    assert step(view(member(3), strangers=(replace(joining, replaces=3),))) == Operation(Action.STOP_NON_MEMBER, 4)
 
 
 def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
-    leaving = member(3, Health.LEAVING, machine_up=False)
-    assert step(view(leaving)) == Step(Action.BEGIN, 3), "at once"
-    assert step(view(leaving, member(4, votes=False, replaces=3))) == Step(Action.FINISH, 3, 4)
-    assert step(view(member(3, Health.LEAVING), member(4, Health.LEAVING), member(5))) == Step(Action.BEGIN, 3), (
-        "they serve"
-    )
-    assert "no machine is free" in notes(view(replace(leaving, room=False)))
+    leaving = member(3, Health.DRAINING, machine_up=False)
+    assert step(view(leaving)) == Operation(Action.BEGIN_REPLACEMENT, 3), "at once"
+    assert step(view(leaving, member(4, votes=False, replaces=3))) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
+    assert step(view(member(3, Health.DRAINING), member(4, Health.DRAINING), member(5))) == Operation(
+        Action.BEGIN_REPLACEMENT, 3
+    ), "they serve"
+    assert "no machine is free" in notes(view(replace(leaving, has_spare_machine=False)))
     assert "settings disable replacement" in notes(view(leaving), Rules(replace_after=None))
 
 
 def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> None:
-    leader = member(3, Health.LEAVING, leads=True)
-    assert step(view(leader)) == Step(Action.TRANSFER, 3, 1)
-    assert step(GroupView((member(1, may_lead=False), member(2), leader))) == Step(Action.TRANSFER, 3, 2)
-    assert step(GroupView((member(1, Health.LEAVING), member(2, Health.LEAVING), leader))) == Step(Action.BEGIN, 1)
+    leader = member(3, Health.DRAINING, leads=True)
+    assert step(view(leader)) == Operation(Action.TRANSFER, 3, 1)
+    assert step(GroupView((member(1, may_lead=False), member(2), leader))) == Operation(Action.TRANSFER, 3, 2)
+    assert step(GroupView((member(1, Health.DRAINING), member(2, Health.DRAINING), leader))) == Operation(
+        Action.BEGIN_REPLACEMENT, 1
+    )
 
 
 # --- for every group --------------------------------------------------------------------------------------------------
@@ -262,7 +269,7 @@ members = st.lists(
     max_size=6,
 )
 views = st.builds(
-    lambda members, led, changing: GroupView(tuple(members), led=led, changing=changing),
+    lambda members, led, changing: GroupView(tuple(members), has_leader=led, is_reconfiguring=changing),
     members,
     st.sampled_from([True, True, True, False]),
     st.sampled_from([False, False, True]),
@@ -277,11 +284,11 @@ rules_ = st.builds(
 
 @given(views, rules_)
 def test_every_decision_keeps_the_rules(seen: GroupView, rules: Rules) -> None:
-    check(seen, rules, NOW, decide(seen, rules, NOW))
+    check_invariants(seen, rules, NOW, decide(seen, rules, NOW))
 
 
 def no_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervision, "_majority_is_well", lambda *_: True)
+    monkeypatch.setattr(supervision, "_majority_is_healthy", lambda *_: True)
 
 
 def itself_counted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -289,11 +296,11 @@ def itself_counted(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Rules, "patience", lambda *_: 0.0)
+    monkeypatch.setattr(Rules, "replacement_delay", lambda *_: 0.0)
 
 
 def operators_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervision, "_is_with_operator", lambda *_: False)
+    monkeypatch.setattr(supervision, "_operator_may_be_active", lambda *_: False)
 
 
 def one_after_the_other_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -301,7 +308,7 @@ def one_after_the_other_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def restless(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Silence, "patience", lambda *_: 0.0)
+    monkeypatch.setattr(Silence, "restart_delay", lambda *_: 0.0)
 
 
 @pytest.mark.parametrize(
@@ -314,7 +321,7 @@ def test_a_decision_that_breaks_a_rule_is_caught(
 
     def breaks(seen: GroupView) -> bool:
         try:
-            check(seen, RULES, NOW, decide(seen, RULES, NOW))
+            check_invariants(seen, RULES, NOW, decide(seen, RULES, NOW))
         except AssertionError:
             return True
         return False
@@ -322,4 +329,4 @@ def test_a_decision_that_breaks_a_rule_is_caught(
     limits = settings(max_examples=5_000, database=None, phases=[Phase.generate])
     found = find(views, breaks, settings=limits, random=random.Random(1))
     with pytest.raises(AssertionError):
-        check(found, RULES, NOW, decide(found, RULES, NOW))
+        check_invariants(found, RULES, NOW, decide(found, RULES, NOW))

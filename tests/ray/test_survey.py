@@ -13,7 +13,7 @@ import pytest
 from ray.exceptions import WorkerCrashedError
 
 from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, WrongDirectory
-from rayraft.ray import surveying as survey_module
+from rayraft.ray import survey_tasks as survey_module
 from rayraft.ray.autoscaler import AutoscalerStatus
 from rayraft.ray.ground import DirectoryUser, Ground
 from rayraft.ray.operate import start_plan, start_warnings
@@ -30,9 +30,9 @@ from rayraft.ray.survey import (
     create_symlink,
     examine,
     read_directories,
-    write_places,
+    write_locations,
 )
-from rayraft.ray.surveying import survey
+from rayraft.ray.survey_tasks import survey
 from rayraft.storage.identity import FoundingClass, Identity, create_identity, read_identity, retire, seal
 
 FOUNDERS = (1, 2, 3)
@@ -84,7 +84,7 @@ def decided(
         lambda _, asked, *__, **___: Survey({each.place: answers[each.place] for each in asked}, asked),
     )
     monkeypatch.setattr(start_plan, "session_name", lambda: "session")
-    monkeypatch.setattr(start_warnings, "is_own_ray", lambda: True)
+    monkeypatch.setattr(start_warnings, "owns_ray_cluster", lambda: True)
     monkeypatch.setattr(start_warnings, "autoscaler_status", lambda: AutoscalerStatus(0))
     founding = FoundingClass("C", (), (), "", (3, 10))
     template = NodeSpec(group, 1, "", b"", Settings().replica_config(1), placement=placement, data_dir=data_dir)
@@ -140,7 +140,7 @@ def test_two_disks_that_both_took_part_are_refused_with_what_tells_them_apart(mo
 def test_the_ids_of_all_leftovers_are_used() -> None:
     empty = NodeDirectory(9, "/m1/node-9", None, False, {})
     directories = {at("m1"): [found(1, "m1"), empty], at("m5"): [removed(4, "m5"), unfinished(5, "m5")]}
-    assert Survey({place: Answer(there, Ground()) for place, there in directories.items()}).used() == {1, 4, 5}
+    assert Survey({place: Answer(there, Ground()) for place, there in directories.items()}).used_node_ids() == {1, 4, 5}
 
 
 def test_a_link_leads_to_a_disk_elsewhere(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ def test_a_path_may_get_a_new_disk_again_and_again(monkeypatch: pytest.MonkeyPat
     """The link that was made for the previous disk leads to the new one. The others remember both nodes."""
     for node in (1, 2):
         founded(tmp_path / f"node-{node}", node)
-        write_places(tmp_path / f"node-{node}", {node: at("m1") for node in (1, 2, 3, 4, 5)})
+        write_locations(tmp_path / f"node-{node}", {node: at("m1") for node in (1, 2, 3, 4, 5)})
     founded(tmp_path / "node-3", 5, voters=())
     for node in (4, 5):
         (tmp_path / f"node-{node}").symlink_to(tmp_path / "node-3")
@@ -282,7 +282,7 @@ def test_the_directory_of_another_group_says_whose_it_is_and_how_to_copy_it(
 
 def test_a_number_in_the_name_of_a_folder_is_not_given_to_a_new_node(tmp_path: Path) -> None:
     founded(tmp_path / "node-5", 4)
-    assert Survey({at("m1"): examine(str(tmp_path))}).used() == {4, 5}
+    assert Survey({at("m1"): examine(str(tmp_path))}).used_node_ids() == {4, 5}
 
 
 def test_a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one(
@@ -391,7 +391,7 @@ NOTHING = Answer([], Ground())
 
 def test_a_machine_one_of_whose_workers_hangs_is_asked_by_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a worker that hangs at its start would cost the group the nodes of this machine."""
-    monkeypatch.setattr(survey_module, "ASK_AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(survey_module, "RETRY_SECONDS", 0.0)
     workers = Workers(monkeypatch, None, None, NOTHING)
     assert survey("/data", [M1], 60.0).answers == {at("m1"): NOTHING}
     assert workers.cancelled == [0, 1]

@@ -19,7 +19,7 @@ from rayraft.machine.calls import decode_results, unwrap
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status
 from rayraft.raft.types import Configuration, EntryKind, NodeId, SnapshotMeta
-from rayraft.ray.founding import founding_machine, make_founding
+from rayraft.ray.founding import founding_machine, make_initial_machine
 from rayraft.replica import Replica
 from rayraft.storage.backup import open_backup, verify_backup
 from rayraft.storage.identity import Identity, create_identity, read_identity, seal
@@ -127,7 +127,7 @@ class Disk:
 
     def machine(self, founding: Founding) -> ReplicatedMachine:
         """Return the machine with which the log begins: with the class kept beside it, or else the user's."""
-        return ReplicatedMachine(make_founding(founding_machine(str(self.path)) or cloudpickle.dumps(founding)))
+        return ReplicatedMachine(make_initial_machine(founding_machine(str(self.path)) or cloudpickle.dumps(founding)))
 
     def log(self) -> RocksLogStore:
         return RocksLogStore(

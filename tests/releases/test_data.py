@@ -19,7 +19,7 @@ from rayraft.machine.sessions import SessionTableSnapshot
 from rayraft.ray.process.hosting.tombstones import has_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.survey import read_places
+from rayraft.ray.survey import read_locations
 from rayraft.storage.journal import EVENTS_FILE, read_events
 from tests.releases.calls import HERE, outcome_of, without_words
 from tests.releases.support import Disk, Founding, Sample, StoredGroup, plant, replayed, samples, users_code
@@ -85,7 +85,7 @@ def test_a_group_knows_its_class_and_its_machines(
     """`start` reads this before any node runs."""
     cls, *_ = users_code(sample, monkeypatch)
     for node, disk in Disk.all_of(sample.unpack(tmp_path)).items():
-        assert node in read_places(disk.path), "it does not know where its group lives"
+        assert node in read_locations(disk.path), "it does not know where its group lives"
         founding = disk.identity.founding
         if founding is not None and not sample.found["version"]:
             methods = dict.fromkeys(founding.commands, True) | dict.fromkeys(founding.queries, False)

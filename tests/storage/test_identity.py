@@ -10,9 +10,9 @@ import pytest
 
 from rayraft.errors import DiskFailed, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration
-from rayraft.ray.founding import CLASS_FILE, FOUNDING_FILE
+from rayraft.ray.founding import CLASS_FILE, INITIAL_CLASS_FILE
 from rayraft.ray.process.oom import PROCESS_FILE
-from rayraft.ray.survey import PLACES_FILE
+from rayraft.ray.survey import LOCATIONS_FILE
 from rayraft.storage.identity import FoundingClass, Identity, check_identity, create_identity, read_identity, seal
 from rayraft.storage.journal import Journal
 
@@ -88,7 +88,14 @@ def test_data_without_an_identity_is_not_empty(tmp_path: Path) -> None:
 
 def test_what_a_node_writes_after_its_directory_was_emptied_is_no_data(tmp_path: Path) -> None:
     Journal(tmp_path).note("has lost its connection to node 1")
-    for name in (PROCESS_FILE, PLACES_FILE, f"{PLACES_FILE}.0a1b2c3d.tmp", CLASS_FILE, FOUNDING_FILE, "lease-3"):
+    for name in (
+        PROCESS_FILE,
+        LOCATIONS_FILE,
+        f"{LOCATIONS_FILE}.0a1b2c3d.tmp",
+        CLASS_FILE,
+        INITIAL_CLASS_FILE,
+        "lease-3",
+    ):
         (tmp_path / name).write_text("left")
     (tmp_path / "snapshots").mkdir()
     assert read_identity(tmp_path) is None

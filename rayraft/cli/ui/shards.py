@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from typing import Any
 
-from rayraft.ray.names import number_of, whole_of
+from rayraft.ray.names import object_name_of, shard_number_of
 
 MAX_ITEMS = 200  # maximum number of events, primitives, runs and failures shown
 
@@ -15,14 +15,14 @@ def with_sharded_objects(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any
     """Return the group entries in order, with an aggregate entry before the shards of each sharded object."""
     entries: list[dict[str, Any]] = []
     parts: dict[str, list[dict[str, Any]]] = {}
-    for group in sorted(groups, key=lambda group: number_of(group["name"])):
+    for group in sorted(groups, key=lambda group: shard_number_of(group["name"])):
         if "#" in group["name"]:
-            parts.setdefault(whole_of(group["name"]), []).append(group)
+            parts.setdefault(object_name_of(group["name"]), []).append(group)
         else:
             entries.append(group)
     for name, of_object in parts.items():
         entries += [_aggregate_shards(name, of_object), *(part | {"of": name} for part in of_object)]
-    return sorted(entries, key=lambda group: whole_of(group["name"]))
+    return sorted(entries, key=lambda group: object_name_of(group["name"]))
 
 
 def _aggregate_shards(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:

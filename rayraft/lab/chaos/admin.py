@@ -16,7 +16,7 @@ from rayraft.errors import CommandTimeout, RayraftError, StateDiverged
 from rayraft.lab.chaos.machines import wait_for
 from rayraft.lab.chaos.store import VERSIONS
 from rayraft.ray.cluster import Cluster, find_cluster
-from rayraft.ray.names import list_groups, number_of, shards_in
+from rayraft.ray.names import list_groups, shard_number_of, shards_in
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
@@ -126,7 +126,7 @@ def digests() -> dict[int, dict[int, tuple[int, str]]]:
     for group in _groups():
         with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests reveal any mismatch
             group.wait_until_equal(60)
-        by_shard[number_of(group.name)] = group.digests()
+        by_shard[shard_number_of(group.name)] = group.digests()
     return by_shard
 
 

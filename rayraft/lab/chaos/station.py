@@ -22,7 +22,7 @@ from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Call, Journal, NodeObservation
 from rayraft.lab.history import Kind, Operation
 from rayraft.ray.cluster import find_cluster
-from rayraft.ray.names import number_of, pauses
+from rayraft.ray.names import backoff_delays, shard_number_of
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import groups_of
 
@@ -63,7 +63,7 @@ def start_on_each_machine(machines: Sequence[int], kind: type, *arguments: Any) 
 
 def connect(group: str, timeout_s: float) -> rayraft.Handle:
     """Connect to a group, retrying until the Ray head and the group respond."""
-    waits = pauses(*LOOKUP_BACKOFF)
+    waits = backoff_delays(*LOOKUP_BACKOFF)
     while True:
         try:
             return rayraft.connect(group, timeout_s=timeout_s)
@@ -126,7 +126,7 @@ class Station:
 
     def _observe_node(self, group: str) -> None:
         actor: Any = None
-        waits = pauses(*LOOKUP_BACKOFF)
+        waits = backoff_delays(*LOOKUP_BACKOFF)
         while not self._stop.exists():
             started = time.monotonic()
             try:
@@ -135,8 +135,8 @@ class Station:
                     time.sleep(LOOKUP_INTERVAL_SECONDS if "#" in group else next(waits))
                     continue
                 report = ray.get(actor.report.remote(), timeout=2.0)
-                self._journal.write(_to_observation(report, self._machine, number_of(group)))
-                waits = pauses(*LOOKUP_BACKOFF)
+                self._journal.write(_to_observation(report, self._machine, shard_number_of(group)))
+                waits = backoff_delays(*LOOKUP_BACKOFF)
                 time.sleep(max(0.0, REPORT_SECONDS - (time.monotonic() - started)))
             except NoSuchGroup:
                 return

@@ -17,7 +17,7 @@ from rayraft.client.leader import View
 from rayraft.errors import CommandFailed
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost
-from rayraft.ray.context import ray_is_up, shut_down
+from rayraft.ray.context import ray_is_up, ray_shutdown_error
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import PendingCall
 from rayraft.ray.wire import split
@@ -28,7 +28,7 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.2, 30.0  # seconds between attempts to open a lin
 
 def why_lost(error: LinkLost) -> BaseException:
     """Return the error for a call whose link has closed: ClientClosed if this process has shut Ray down."""
-    return error if ray_is_up() else shut_down()
+    return error if ray_is_up() else ray_shutdown_error()
 
 
 class Caller:
@@ -51,7 +51,7 @@ class Caller:
         """
         self.open()
         if not ray_is_up():
-            raise shut_down()
+            raise ray_shutdown_error()
         call = PendingCall(self._remote(kind, data), partial(self._on_answer, done))
         if threading.current_thread() is threading.main_thread():
             return call
@@ -95,7 +95,7 @@ class Caller:
 
     def _connect(self, offer: Offer) -> None:
         try:
-            sock, _ = offer.accept()
+            sock, _ = offer.connect()
             self.link = Link(sock, self._on_end, why_lost)
             self._pause = FIRST_PAUSE
             if self._closed:  # closed while connecting

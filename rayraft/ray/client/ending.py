@@ -17,7 +17,7 @@ import ray
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.coordination.mailbox import release_all_holdings
 from rayraft.ray.client.cancelling import notice_in_a_worker
-from rayraft.ray.context import is_ray_client, ray_goes_down
+from rayraft.ray.context import is_ray_client, record_ray_shutdown
 
 log = logging.getLogger("rayraft")
 _is_outside = False  # whether this process may be outside the Ray cluster, where its exit cannot be detected
@@ -53,11 +53,11 @@ def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:
         release_all_holdings()  # the holdings become unusable, and the process may run for a long time
         wait_for_pending_commands("the shutdown of Ray in this process")
-        ray_goes_down()
+        record_ray_shutdown()
         try:
             shutdown(*args, **kwargs)
         finally:
-            ray_goes_down(over=True)
+            record_ray_shutdown(finished=True)
 
     wait_and_shut_down.waits = True  # type: ignore[attr-defined]
     return wait_and_shut_down
@@ -69,7 +69,7 @@ def _at_exit() -> None:
         if _is_outside:
             release_all_holdings()
             wait_for_pending_commands("the end of this process")
-    ray_goes_down()
+    record_ray_shutdown()
 
 
 def _wait_at_the_end_of_tasks(worker: Any) -> None:

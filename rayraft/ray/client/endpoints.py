@@ -20,7 +20,7 @@ from rayraft.ray.client import lifelines
 from rayraft.ray.client.callers import Caller
 from rayraft.ray.client.ending import wait_at_every_end
 from rayraft.ray.context import ray_is_up
-from rayraft.ray.names import ask_for_address, find_nodes, find_supervisor
+from rayraft.ray.names import find_nodes, find_supervisor, prefetch_address
 
 log = logging.getLogger("rayraft")
 REFRESH_SECONDS = 0.5  # minimum interval between lookups, however many calls fail
@@ -38,7 +38,7 @@ class RayEndpoints:
         self.shutdown_error: NoSuchGroup | None = None
         self.submit, self.query = partial(self._call, Kind.SUBMIT), partial(self._call, Kind.QUERY)
         for handle in handles.values():
-            ask_for_address(handle)
+            prefetch_address(handle)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
         self._watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}  # pending watches: the node and the request
         self._refreshing = threading.Lock()
@@ -105,7 +105,7 @@ class RayEndpoints:
                 return
             found = self._find()
             for node, handle in found.items():  # keep removed nodes, which may have calls in flight
-                ask_for_address(handle)  # even for a known actor, whose process may be new
+                prefetch_address(handle)  # even for a known actor, whose process may be new
                 known = self._callers.get(node)
                 if known is not None and known.handle == handle:
                     known.handle = handle  # from the current Ray session

@@ -20,8 +20,8 @@ from rayraft.links.link import Link
 from rayraft.machine.feed import FROM_NOW, Poll, encode
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.callers import Caller
-from rayraft.ray.context import ray_is_up, shut_down
-from rayraft.ray.names import Key, node_handle
+from rayraft.ray.context import ray_is_up, ray_shutdown_error
+from rayraft.ray.names import NodeKey, node_handle
 from rayraft.ray.pending import PendingCall
 from rayraft.ray.resolver import ActorResolver
 
@@ -34,7 +34,7 @@ FORGET_SECONDS = 600.0  # a node with no actor for this long counts as removed r
 class Lifeline:
     """The lifeline to one node. It outlives the clients, so it follows the node to a new actor on its own."""
 
-    def __init__(self, key: Key, handle: Any, wake: Callable[[], None]) -> None:
+    def __init__(self, key: NodeKey, handle: Any, wake: Callable[[], None]) -> None:
         self._key, self._wake = key, wake
         self.actor = ActorResolver(self._find, wake, handle)
         self._caller = self._new_caller()
@@ -67,7 +67,7 @@ class Lifeline:
             return
         self._caller.handle = handle  # from the current Ray session
         if self._missing_since is not None:
-            self.actor.suspect()
+            self.actor.on_call_failed()
         self._caller.open()
         if time.monotonic() >= self._next_sign:  # links are disabled or blocked
             self._next_sign = time.monotonic() + SIGN_SECONDS
@@ -76,7 +76,7 @@ class Lifeline:
 
     def _find(self) -> Any:
         if not ray_is_up():  # a lookup would start a new Ray cluster
-            raise shut_down()
+            raise ray_shutdown_error()
         try:
             handle = node_handle(*self._key)
         except ValueError:
@@ -86,11 +86,11 @@ class Lifeline:
         return handle
 
     def _new_caller(self) -> Caller:
-        return Caller(self.actor.handle, self._on_link, self.actor.suspect)
+        return Caller(self.actor.handle, self._on_link, self.actor.on_call_failed)
 
     def _on_sign_end(self, answer: Any) -> None:
         if isinstance(answer, BaseException):
-            self.actor.suspect()
+            self.actor.on_call_failed()
 
     def _on_link(self, link: Link) -> None:
         self._link = link
@@ -102,7 +102,7 @@ class Lifelines:
     """All lifelines of this process. A background thread reopens closed ones immediately."""
 
     def __init__(self) -> None:
-        self._lines: dict[Key, Lifeline] = {}
+        self._lines: dict[NodeKey, Lifeline] = {}
         self._hurry = threading.Event()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None

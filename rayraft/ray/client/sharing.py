@@ -26,7 +26,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.context import require_ray
 from rayraft.ray.names import find_nodes
-from rayraft.ray.session import find_ray_for_handle
+from rayraft.ray.session import connect_to_ray_for_handle
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
     Raises NoSuchGroup, NoQuorum if the Ray head does not respond within ``timeout_s`` seconds, and ClientClosed if this
     process has disconnected from Ray.
     """
-    find_ray_for_handle(group)
+    connect_to_ray_for_handle(group)
     require_ray()
     deadline = time.monotonic() + timeout_s
     with _lock:

@@ -16,7 +16,7 @@ import ray
 
 from rayraft.errors import BadConfiguration
 from rayraft.raft.types import NO_NODE, NodeId
-from rayraft.ray.names import NAMESPACE, Key, actor_name, host_name
+from rayraft.ray.names import NAMESPACE, NodeKey, actor_name, host_name
 from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.operate.deadlines import FOREVER, own_deadline, poll, seconds_left
 from rayraft.ray.placement import Place
@@ -105,7 +105,7 @@ def create_actor(spec: NodeSpec) -> Any:
         return options.remote(replace(spec, machine=b""), None, *split(spec.machine))
 
 
-def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
+def create_host(specs: Sequence[NodeSpec]) -> dict[NodeKey, HostedNode]:
     """Create a detached host actor for several nodes on one machine, each from a different shard of one object.
 
     Raises NameTaken.
@@ -119,12 +119,12 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
     return {(spec.group, spec.node_id): HostedNode(host, spec.group, spec.node_id) for spec in specs}
 
 
-def create_nodes(specs: Sequence[NodeSpec]) -> dict[Key, Any]:
+def create_nodes(specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
     """Create one actor for ``specs``: a node actor for a single spec, a host for several. Raises NameTaken."""
     return create_host(specs) if len(specs) > 1 else {(specs[0].group, specs[0].node_id): create_actor(specs[0])}
 
 
-def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[Key, Any]:
+def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
     """Kill the actor ``old``, if any, and immediately create one for ``specs``. Raises NameTaken."""
     if old is not None:
         ray.kill(old, no_restart=True)

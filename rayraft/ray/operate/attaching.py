@@ -22,7 +22,7 @@ from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.upgrades import differences
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.survey import alive_machines, machine_in
+from rayraft.ray.survey import alive_machines, machine_name_in
 
 log = logging.getLogger("rayraft")
 SHOWN = 6  # maximum number of changed class members named in a message
@@ -97,7 +97,7 @@ class Rescue:
             if node not in moves and not any(each.is_at(home) for each in up)
         ]
         if down and not self._request.count and serving_leader(reports) is None:
-            self._request.ask(Shortfall(wanted=len(down), homes=down).selectors(rules))
+            self._request.submit(Shortfall(wanted=len(down), homes=down).selectors(rules))
         return bool(moves)
 
 
@@ -119,7 +119,7 @@ def _check_same(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options:
             f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
         )
     for report in reports.values():
-        if report.node_id in first and machine_in(options.data_dir, Path(report.directory).parent) is None:
+        if report.node_id in first and machine_name_in(options.data_dir, Path(report.directory).parent) is None:
             raise GroupExists(
                 f"group {cluster.name!r} is already running in another data directory: {report.directory}"
             )

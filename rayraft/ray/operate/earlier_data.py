@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from rayraft.ray.names import SHARD_DIRECTORY, is_shard, number_of, shard_name, whole_of
+from rayraft.ray.names import SHARD_DIRECTORY, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.ray.registry import GroupRecord, find_record
 from rayraft.ray.survey import DiskKind, Survey, directory_of
 
@@ -25,7 +25,9 @@ def _evidence(group: str, data_dir: str, found: Survey) -> Iterator[str]:
         )
     if names := sorted(str(place) for place, has_data in found.unusable.items() if has_data):
         yield f"there is data in {data_dir} on {', '.join(names)}, where rayraft cannot be imported: install it there"
-    is_first_shard = is_shard(group) and number_of(group) == 0  # the first shard is bootstrapped before the others
+    is_first_shard = (
+        is_shard(group) and shard_number_of(group) == 0
+    )  # the first shard is bootstrapped before the others
     if is_first_shard and any(answer.other_shards for answer in found.answers.values()):
         yield f"other shards have data next to {data_dir}. Bring back this shard's machines or volumes"
     for record in _records(group, data_dir):
@@ -36,7 +38,7 @@ def _evidence(group: str, data_dir: str, found: Survey) -> Iterator[str]:
             )
             yield (
                 f"this Ray cluster last ran it in {where}, and no machine has that data now. Bring those machines or "
-                f"their volumes back, or restore a backup. To start fresh, run `rayraft forget {whole_of(group)}` "
+                f"their volumes back, or restore a backup. To start fresh, run `rayraft forget {object_name_of(group)}` "
                 "first"
             )
     for disk in found.all_of(DiskKind.REMOVED):
@@ -52,8 +54,8 @@ def _records(group: str, data_dir: str) -> list[GroupRecord]:
     """Return the records of the object that used this directory, whether or not it was sharded."""
     if not is_shard(group):
         keys = [(group, data_dir), (shard_name(group, 0), f"{data_dir}/{SHARD_DIRECTORY}0")]
-    elif number_of(group) == 0:
-        keys = [(group, data_dir), (whole_of(group), str(Path(data_dir).parent))]
+    elif shard_number_of(group) == 0:
+        keys = [(group, data_dir), (object_name_of(group), str(Path(data_dir).parent))]
     else:
         keys = []  # the first shard records which other shards exist
     return [record for key in keys if (record := find_record(*key)) is not None]

@@ -14,8 +14,8 @@ import ray
 from ray.runtime_env import RuntimeEnv
 
 from rayraft.errors import BadConfiguration, NoQuorum
-from rayraft.ray.founding import open_founding
-from rayraft.ray.names import Key, find_supervisor
+from rayraft.ray.founding import open_initial_class
+from rayraft.ray.names import NodeKey, find_supervisor
 from rayraft.ray.operate.actors import NameTaken, cause_of, is_name_taken, process_of, replace_actor, result_of
 from rayraft.ray.operate.deadlines import seconds_left
 from rayraft.ray.operate.group import GroupActors
@@ -84,7 +84,7 @@ class NewEnvironment:
         """Install the environment on a node's machine, and raise BadConfiguration unless the node can run in it."""
         self.call(spec, _check_runs, spec)
 
-    def recreate(self, old: Any, specs: Sequence[NodeSpec]) -> dict[Key, Any]:
+    def recreate(self, old: Any, specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
         """Replace the actor ``old`` with one for ``specs`` in this environment."""
         return self.call(specs[0], replace_actor, old, specs)
 
@@ -112,4 +112,4 @@ class NewEnvironment:
 def _check_runs(spec: NodeSpec) -> None:
     check_version(spec.group, spec.protocol, spec.oldest_protocol)
     if not spec.keep_class:  # an upgraded group may not need its initial class's dependencies
-        open_founding(spec.machine)
+        open_initial_class(spec.machine)

@@ -16,7 +16,7 @@ from rayraft.errors import BadConfiguration, DirectoryInUse, LostDisk, NoQuorum,
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.names import Key, actor_name, held_by_others, host_name, is_shard, list_groups
+from rayraft.ray.names import NodeKey, actor_name, has_other_actor, host_name, is_shard, list_groups
 from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import (
     NameTaken,
@@ -57,7 +57,7 @@ class Launch:
 def launch(
     groups: Sequence[StartOptions],
     disks: Sequence[Survey] = (),
-    create: Callable[[Sequence[NodeSpec]], dict[Key, Any]] = create_nodes,
+    create: Callable[[Sequence[NodeSpec]], dict[NodeKey, Any]] = create_nodes,
 ) -> dict[str, Launch]:
     """Create the node actors for groups that are not running. Return {} if another driver is starting one of them.
 
@@ -71,7 +71,7 @@ def launch(
     ):  # started while this driver waited for machines
         return {}
     plans = {options.name: plan_start(options, found) for options, found in zip(groups, disks, strict=True)}
-    actors: dict[Key, Any] = {}
+    actors: dict[NodeKey, Any] = {}
     names: list[str] = []
     is_first = False
     try:
@@ -79,7 +79,7 @@ def launch(
             keys = [(spec.group, spec.node_id) for spec in together]
             actors |= create(together)
             names.append(host_name(keys) if len(keys) > 1 else actor_name(*keys[0]))
-        is_first = not is_shard(groups[0].name) or not held_by_others(actors.keys(), names)
+        is_first = not is_shard(groups[0].name) or not has_other_actor(actors.keys(), names)
     except NameTaken:
         pass
     finally:

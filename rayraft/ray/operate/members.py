@@ -26,10 +26,10 @@ from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, answered
 from rayraft.ray.operate.places import known_places, publish_places, record_members
 from rayraft.ray.operate.provisioning import Shortfall, naming_unusable, wait_for_machines
-from rayraft.ray.placement import Machine, Place, eligible, free_machines, plan
+from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines, plan
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.survey import alive_machines
-from rayraft.ray.surveying import mark_removed, survey
+from rayraft.ray.survey_tasks import mark_removed, survey
 from rayraft.replica.administration import ChangeMembers, Order, TransferLeadership, encode_order
 
 log = logging.getLogger("rayraft")
@@ -295,9 +295,11 @@ def _find_place(
         unusable.append(place)
     if place not in there.answers:
         raise NoQuorum(f"machine {place}, chosen for a new node of {cluster.name!r}, became unreachable: try again")
-    others = [machine for machine in eligible(usable(), template.placement) if machine not in chosen]
+    others = [machine for machine in eligible_machines(usable(), template.placement) if machine not in chosen]
     elsewhere = survey(template.data_dir, others, OTHERS_SECONDS, strict=False)
-    return place, there.used() | elsewhere.used() | known_places(cluster.name, cluster.quick_reports()).keys()
+    return place, there.used_node_ids() | elsewhere.used_node_ids() | known_places(
+        cluster.name, cluster.quick_reports()
+    ).keys()
 
 
 def _homes(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:

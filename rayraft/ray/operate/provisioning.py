@@ -68,7 +68,7 @@ def wait_for_machines(
     end = now + seconds_left() - min(RESERVE_SECONDS, seconds_left() / 3)
     checked, told = now, (0, now)
     with MachineRequest() if hold is None else contextlib.nullcontext(hold) as request:
-        if not request.ask(lack.selectors(rules)) and not lack.expected:
+        if not request.submit(lack.selectors(rules)) and not lack.expected:
             return
         while lack.wanted and now < end:
             if lack.needed != told[0] or now - told[1] >= REMIND_SECONDS:
@@ -80,7 +80,7 @@ def wait_for_machines(
                 seen, checked, lack = nodes, now, check()
                 if not lack.needed:
                     end = min(end, time.monotonic() + STRAGGLER_SECONDS)
-            coming = lack.wanted - request.refused()
+            coming = lack.wanted - request.rejected_count()
             if coming < max(1, lack.needed) and not (lack.expected and lack.needed):
                 check()  # machines may have joined since the last check
                 return

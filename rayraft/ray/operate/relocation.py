@@ -21,16 +21,16 @@ from typing import Any
 
 from rayraft.errors import LostDisk, NotEnoughMachines
 from rayraft.raft.types import NodeId
-from rayraft.ray.names import Groups, find_nodes, list_groups, number_of
+from rayraft.ray.names import Groups, find_nodes, list_groups, shard_number_of
 from rayraft.ray.operate.actors import NameTaken, end_actor, process_of, replace_actor, result_of, spec_like
 from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import GroupActors
-from rayraft.ray.placement import Machine, Place, eligible, free_machines, plan
+from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines, plan
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines, machine_in
-from rayraft.ray.surveying import BackgroundSurvey, survey
+from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines, machine_name_in
+from rayraft.ray.survey_tasks import BackgroundSurvey, survey
 
 SURVEY_SECONDS = 30.0  # timeout for a machine that has responded before
 FIRST_BACKOFF, LONGEST_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are surveyed again
@@ -49,7 +49,7 @@ def stranded_nodes(
 
     def is_stranded(node: NodeId) -> bool:
         report, machine = reports.get(node), next((machine for machine in up if machine.is_at(homes[node])), None)
-        if machine is None or machine.leaves is not None or node not in actors:
+        if machine is None or machine.drain_deadline is not None or node not in actors:
             return True
         return report is not None and (report.state is NodeState.BLANK or isinstance(report.error, LostDisk))
 
@@ -80,7 +80,7 @@ def plan_moves(
 
 def _is_under(template: NodeSpec, home: Place, disk: Disk) -> bool:
     """Return whether another machine sees ``disk`` under the name of ``home`` in a ``{machine}`` path."""
-    return disk.place != home and machine_in(template.data_dir, Path(disk.directory).parent) == home.value
+    return disk.place != home and machine_name_in(template.data_dir, Path(disk.directory).parent) == home.value
 
 
 def _disks_of(group: GroupRecord, node: NodeId, found: Survey) -> dict[Place, Disk]:
@@ -138,7 +138,9 @@ class DiskFinder:
         staying = [home for node, home in group.places.items() if node not in stranded]
         homes = [machine for machine in up if any(machine.is_at(group.places[node]) for node in stranded)]
         free = free_machines(up, template.placement, staying) if stranded else []
-        candidates = [machine for machine in up if machine.leaves is None and (machine in free or machine in homes)]
+        candidates = [
+            machine for machine in up if machine.drain_deadline is None and (machine in free or machine in homes)
+        ]
         new = [machine for machine in candidates if machine.ray_nodes not in self._answers]
         found = self._survey.poll(template.data_dir, new, template.group)
         silent = [machine for machine in new if machine.place not in (*found.answers, *found.unusable)]
@@ -173,7 +175,7 @@ def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
             moves += _neighbours(spec, running, up)
         with contextlib.suppress(NameTaken):
             specs, process = (
-                sorted((spec for _, spec in moves), key=lambda spec: number_of(spec.group)),
+                sorted((spec for _, spec in moves), key=lambda spec: shard_number_of(spec.group)),
                 process_of(old),
             )
             actors = in_group_environment(cluster, replace_actor, process, specs, without=process)
@@ -191,9 +193,9 @@ def _actor_of(spec: NodeSpec, running: Groups) -> Any:
 
 def _neighbours(spec: NodeSpec, running: Groups, up: Sequence[Machine]) -> list[tuple[GroupRecord, NodeSpec]]:
     """Return the moves for nodes that share a host with ``spec``'s node and whose disks are on its new machine."""
-    target = eligible([machine for machine in up if machine.is_at(spec.home)], spec.placement)
+    target = eligible_machines([machine for machine in up if machine.is_at(spec.home)], spec.placement)
     moves = []
-    for name, node in running.beside(spec.group, spec.node_id):
+    for name, node in running.nodes_on_same_host(spec.group, spec.node_id):
         if (record := find_record(name)) is not None and node in record.places:
             found = survey(record.template.data_dir, target, SURVEY_SECONDS, strict=False, group=name)
             moves += [(record, moved) for moved in plan_moves(record, [node], found, up).values()]

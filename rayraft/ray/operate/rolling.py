@@ -15,7 +15,7 @@ from ray.exceptions import ActorDiedError
 from rayraft.errors import MembershipRefused, NoQuorum, RayraftError
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.names import find_nodes, find_supervisor, is_shard, list_groups, number_of
+from rayraft.ray.names import find_nodes, find_supervisor, is_shard, list_groups, shard_number_of
 from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import gather, process_of, replace_actor, result_of, side_by_side
 from rayraft.ray.operate.deadlines import FOREVER, own_deadline, poll, seconds_left
@@ -23,7 +23,7 @@ from rayraft.ray.operate.environments import NewEnvironment, in_group_environmen
 from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, Reports, answered, running
 from rayraft.ray.placement import MACHINE_LABEL, zones_of
 from rayraft.ray.process.hosting.handle import HostedNode
-from rayraft.ray.settings import SIZES, bad_size
+from rayraft.ray.settings import GROUP_SIZES, bad_size_error
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.supervision import Rules, Supervision
 from rayraft.ray.survey import alive_machines
@@ -59,8 +59,8 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
     2. On failure, the learners added by this call are removed. If the calling process is killed first, a retry promotes
        those learners to voters.
     """
-    if nodes not in SIZES:
-        raise bad_size(nodes)
+    if nodes not in GROUP_SIZES:
+        raise bad_size_error(nodes)
     configuration, reports = cluster.configuration(), cluster.reports()
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
@@ -266,7 +266,7 @@ def _sharing_a_process(cluster: GroupActors, node: NodeId) -> Iterator[tuple[Gro
     yield cluster, node
     if isinstance(cluster.actor(node), HostedNode):
         groups = list_groups()
-        for name, other in groups.beside(cluster.name, node):
+        for name, other in groups.nodes_on_same_host(cluster.name, node):
             yield GroupActors(name, find_nodes(name, groups)), other
 
 
@@ -293,7 +293,7 @@ def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception 
 def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
     """Replace a node's actor with one in ``environment``. Roll back if the node fails there."""
     sharing = list(_sharing_a_process(cluster, node))
-    specs = sorted((members.spec_of(*each) for each in sharing), key=lambda spec: number_of(spec.group))
+    specs = sorted((members.spec_of(*each) for each in sharing), key=lambda spec: shard_number_of(spec.group))
     gather({number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)}, PATIENCE_SECONDS)
     try:
         cluster.admit(node, environment.recreate(process_of(cluster.actor(node)), specs)[cluster.name, node])

@@ -18,10 +18,10 @@ from rayraft.machine.code.unpicklable import is_picklable, unpicklable_member
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import plain_class
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.founding import describe
+from rayraft.ray.founding import describe_class
 from rayraft.ray.names import SHARD_DIRECTORY, check_group_name, shard_name
 from rayraft.ray.placement import Placement
-from rayraft.ray.settings import MAX_NODES, Settings, bad_size
+from rayraft.ray.settings import MAX_NODES, Settings, bad_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.storage.identity import IDENTITY_FILE, FoundingClass
 
@@ -80,7 +80,7 @@ def check_arguments(
     check_group_name(name)
     directory = _directory(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
-        raise bad_size(nodes)
+        raise bad_size_error(nodes)
     check_timeout(timeout_s)
     if os.path.exists(directory / IDENTITY_FILE):  # also False if only Ray's user can read the directory
         raise BadConfiguration(
@@ -105,7 +105,7 @@ def check_arguments(
         placement=placement,
         data_dir=str(directory),
     )
-    return StartOptions(template, cls, describe(cls), nodes, witnesses, settings, timeout_s=timeout_s)
+    return StartOptions(template, cls, describe_class(cls), nodes, witnesses, settings, timeout_s=timeout_s)
 
 
 def _directory(data_dir: object) -> Path:

@@ -22,22 +22,22 @@ from rayraft.errors import (
 )
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
-from rayraft.ray.founding import check_founding, founding_machine
-from rayraft.ray.ground import is_in_job
-from rayraft.ray.names import is_shard, whole_of
+from rayraft.ray.founding import check_initial_class, founding_machine
+from rayraft.ray.ground import is_in_working_dir
+from rayraft.ray.names import is_shard, object_name_of
 from rayraft.ray.operate.actors import listed, spec_like
 from rayraft.ray.operate.deadlines import poll, seconds_left
 from rayraft.ray.operate.earlier_data import earlier_data
 from rayraft.ray.operate.provisioning import Shortfall, naming_unusable, wait_for_machines
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.start_warnings import warn_about_machines
-from rayraft.ray.placement import Machine, Place, eligible, plan
+from rayraft.ray.placement import Machine, Place, eligible_machines, plan
 from rayraft.ray.registry import find_record
 from rayraft.ray.session import session_name
-from rayraft.ray.settings import bad_size
+from rayraft.ray.settings import bad_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
-from rayraft.ray.surveying import survey
+from rayraft.ray.survey_tasks import survey
 from rayraft.storage.identity import Identity, founded_at
 
 RELEASE_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
@@ -69,7 +69,7 @@ def survey_when_ready(options: StartOptions) -> Survey:
         surveys[:] = [survey_disks(options)]
         return _shortfall(options, surveys[0])
 
-    wait_for_machines(whole_of(options.name), options.template.placement, check)
+    wait_for_machines(object_name_of(options.name), options.template.placement, check)
     return surveys[0]
 
 
@@ -81,7 +81,7 @@ def survey_disks(options: StartOptions) -> Survey:
     session, name, rules = session_name(), options.name, options.template.placement
     for _ in poll(RELEASE_SECONDS, pause=0.5):
         machines = alive_machines(rules.label)
-        inside = eligible(machines, rules)
+        inside = eligible_machines(machines, rules)
         found = survey(options.data_dir, inside, seconds_left(), group=name)
         if (outside := [machine for machine in machines if machine not in inside]) and not _is_complete(options, found):
             found |= survey(
@@ -104,7 +104,7 @@ def _is_complete(options: StartOptions, found: Survey) -> bool:
     if not found.best_of(DiskKind.MEMBER):
         return False
     nodes = _nodes_to_resume(found)
-    places = settle(options.template, nodes, found, found.recorded())
+    places = settle(options.template, nodes, found, found.recorded_locations())
     return {*nodes} <= {disk.node for disk in found.best} & places.keys() and not _down(places.values(), found)
 
 
@@ -121,7 +121,7 @@ def _shortfall(options: StartOptions, found: Survey) -> Shortfall:
             )
         return lack
     nodes = _nodes_to_resume(found)
-    places = settle(options.template, nodes, found, found.recorded())
+    places = settle(options.template, nodes, found, found.recorded_locations())
     down = _down(places.values(), found)
     present = len(places) - len(down)
     size = len(record.places) if record is not None else options.nodes
@@ -139,7 +139,7 @@ def plan_start(options: StartOptions, found: Survey) -> StartPlan:
     Raises WrongDirectory, BadConfiguration, NotEnoughMachines, LostDisk, NoSuchGroup or NoQuorum.
     """
     if is_shard(options.name) and found.in_whole:
-        raise is_whole(whole_of(options.name))
+        raise is_whole(object_name_of(options.name))
     _check_owner(options, found)
     with naming_unusable(found.unusable):
         planned = (_plan_resuming if found.best_of(DiskKind.MEMBER) else _plan_founding)(options, found)
@@ -166,7 +166,7 @@ def _check_owner(options: StartOptions, found: Survey) -> None:
     for disk in found.all_of(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
         identity = disk.identity
         if identity is not None and identity.group != options.name:
-            owner, name = whole_of(identity.group), whole_of(options.name)
+            owner, name = object_name_of(identity.group), object_name_of(options.name)
             raise WrongDirectory(
                 f"{disk.directory} belongs to node {identity.node_id} of the group {identity.group!r}, not to "
                 f"{options.name!r}, and a group cannot be renamed: start it with name={owner!r}, or choose another "
@@ -185,7 +185,7 @@ def _founding_class(options: StartOptions, found: Survey) -> bytes:
     disks = found.all_of(DiskKind.MEMBER)
     founded = [disk.identity.founding for disk in disks if disk.identity and disk.identity.founding]
     is_upgraded = any(disk.keeps_class for disk in found.all_of(DiskKind.MEMBER, DiskKind.REMOVED))
-    if is_upgraded or check_founding(options.name, options.founding, founded):
+    if is_upgraded or check_initial_class(options.name, options.founding, founded):
         return options.template.machine
     for disk in disks:
         if disk.identity and disk.identity.founding and disk.identity.founding.kept:
@@ -213,14 +213,14 @@ def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
             f"{', '.join(machine.name for machine in found.machines) or 'none'}), and create=False forbids a new "
             "group: check data_dir and its volumes, or bootstrap the group once with create=True"
         )
-    if is_in_job(options.data_dir):
+    if is_in_working_dir(options.data_dir):
         raise BadConfiguration(
             f"data_dir is {options.data_dir}, inside the working_dir of a Ray job. Ray creates a new directory for "
             "every version of the code, so the next job would start without data. Use the absolute path of a "
             f'permanent directory, such as data_dir="/var/lib/rayraft/{options.name}"'
         )
     if options.nodes % 2 == 0:
-        raise bad_size(options.nodes)
+        raise bad_size_error(options.nodes)
     begun = _identities(found)
     for identity in begun.values():
         if len(identity.voters) != options.nodes:
@@ -252,7 +252,7 @@ def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
         raise in_use(options.data_dir)
     template = replace(options.template, machine=_founding_class(options, found))
     nodes = _nodes_to_resume(found)
-    places = settle(template, nodes, found, found.recorded())
+    places = settle(template, nodes, found, found.recorded_locations())
     present = [node for node, place in places.items() if not _down([place], found)]
     homeless = [node for node in nodes if node not in present and any(disk.node == node for disk in found.best)]
     if homeless and len(present) < majority(min(options.nodes, len(nodes))):
@@ -269,7 +269,9 @@ def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
             continue
         specs.append(spec)
     cluster_id = next(iter(_identities(found).values())).cluster_id
-    return StartPlan(options, False, specs, absent, _unfinished(found, nodes), found.aside, cluster_id)
+    return StartPlan(
+        options, False, specs, absent, _unfinished(found, nodes), found.nonstandard_directories, cluster_id
+    )
 
 
 def _nodes_to_resume(found: Survey) -> list[NodeId]:
@@ -278,7 +280,7 @@ def _nodes_to_resume(found: Survey) -> list[NodeId]:
     founders = {voter for identity in identities.values() for voter in identity.voters}
     out = {disk.node for disk in found.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)}
     # No directory was found for these nodes on their recorded machines. Another machine may have a leftover.
-    unseen = {node for node, place in found.recorded().items() if (node, place) not in seen}
+    unseen = {node for node, place in found.recorded_locations().items() if (node, place) not in seen}
     return sorted((founders | identities.keys()) - out | unseen)
 
 
@@ -291,7 +293,7 @@ def _spec(template: NodeSpec, node: NodeId, place: Place, found: Survey) -> Node
 
 def _no_machine_for(options: StartOptions, nodes: Collection[NodeId], found: Survey) -> NotEnoughMachines:
     seen_by = sorted({str(disk.place) for disk in found.best if disk.node in nodes})
-    allowed = [machine.name for machine in eligible(found.machines, options.template.placement)]
+    allowed = [machine.name for machine in eligible_machines(found.machines, options.template.placement)]
     return NotEnoughMachines(
         f"{options.name!r} has no machine for node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}: the data is "
         f"visible on {', '.join(seen_by)}, and placement allows {', '.join(allowed) or 'no machine that is up'}. Add "
@@ -353,7 +355,7 @@ def settle(
     homes: dict[NodeId, Place] = {}
     choices: dict[NodeId, list[Machine]] = {}
     fallbacks: dict[NodeId, Place] = {}
-    allowed = {machine.place for machine in eligible(found.machines, template.placement)}
+    allowed = {machine.place for machine in eligible_machines(found.machines, template.placement)}
     for node in nodes:
         disks, home = [disk for disk in usable if disk.node == node], recorded.get(node)
         if len({disk.identity.disk_id for disk in disks if disk.identity is not None}) > 1:

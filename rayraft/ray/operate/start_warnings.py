@@ -9,7 +9,7 @@ from rayraft.ray.ground import IN_CONTAINER, Ground
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.placement import Place
-from rayraft.ray.session import is_own_ray
+from rayraft.ray.session import owns_ray_cluster
 from rayraft.ray.survey import Survey
 
 SCALED_DOWN = "the autoscaler removes an idle worker once the group is shut down, and deletes the worker's disk with it"
@@ -22,7 +22,7 @@ def warn_about_machines(options: StartOptions, found: Survey, used: Iterable[Pla
     if (local := [place for place in workers if grounds[place].instance_disk]) and autoscaler_status().version:
         reasons |= dict.fromkeys(local, SCALED_DOWN)
     # A Ray instance started just for this script implies an experiment.
-    known = {IN_CONTAINER} if is_own_ray() else set()
+    known = {IN_CONTAINER} if owns_ray_cluster() else set()
     for reason in sorted({*reasons.values()} - known):
         warn_once(
             reason,

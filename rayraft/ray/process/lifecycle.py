@@ -34,17 +34,17 @@ from rayraft.machine.marks import marked_methods
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.founding import (
-    FOUNDING_FILE,
+    INITIAL_CLASS_FILE,
     NodeMachine,
-    describe,
-    expect_upgrades,
-    forget_founding,
+    delete_initial_class,
+    describe_class,
     founding_machine,
-    guess_founding,
-    make_founding,
-    open_founding,
-    stand_in,
-    store_founding,
+    guess_initial_class,
+    make_initial_machine,
+    mark_upgraded,
+    open_initial_class,
+    store_initial_class,
+    substitute_class,
 )
 from rayraft.ray.leases import acquire_lease
 from rayraft.ray.placement import Place
@@ -57,7 +57,7 @@ from rayraft.ray.process.oom import PressureWatch, note_clean_exit, note_oom_kil
 from rayraft.ray.process.priority import lower_oom_score, set_niceness, use_few_heaps
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import create_symlink, read_places, write_places
+from rayraft.ray.survey import create_symlink, read_locations, write_locations
 from rayraft.ray.wire import check_version
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.replica.divergence import Divergence
@@ -102,7 +102,7 @@ class Lifecycle:
         self._identity: Identity | None = None
         self._loop: RaftLoop | None = None
         self._lease: DirectoryLease | None = None  # held while the log is open
-        self._places = read_places(spec.directory)
+        self._places = read_locations(spec.directory)
         self._backups: BackupSource | None = None
         self._watch: DiskWatch | None = None
         self._journal: Journal | None = None
@@ -155,17 +155,17 @@ class Lifecycle:
         directory = self._spec.directory
         founding = founding_machine(directory)
         if founding is not None and not is_python_compatible(founding):
-            founding, self._needs = stand_in(founding, self._spec.machine)
+            founding, self._needs = substitute_class(founding, self._spec.machine)
         elif founding is None:
-            founding, same = guess_founding(self._spec.machine, identity)
+            founding, same = guess_initial_class(self._spec.machine, identity)
             if same and identity.founding is not None:
-                founding = store_founding(directory, founding)
+                founding = store_initial_class(directory, founding)
                 self._identity = note_founding(directory, structs.replace(identity.founding, kept=True))
-        upgraded = (Path(directory) / FOUNDING_FILE).exists()
+        upgraded = (Path(directory) / INITIAL_CLASS_FILE).exists()
         self._spec = replace(self._spec, machine=founding, keep_class=upgraded)
 
     def _open_log(self, identity: Identity, *, create: bool) -> RaftLoop:
-        machine, self._fresh = self._fresh or make_founding(self._spec.machine), None
+        machine, self._fresh = self._fresh or make_initial_machine(self._spec.machine), None
         if self._needs:
             machine.serve_only_upgraded(self._needs)
         try:
@@ -271,8 +271,8 @@ class Lifecycle:
         initial = b""
         try:
             if self._state in (NodeState.BLANK, NodeState.FORMATTED):
-                forget_founding(self._spec.directory)
-                self._fresh = make_founding(self._spec.machine)
+                delete_initial_class(self._spec.directory)
+                self._fresh = make_initial_machine(self._spec.machine)
                 self._fresh.check_picklable()
                 initial = self._fresh.digest()
             if self._state is NodeState.BLANK:
@@ -298,7 +298,7 @@ class Lifecycle:
                     seal(self._spec.directory)  # raises an error with the reason
                 # Store the class and log first: a sealed disk without a log counts as lost, and one without its class
                 # could run a different class.
-                self._spec = replace(self._spec, machine=store_founding(self._spec.directory, self._spec.machine))
+                self._spec = replace(self._spec, machine=store_initial_class(self._spec.directory, self._spec.machine))
                 with _leasing(self):
                     loop = self._open_log(self._identity, create=True)
                     self._identity = seal(self._spec.directory, self._describe())
@@ -310,7 +310,7 @@ class Lifecycle:
     def _describe(self) -> FoundingClass | None:
         """Describe the initial class. Return None if the state came from a backup of an upgraded group."""
         assert self._machine is not None
-        return None if self._machine.version else structs.replace(describe(self._machine.cls), kept=True)
+        return None if self._machine.version else structs.replace(describe_class(self._machine.cls), kept=True)
 
     def plant(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
         """Seed the disk with the next backup chunk, between `format` and `seal`. Return the total bytes stored."""
@@ -320,7 +320,7 @@ class Lifecycle:
         """Finish seeding: make the stored backup the snapshot that the log starts from."""
         if self._state is NodeState.FORMATTED and self._identity is not None:
             try:
-                machine = ReplicatedMachine(self._fresh or make_founding(self._spec.machine))
+                machine = ReplicatedMachine(self._fresh or make_initial_machine(self._spec.machine))
                 bare = machine.save if self._spec.node_id in meta.configuration.witnesses else None
                 self._identity = finish_planting(Path(self._spec.directory), self._identity, meta, bare)
             except Exception as error:
@@ -340,7 +340,7 @@ class Lifecycle:
             self.format(cluster_id, ())
             report = self.seal()
             if self._spec.keep_class:
-                expect_upgrades(self._spec.directory)
+                mark_upgraded(self._spec.directory)
             return report
 
     # --- status -------------------------------------------------------------------------------------------------------
@@ -377,7 +377,7 @@ class Lifecycle:
         """Persist the locations of the group's nodes. A cold start needs them if a machine is down."""
         known = {**self._places, **places}
         if self._state is NodeState.RUNNING and known != self._places:
-            write_places(self._spec.directory, known)
+            write_locations(self._spec.directory, known)
             self._places = known
 
     def _warning(self) -> RayraftError | None:
@@ -387,7 +387,7 @@ class Lifecycle:
         if self._machine is not None:
             return self._machine.methods
         try:
-            founding, *_ = open_founding(self._spec.machine)
+            founding, *_ = open_initial_class(self._spec.machine)
         except ClassNotLoadable:  # already reported by `format` or when the disk was opened
             return {}
         return {name: mark.is_command for name, mark in marked_methods(founding).items()}

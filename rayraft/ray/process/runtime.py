@@ -10,10 +10,10 @@ from ray.util.metrics import Counter, Gauge
 
 from rayraft.links.eviction import protect_descriptors
 from rayraft.raft.types import NodeId
-from rayraft.ray.ends import ask_machines
-from rayraft.ray.names import ask_for_address, node_handle
+from rayraft.ray.ends import query_process_exits
+from rayraft.ray.names import node_handle, prefetch_address
 from rayraft.ray.offers import Offer
-from rayraft.ray.pending import OnEnd, PendingCall
+from rayraft.ray.pending import OnReply, PendingCall
 from rayraft.ray.spec import Vitals
 
 GREET_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
@@ -34,7 +34,7 @@ class Runtime(Protocol):
         """Look up a node's actor on the Ray head. Raises ValueError if it does not exist."""
         ...
 
-    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnEnd) -> None:
+    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnReply) -> None:
         """Call a method on another node. ``on_end`` receives the result or the error, on any thread."""
         ...
 
@@ -68,9 +68,9 @@ class InRay:
         return str(ray.util.get_node_ip_address())
 
     def find(self, group: str, node: NodeId) -> Any:
-        return ask_for_address(node_handle(group, node))
+        return prefetch_address(node_handle(group, node))
 
-    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnEnd) -> None:
+    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnReply) -> None:
         PendingCall(getattr(actor, method).remote(*arguments), on_end).detach()
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
@@ -78,7 +78,7 @@ class InRay:
         return found
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
-        return ask_machines(group, nodes, processes)
+        return query_process_exits(group, nodes, processes)
 
     def reported(self) -> None:
         """Do nothing, because Ray collects the metrics itself."""

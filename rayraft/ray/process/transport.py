@@ -166,7 +166,7 @@ class RayTransport:
     def _open_deadman(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
         """Open a connection to ``node`` that closes immediately if this process is killed."""
         with contextlib.suppress(OSError):
-            sock, _ = offer.accept(is_peer=True)
+            sock, _ = offer.connect(is_peer=True)
             FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
             switch.adopt(node, sock)
 
@@ -242,7 +242,7 @@ class RayTransport:
         """
         if self._offer is not None and peer.offer is not None:
             try:
-                self._loop.add_link(node, *peer.offer.accept(self._node, KNOCK_SECONDS))
+                self._loop.add_link(node, *peer.offer.connect(self._node, KNOCK_SECONDS))
                 return True
             except OSError as error:
                 cut_off = isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
@@ -253,11 +253,11 @@ class RayTransport:
         try:
             peer.offer = self._runtime.greet(peer.actor.handle, self._node, self._offer)
         except Exception:
-            peer.actor.suspect()
+            peer.actor.on_call_failed()
             raise
         if self._offer is None or peer.offer is None or peer.links:
             return False
-        self._loop.add_link(node, *peer.offer.accept(self._node))
+        self._loop.add_link(node, *peer.offer.connect(self._node))
         return True
 
     # --- remote calls -------------------------------------------------------------------------------------------------
@@ -279,7 +279,7 @@ class RayTransport:
     def _call(self, node: NodeId, peer: Peer, messages: list[AnyMessage]) -> None:
         now = time.monotonic()
         if peer.actor.handle is None or not peer.may_be_called(now):
-            peer.actor.suspect()
+            peer.actor.on_call_failed()
             return
         self._next_call += 1
         call = self._next_call
@@ -293,7 +293,7 @@ class RayTransport:
         try:
             messages = decode_messages(answer) if answer else []
         except Exception:  # a Ray error or an undecodable reply
-            peer.actor.suspect()
+            peer.actor.on_call_failed()
             self._loop.post(lambda replica: replica.raft.report_unreachable(node))
             return
         if messages:
@@ -310,7 +310,7 @@ class RayTransport:
 
         def ended(answer: Any) -> None:
             if broke := isinstance(answer, BaseException):
-                actor.suspect()
+                actor.on_call_failed()
             on_end(broke)
 
         self._runtime.call(actor.handle, "presence", (), ended)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rayraft.errors import DamagedBackup
-from rayraft.ray.names import SHARD_DIRECTORY, is_shard, number_of, shard_name, whole_of
+from rayraft.ray.names import SHARD_DIRECTORY, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.storage.backup import BackupHeader, verify_backup
 from rayraft.storage.files import TEMPORARY, sync_directory
 from rayraft.storage.space import disk_errors
@@ -41,11 +41,11 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
     """
     if not path.is_dir():
         header, named = verify_backup(path), _BACKUP.fullmatch(path.name)
-        if is_shard(header.group) and (number_of(header.group) or (named and int(named[1]) > 1)):
+        if is_shard(header.group) and (shard_number_of(header.group) or (named and int(named[1]) > 1)):
             raise only_one_shard(path, header)
         return {path: header}
     headers = {file: verify_backup(file) for file in backup_files(path)}
-    whole = whole_of(next(iter(headers.values())).group)
+    whole = object_name_of(next(iter(headers.values())).group)
     for number, (file, header) in enumerate(headers.items()):
         is_plain = len(headers) == 1 and header.group == whole
         if header.group != shard_name(whole, number) and not is_plain:
@@ -62,7 +62,7 @@ def only_one_shard(path: Path, header: BackupHeader) -> DamagedBackup:
         f"its directory, {path.parent}" if _BACKUP.fullmatch(path.name) else ("the directory of a complete backup")
     )
     return DamagedBackup(
-        f"{path} holds only shard {number_of(header.group)} of {whole_of(header.group)!r}, so the keys of the other "
+        f"{path} holds only shard {shard_number_of(header.group)} of {object_name_of(header.group)!r}, so the keys of the other "
         f"shards would be missing. Restore {directory}"
     )
 

@@ -20,8 +20,8 @@ from rayraft.machine.routing_table import Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import NodeId
-from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_cluster
-from rayraft.ray.names import find_nodes, list_groups, number_of, shard_name, shards_in
+from rayraft.ray.cluster import Cluster, Found, Passed, find_cluster, stop_supervisor
+from rayraft.ray.names import find_nodes, list_groups, shard_name, shard_number_of, shards_in
 from rayraft.ray.operate.actors import gather, side_by_side
 from rayraft.ray.operate.deadlines import deadline, seconds_left, sets_deadline
 from rayraft.ray.operate.environments import NewEnvironment
@@ -29,12 +29,12 @@ from rayraft.ray.operate.group import GroupActors, answered, client_of, running
 from rayraft.ray.operate.members import SURVEY_SECONDS
 from rayraft.ray.operate.places import places_of
 from rayraft.ray.operate.rolling import Progress, ignore, restart_nodes, restart_supervisor
-from rayraft.ray.placement import Place, eligible, evening_out, leaders_apart, preferred
+from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.spread.backups import replacing_backup
 from rayraft.ray.spread.resharding import reshard
 from rayraft.ray.survey import alive_machines
-from rayraft.ray.surveying import survey
+from rayraft.ray.survey_tasks import survey
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.spread.resharding import OnProgress, stored
 from rayraft.spread.router import follow_all
@@ -98,7 +98,7 @@ def lead_apart(
     groups: Mapping[int, Cluster], homes: Mapping[int, Mapping[NodeId, Place]], timeout_s: float = 30.0
 ) -> None:
     """Place the leaders of the shards in ``homes`` on different machines where possible."""
-    leaders = leaders_apart(homes)
+    leaders = choose_leaders(homes)
     side_by_side(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
 
 
@@ -265,10 +265,12 @@ class ShardedCluster:
         """
         groups = self.groups
         homes, spec = _homes(groups), self._spec()
-        allowed = eligible(up := alive_machines(spec.placement.label), spec.placement)
+        allowed = eligible_machines(up := alive_machines(spec.placement.label), spec.placement)
         usable = survey(spec.data_dir, allowed, seconds_left(SURVEY_SECONDS)).machines
-        targets = [machine.place for machine in preferred(usable, spec.placement, max(map(len, homes.values())))]
-        moves = list(evening_out(homes, targets, {machine.place: machine.zone for machine in up if machine.zone}))
+        targets = [
+            machine.place for machine in preferred_machines(usable, spec.placement, max(map(len, homes.values())))
+        ]
+        moves = list(rebalancing_moves(homes, targets, {machine.place: machine.zone for machine in up if machine.zone}))
         for number, node, place in moves:
             groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
         self._lead_apart()
@@ -281,7 +283,7 @@ class ShardedCluster:
     def machines(self) -> list[Place]:
         """Return the live machines that the placement allows. Raises NoQuorum."""
         rules = self._spec().placement
-        return [machine.place for machine in eligible(alive_machines(rules.label), rules)]
+        return [machine.place for machine in eligible_machines(alive_machines(rules.label), rules)]
 
     def _spec(self) -> NodeSpec:
         """Return the spec of any node, since every spec includes the placement. Raises NoQuorum."""
@@ -330,7 +332,7 @@ class ShardedCluster:
                 f"keys of {self.name!r} are moving between shards. Take the backup after resharding finishes"
             )
         with replacing_backup(Path(path).expanduser(), len(self.numbers)) as files:
-            headers = self._each(lambda group: group.backup(files[number_of(group.name)], timeout_s=timeout_s))
+            headers = self._each(lambda group: group.backup(files[shard_number_of(group.name)], timeout_s=timeout_s))
             if self._newest_table().version != before.version:
                 raise BadConfiguration(
                     f"keys of {self.name!r} moved between shards during the backup. Take the backup again"
@@ -343,7 +345,7 @@ class ShardedCluster:
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it."""
-        end_supervisor(self.name)
+        stop_supervisor(self.name)
         groups = list_groups()
         names = [shard_name(self.name, number) for number in shards_in(groups, self.name)]
         side_by_side(lambda name: Cluster(name, find_nodes(name, groups)).shutdown(timeout_s), names)

@@ -13,7 +13,7 @@ from rayraft.client.client import Client
 from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.shard_commands import ROUTING_TABLE
-from rayraft.ray.founding import describe, open_founding
+from rayraft.ray.founding import describe_class, open_initial_class
 from rayraft.ray.names import list_groups, shard_name
 from rayraft.ray.operate.actors import create_nodes, gather, side_by_side
 from rayraft.ray.operate.deadlines import expired, seconds_left
@@ -88,9 +88,9 @@ def _start_like_first(name: str, numbers: Iterable[int]) -> None:
     spec, packed = gather({0: leader.spec.remote(), 1: leader.upgraded_class.remote()}).values()
     if not isinstance(spec, NodeSpec) or not isinstance(packed, bytes):
         raise NoQuorum(f"the leader of {first.name!r} is not responding")
-    cls, *_ = open_founding(spec.machine)
+    cls, *_ = open_initial_class(spec.machine)
     nodes, witnesses = len(status.configuration.voters), len(status.configuration.witnesses)
-    whole = StartOptions(spec, cls, describe(cls), nodes, witnesses)
+    whole = StartOptions(spec, cls, describe_class(cls), nodes, witnesses)
     whole = whole.with_template(group=name, data_dir=str(Path(spec.data_dir).parent), keep_class=False)
     parts = [whole.for_shard(number) for number in numbers]
     launches = launch(parts, create=partial(in_group_environment, first, create_nodes))

@@ -156,7 +156,7 @@ def test_a_shutdown_of_ray_begins_with_it(story: list[str], monkeypatch: pytest.
         ending.wait_at_every_end()
     ray.shutdown(wait_for_processes=True)
     assert story == ["waited at the shutdown of Ray in this process", "shut down {'wait_for_processes': True}"]
-    assert not process._ending
+    assert not process._shutting_down
 
 
 @pytest.mark.parametrize(("asyncio", "exits", "waits"), [(0, 0, True), (0, 1, True), (1, 0, False), (1, 1, True)])

@@ -30,7 +30,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Callable[[], An
     monkeypatch.setattr(sharing, "_all_shared", {})
     monkeypatch.setattr(sharing, "find_nodes", find_nodes)
     monkeypatch.setattr(sharing, "require_ray", lambda: None)
-    monkeypatch.setattr(sharing, "find_ray_for_handle", lambda group: None)
+    monkeypatch.setattr(sharing, "connect_to_ray_for_handle", lambda group: None)
     monkeypatch.setattr(sharing, "RayEndpoints", lambda group, nodes: Scripted())
     yield answers
     for name in answers:

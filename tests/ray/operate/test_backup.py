@@ -139,7 +139,7 @@ def test_a_restore_that_was_interrupted_is_not_taken_for_an_empty_group(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(rayraft.ray.restore, "_plant", die)
+        patched.setattr(rayraft.ray.restore, "_seed_nodes", die)
         with pytest.raises(KeyboardInterrupt):
             restored(start_group, path, "half", tmp_path)
     with pytest.raises(rayraft.WrongDirectory, match="interrupted"):

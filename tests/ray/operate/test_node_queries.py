@@ -10,7 +10,7 @@ import pytest
 from ray.exceptions import ActorUnavailableError
 
 from rayraft.ray.operate import actors
-from rayraft.ray.spec import why_silent
+from rayraft.ray.spec import explain_no_reply
 
 
 class Restarting:
@@ -37,4 +37,4 @@ def test_who_does_not_answer_is_called_again(monkeypatch: pytest.MonkeyPatch) ->
     nodes = {1: SimpleNamespace(report=SimpleNamespace(remote=lambda: well)), 2: Restarting()}
     found = actors.ask(nodes, "report", 60.0)
     assert found[1] == "a report"
-    assert why_silent(found[2]).startswith("its process has exited; Ray restarts it")
+    assert explain_no_reply(found[2]).startswith("its process has exited; Ray restarts it")

@@ -53,7 +53,7 @@ def use(monkeypatch: pytest.MonkeyPatch) -> Callable[[Ray], Ray]:
         monkeypatch.setattr("rayraft.ray.operate.group.find_nodes", ray.find_nodes)
         for module in ("cluster", "operate.group", "operate.actors"):
             monkeypatch.setattr(f"rayraft.ray.{module}.gather", lambda calls, timeout_s: dict.fromkeys(calls))
-        monkeypatch.setattr(cluster, "find_ray", lambda group: None)
+        monkeypatch.setattr(cluster, "connect_to_ray", lambda group: None)
         monkeypatch.setattr("rayraft.ray.operate.deadlines.POLL_SECONDS", 0.0)
         monkeypatch.setattr(cluster, "actor_names", list)
         monkeypatch.setattr("ray.kill", ray.kill)
@@ -94,7 +94,7 @@ def test_a_supervisor_ends_itself_when_there_was_no_group_for_long(
     use: Callable[[Ray], Ray], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ray = use(Ray(0))
-    monkeypatch.setattr(supervisor, "GONE_SECONDS", 0.0)
+    monkeypatch.setattr(supervisor, "MISSING_GROUP_TIMEOUT_SECONDS", 0.0)
     found = Mortal("g", Rules())
     found._thread.join(30.0)
     ended = not found._thread.is_alive()

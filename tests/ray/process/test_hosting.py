@@ -57,14 +57,14 @@ def test_a_group_is_well_if_the_hosts_of_all_nodes_say_the_same() -> None:
 
     def well(**changed: Any) -> bool:
         nodes = {("kv#0", 1): (host, vitals), ("kv#0", 2): (host, vitals._replace(**changed))}
-        return Groups((), nodes).is_well("kv#0")
+        return Groups((), nodes).is_healthy("kv#0")
 
     assert well()
     assert not well(term=4)
     assert not well(well=False)
-    assert not Groups((), {("kv#0", 1): (host, vitals)}).is_well("kv#0"), "a member is missing"
-    assert not Groups([("kv#0", 2)], {("kv#0", 1): (host, vitals)}).is_well("kv#0"), "nobody knows of node 2"
-    assert not Groups((), {("kv#0", 1): (host, None), ("kv#0", 2): (host, None)}).is_well("kv#0")
+    assert not Groups((), {("kv#0", 1): (host, vitals)}).is_healthy("kv#0"), "a member is missing"
+    assert not Groups([("kv#0", 2)], {("kv#0", 1): (host, vitals)}).is_healthy("kv#0"), "nobody knows of node 2"
+    assert not Groups((), {("kv#0", 1): (host, None), ("kv#0", 2): (host, None)}).is_healthy("kv#0")
 
 
 def test_a_tombstone_is_of_one_node_and_one_host_and_stays(tmp_path: Path) -> None:
@@ -223,7 +223,7 @@ def test_a_node_that_hangs_is_missed_although_nobody_asked_it(ray_cluster: None,
         rayraft.KeyValue, name="hangs", shards=2, data_dir=tmp_path, allow_colocated=True, settings=settings
     )
     try:
-        wait_until(lambda: list_groups().is_well("hangs#1"), 60.0, "word of the hosts")
+        wait_until(lambda: list_groups().is_healthy("hangs#1"), 60.0, "word of the hosts")
         before = processes(kv)
         node = next(node for node in (1, 2, 3) if node != kv.cluster.groups[1].leader())
         os.kill(before[1, node], signal.SIGSTOP)

@@ -58,7 +58,7 @@ def test_a_node_whose_process_ends_is_followed_at_once(make: Make, monkeypatch: 
     views: SimpleQueue[Any] = SimpleQueue()
     for loop in survivors.values():
         assert loop.offer is not None
-        Link(loop.offer.accept()[0]).call(Kind.WATCH, leader.view.encode(), views.put)
+        Link(loop.offer.connect()[0]).call(Kind.WATCH, leader.view.encode(), views.put)
     leader.stop()
     assert View.decode(views.get(timeout=PATIENCE)).leader in survivors
     assert loops.put("b", 2) in survivors.values()

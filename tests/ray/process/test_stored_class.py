@@ -20,7 +20,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE
 from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray.founding import CLASS_FILE, FOUNDING_FILE
+from rayraft.ray.founding import CLASS_FILE, INITIAL_CLASS_FILE
 from rayraft.ray.node import Node
 from rayraft.ray.process import lifecycle
 from rayraft.ray.spec import NodeSpec, NodeState
@@ -153,7 +153,7 @@ def test_a_log_is_applied_by_the_code_that_it_was_written_with(start: Start) -> 
 
 def test_a_class_that_is_not_kept_is_noticed(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "founding_machine", lambda directory: None)
-    monkeypatch.setattr(lifecycle, "store_founding", lambda directory, machine: machine)
+    monkeypatch.setattr(lifecycle, "store_initial_class", lambda directory, machine: machine)
     start(tally(SCRIPT)).run("add", 5)
     with pytest.raises(AssertionError):
         assert start(tally(EDITED)).run("add", 0) == 5
@@ -183,7 +183,7 @@ def test_an_old_node_keeps_its_class_as_soon_as_it_sees_it(start: Start, tmp_pat
     node = start(tally(EDITED))
     assert node.run("add", 0) == 5
     node.upgrade(tally(EDITED))
-    assert (directory / FOUNDING_FILE).exists()
+    assert (directory / INITIAL_CLASS_FILE).exists()
     assert start(tally(EDITED)).run("add", 1) == 105
 
 

@@ -53,7 +53,7 @@ class Run:
         self.transport = transport_of_first_node()
         self.peer = self.transport._peer(2)
         self.peer.actor.handle = self.actor
-        monkeypatch.setattr(self.peer.actor, "suspect", lambda: None)
+        monkeypatch.setattr(self.peer.actor, "on_call_failed", lambda: None)
         monkeypatch.setattr(transport.time, "monotonic", lambda: self.now)
 
     def go_on(self, seconds: float) -> int:

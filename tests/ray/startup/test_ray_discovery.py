@@ -43,7 +43,7 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> StandIn:
     stand_in = StandIn(runs=False)
     monkeypatch.setattr(session, "ray", stand_in)
     monkeypatch.setattr("rayraft.ray.embedding.ray", stand_in)
-    monkeypatch.setattr(session, "refuse_a_fork", lambda: None)
+    monkeypatch.setattr(session, "check_not_forked", lambda: None)
     monkeypatch.setattr(cluster, "find_nodes", lambda name, running=None: {1: None})
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     return stand_in
@@ -90,11 +90,11 @@ def test_to_start_a_group_a_ray_is_started_where_none_runs(ray: StandIn) -> None
 
 
 def test_a_ray_is_the_program_s_own_if_it_has_begun_it_and_no_other_machine_came(ray: StandIn) -> None:
-    assert not session.is_own_ray()
+    assert not session.owns_ray_cluster()
     ray.session = f"session_2026-01-02_03-04-05_678901_{os.getpid()}"
-    assert session.is_own_ray()
+    assert session.owns_ray_cluster()
     ray.machines = 2
-    assert not session.is_own_ray()
+    assert not session.owns_ray_cluster()
 
 
 def test_good_news_is_one_line_unless_the_program_logs(

@@ -17,7 +17,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.ray.flows import AT_ONCE, SUSPECT
+from rayraft.ray.flows import ISOLATE_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
 from rayraft.ray.names import NAMESPACE, actor_names, is_worker_of
 from tests.ray.support import wait_until
 
@@ -84,15 +84,15 @@ def die_until(attempt: int) -> None:
 def test_no_run_keeps_others_from_their_end(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "coord", supervise=True)
     others = [rayraft.Flow(coord, f"other {number}", wait_for, tmp_path / "go").start() for number in range(2)]
-    rayraft.Flow(coord, "deadly", die_until, SUSPECT + 3).start().result(PATIENCE)
+    rayraft.Flow(coord, "deadly", die_until, ISOLATE_FROM_ATTEMPT + 3).start().result(PATIENCE)
     (tmp_path / "go").touch()
-    assert max(run.result(PATIENCE) for run in others) <= SUSPECT
+    assert max(run.result(PATIENCE) for run in others) <= ISOLATE_FROM_ATTEMPT
 
     def parent() -> Any:
         return rayraft.Flow(coord, "child").result()
 
     child = rayraft.Flow(coord, "child", lambda: rayraft.receive()).start()
-    parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * AT_ONCE + 1)]
+    parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * MAX_CONCURRENT_RUNS + 1)]
     wait_until(lambda: parents[-1].status()["state"] == "working", timeout_s=PATIENCE, what="more runs than slots")
     for name in workflow_actors():
         ray.kill(ray.get_actor(name, namespace=NAMESPACE))  # for good: the supervisor makes new ones
@@ -233,9 +233,9 @@ def test_waiting_runs_starve_no_other_run(start_group: Start) -> None:
             rayraft.sleep(1)
 
     def meet() -> int:
-        return rayraft.Barrier(coord, "all", 2 * AT_ONCE + 2).wait()
+        return rayraft.Barrier(coord, "all", 2 * MAX_CONCURRENT_RUNS + 2).wait()
 
-    pollers = [rayraft.Flow(coord, f"poll {number}", poll).start() for number in range(2 * AT_ONCE + 2)]
-    parties = [rayraft.Flow(coord, f"meet {number}", meet).start() for number in range(2 * AT_ONCE + 2)]
-    assert sorted(run.result(PATIENCE) for run in parties) == [*range(2 * AT_ONCE + 2)]
+    pollers = [rayraft.Flow(coord, f"poll {number}", poll).start() for number in range(2 * MAX_CONCURRENT_RUNS + 2)]
+    parties = [rayraft.Flow(coord, f"meet {number}", meet).start() for number in range(2 * MAX_CONCURRENT_RUNS + 2)]
+    assert sorted(run.result(PATIENCE) for run in parties) == [*range(2 * MAX_CONCURRENT_RUNS + 2)]
     assert all(run.terminate() for run in pollers)

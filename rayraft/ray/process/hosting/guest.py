@@ -17,7 +17,7 @@ from typing import Any
 from rayraft.raft.types import NodeId
 from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.offers import Offer
-from rayraft.ray.pending import OnEnd
+from rayraft.ray.pending import OnReply
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
@@ -57,7 +57,7 @@ class ThroughHost:
     def find(self, group: str, node: NodeId) -> Any:
         return self._host.call("find", group, node).result()
 
-    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnEnd) -> None:
+    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnReply) -> None:
         relayed = self._host.call("relay", actor, method, *arguments)
         relayed.add_done_callback(lambda done: on_end(done.exception() or done.result()))
 

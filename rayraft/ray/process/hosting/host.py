@@ -20,7 +20,7 @@ import ray
 from rayraft.errors import NodeRemoved
 from rayraft.links.eviction import protect_descriptors
 from rayraft.raft.types import NodeId
-from rayraft.ray.names import Key
+from rayraft.ray.names import NodeKey
 from rayraft.ray.process.hosting.guest import VITALS_SECONDS, be_node
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.services import RayServices
@@ -78,7 +78,7 @@ class Host:
             raise NodeRemoved(f"node {node} of {group!r} has been stopped")
         return await asyncio.wrap_future(found.pipe.call(method, *arguments))
 
-    async def nodes(self) -> dict[Key, Vitals | None]:
+    async def nodes(self) -> dict[NodeKey, Vitals | None]:
         """Return the hosted nodes, each with its vitals if it reported them recently."""
         return {key: process.vitals for key, process in self._nodes.items()}
 

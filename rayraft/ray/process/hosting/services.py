@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 from ray.util.metrics import Counter, Gauge
 
 from rayraft.raft.types import NodeId
-from rayraft.ray.ends import ask_machines
-from rayraft.ray.names import Key, ask_for_address, node_handle
+from rayraft.ray.ends import query_process_exits
+from rayraft.ray.names import NodeKey, node_handle, prefetch_address
 from rayraft.ray.pending import PendingCall
 
 THREADS = 8  # per kind of blocking request
@@ -19,7 +19,7 @@ THREADS = 8  # per kind of blocking request
 class ActorToken(NamedTuple):
     """A stand-in for an actor handle in a process without Ray."""
 
-    key: Key
+    key: NodeKey
     actor: int  # distinguishes successive actors of the same node
 
 
@@ -27,11 +27,11 @@ class RayServices:
     """Serves the requests of all nodes on one host. A pending relayed call does not occupy a thread."""
 
     def __init__(self) -> None:
-        self._handles: dict[Key, Any] = {}
+        self._handles: dict[NodeKey, Any] = {}
         self._metrics: dict[str, Any] = {}
         self._methods: dict[str, tuple[Executor | None, Callable[..., Any]]] = {
             "find": (ThreadPoolExecutor(THREADS, "rayraft-lookups"), self._find),  # blocks if the Ray head is down
-            "ended": (ThreadPoolExecutor(THREADS, "rayraft-ends"), ask_machines),
+            "ended": (ThreadPoolExecutor(THREADS, "rayraft-ends"), query_process_exits),
             "relay": (None, self._relay),
             "measure": (None, self._measure),
         }
@@ -41,7 +41,7 @@ class RayServices:
         return self._methods[method]
 
     def _find(self, group: str, node: NodeId) -> ActorToken:
-        handle = self._handles[group, node] = ask_for_address(node_handle(group, node))
+        handle = self._handles[group, node] = prefetch_address(node_handle(group, node))
         return ActorToken((group, node), hash(handle))
 
     def _relay(self, token: ActorToken, method: str, *arguments: Any) -> Future[Any]:

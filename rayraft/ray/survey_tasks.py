@@ -19,10 +19,10 @@ from rayraft.ray.placement import MACHINE_FIELD, Machine, Place
 from rayraft.ray.survey import Answer, Survey, _retire, examine_machine
 
 LIVENESS_SECONDS = 1.0  # between checks for which machines are up
-ASK_AGAIN_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
+RETRY_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
 POLL_SECONDS = 3.0  # how long one `BackgroundSurvey.poll` waits
-TURN_SECONDS, HANG_SECONDS = 0.1, 60.0  # its check interval, and the delay before it tries another worker
-MAX_ASKED = 4  # concurrent tasks per machine
+CHECK_SECONDS, HANG_SECONDS = 0.1, 60.0  # its check interval, and the delay before it tries another worker
+MAX_TASKS_PER_MACHINE = 4  # concurrent tasks per machine
 
 
 def survey(
@@ -42,11 +42,11 @@ def survey(
             with contextlib.suppress(PermissionError):  # the user that Ray runs as may have access
                 answers[machine.place] = examine_machine(data_dir, machine.name, group, insist=True)
                 continue
-        if machine.leaves is None:  # Ray starts no tasks on a draining machine
-            asked.append((machine, _ask(machine, data_dir, group)))
+        if machine.drain_deadline is None:  # Ray starts no tasks on a draining machine
+            asked.append((machine, _submit_scan(machine, data_dir, group)))
     for machine, task in asked:
         try:
-            answer = _answer_of(machine, data_dir, group, task, begun, timeout_s)
+            answer = _wait_for_result(machine, data_dir, group, task, begun, timeout_s)
         except NoQuorum:
             if strict:
                 raise
@@ -62,7 +62,9 @@ class BackgroundSurvey:
     All surveys in a process take turns on each machine. Otherwise, every shard would start its own worker there.
     """
 
-    _turns: ClassVar[dict[tuple[str, ...], tuple[Any, float]]] = {}  # each machine's latest task, and when it began
+    _latest_tasks: ClassVar[
+        dict[tuple[str, ...], tuple[Any, float]]
+    ] = {}  # each machine's latest task, and when it began
     _lock = threading.Lock()
 
     def __init__(self) -> None:
@@ -81,7 +83,7 @@ class BackgroundSurvey:
                     answers[machine.place] = answer
             if len(answers) == len(machines) or time.monotonic() >= end:
                 return _collect(answers, machines)
-            time.sleep(TURN_SECONDS)
+            time.sleep(CHECK_SECONDS)
 
     def _advance(self, machine: Machine, data_dir: str, group: str) -> Answer | bool | None:
         """Return the machine's result if it has arrived. Otherwise, submit a task if one is due."""
@@ -96,13 +98,13 @@ class BackgroundSurvey:
             else:
                 self._cancel(key)
                 return answer
-        if len(tasks) < MAX_ASKED and now - self._failed.get(key, -math.inf) >= ASK_AGAIN_SECONDS:
+        if len(tasks) < MAX_TASKS_PER_MACHINE and now - self._failed.get(key, -math.inf) >= RETRY_SECONDS:
             with self._lock:
-                for other in [other for other, (_, since) in self._turns.items() if now - since >= HANG_SECONDS]:
-                    del self._turns[other]
-                if key not in self._turns or (not tasks and _is_done(self._turns[key][0])):
-                    tasks.append(_ask(machine, data_dir, group))
-                    self._turns[key] = tasks[-1], now
+                for other in [other for other, (_, since) in self._latest_tasks.items() if now - since >= HANG_SECONDS]:
+                    del self._latest_tasks[other]
+                if key not in self._latest_tasks or (not tasks and _is_done(self._latest_tasks[key][0])):
+                    tasks.append(_submit_scan(machine, data_dir, group))
+                    self._latest_tasks[key] = tasks[-1], now
         return None
 
     def _cancel(self, ray_nodes: tuple[str, ...]) -> None:
@@ -122,24 +124,24 @@ def _collect(answers: Mapping[Place, Answer | bool], machines: Sequence[Machine]
     )
 
 
-def _answer_of(
+def _wait_for_result(
     machine: Machine, data_dir: str, group: str, task: Any, begun: float, timeout_s: float
 ) -> Answer | bool | None:
     """Wait for the result from a machine whose task was submitted at ``begun``. Return None if it goes down.
 
     A worker may hang during or after startup, so another task is submitted after a while. Raises NoQuorum.
     """
-    tasks, workers, again, trouble = [task], 1, begun + ASK_AGAIN_SECONDS, "none responded"
+    tasks, workers, again, reason = [task], 1, begun + RETRY_SECONDS, "none responded"
     try:
         while True:
             soon = max(0.0, min(LIVENESS_SECONDS, begun + timeout_s - time.monotonic()))
             done, tasks = ray.wait(tasks, num_returns=1, timeout=soon)
             try:
                 if done:
-                    found: Answer | bool = ray.get(done[0])
-                    return found
+                    result: Answer | bool = ray.get(done[0])
+                    return result
             except RayError as error:
-                trouble = " ".join(str(error).split())
+                reason = " ".join(str(error).split())
                 time.sleep(LIVENESS_SECONDS)
             if not any(node["Alive"] and node["NodeID"] in machine.ray_nodes for node in ray.nodes()):
                 return None
@@ -148,18 +150,18 @@ def _answer_of(
                 raise NoQuorum(
                     f"machine {machine.name} is up but did not report the contents of "
                     f"{data_dir.replace(MACHINE_FIELD, machine.name)} within {timeout_s:.0f} s, after trying "
-                    f"{workers} Ray worker(s): {trouble}. Check whether it is overloaded, or exclude it with "
+                    f"{workers} Ray worker(s): {reason}. Check whether it is overloaded, or exclude it with "
                     "placement=, and try again"
                 )
-            if not tasks or (now > again and len(tasks) < MAX_ASKED):
-                tasks.append(_ask(machine, data_dir, group))
-                workers, again = workers + 1, now + ASK_AGAIN_SECONDS
+            if not tasks or (now > again and len(tasks) < MAX_TASKS_PER_MACHINE):
+                tasks.append(_submit_scan(machine, data_dir, group))
+                workers, again = workers + 1, now + RETRY_SECONDS
     finally:
         for each in tasks:
             ray.cancel(each, force=True)
 
 
-def _ask(machine: Machine, data_dir: str, group: str) -> Any:
+def _submit_scan(machine: Machine, data_dir: str, group: str) -> Any:
     path = data_dir.replace(MACHINE_FIELD, machine.name)
     return _task(_examine_if_installed, machine.place).remote(path, data_dir, machine.name, group)
 
