@@ -349,7 +349,7 @@ class Cluster(GroupActors):
         self._update_methods(newest)
         self.protocol = newest.protocol
         if is_ray_client():
-            values.teach_ray_client()
+            values.register_ray_client_types()
         client = client_of(self, config)
         self._clients.append(client)
         return Handle(ClientProvider(lambda _: (client, client.hold()), config), self, timeout_s)

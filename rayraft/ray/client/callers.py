@@ -23,15 +23,15 @@ from rayraft.ray.pending import PendingCall
 from rayraft.ray.wire import split
 
 log = logging.getLogger("rayraft")
-FIRST_PAUSE, LONGEST_PAUSE = 0.2, 30.0  # seconds between attempts to open a link
+INITIAL_BACKOFF, MAX_BACKOFF = 0.2, 30.0  # seconds between attempts to open a link
 
 
-def why_lost(error: LinkLost) -> BaseException:
+def link_lost_error(error: LinkLost) -> BaseException:
     """Return the error for a call whose link has closed: ClientClosed if this process has shut Ray down."""
     return error if ray_is_up() else ray_shutdown_error()
 
 
-class Caller:
+class NodeCaller:
     """Calls one node. Every call completes exactly once, with an exception if its outcome is unknown."""
 
     def __init__(self, handle: ActorHandle, on_link: Callable[[Link], None], on_failure: Callable[[], None]) -> None:
@@ -40,7 +40,7 @@ class Caller:
         self._on_link, self._on_failure = on_link, on_failure
         self.link: Link | None = None
         self._opening = threading.Lock()
-        self._open_at, self._pause = 0.0, FIRST_PAUSE
+        self._next_attempt, self._backoff = 0.0, INITIAL_BACKOFF
         self._closed = False
 
     def call_through_ray(self, kind: Kind, data: bytes, done: ReplyCallback) -> PendingReply | None:
@@ -52,14 +52,14 @@ class Caller:
         self.open()
         if not ray_is_up():
             raise ray_shutdown_error()
-        call = PendingCall(self._remote(kind, data), partial(self._on_answer, done))
+        call = PendingCall(self._remote(kind, data), partial(self._on_reply, done))
         if threading.current_thread() is threading.main_thread():
             return call
         call.detach()
         return None
 
-    def _on_answer(self, done: ReplyCallback, answer: Any) -> None:
-        done(_checked(answer))
+    def _on_reply(self, done: ReplyCallback, answer: Any) -> None:
+        done(_validate_reply(answer))
         if isinstance(answer, BaseException):
             self._on_failure()
 
@@ -74,11 +74,11 @@ class Caller:
     def open(self) -> None:
         """Start opening a link in the background, unless backing off. Requires a running Ray."""
         now, actor = time.monotonic(), getattr(self.handle, "host", self.handle)
-        if self._closed or not ray_is_up() or now < self._open_at or not isinstance(actor, ActorHandle):
+        if self._closed or not ray_is_up() or now < self._next_attempt or not isinstance(actor, ActorHandle):
             return
         if self._opening.acquire(blocking=False):
             try:
-                self._open_at, self._pause = now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
+                self._next_attempt, self._backoff = now + self._backoff, min(2 * self._backoff, MAX_BACKOFF)
                 PendingCall(self.handle.offer_link.remote(), self._on_offer).detach()
             except BaseException:
                 self._opening.release()
@@ -96,8 +96,8 @@ class Caller:
     def _connect(self, offer: Offer) -> None:
         try:
             sock, _ = offer.connect()
-            self.link = Link(sock, self._on_end, why_lost)
-            self._pause = FIRST_PAUSE
+            self.link = Link(sock, self._on_link_closed, link_lost_error)
+            self._backoff = INITIAL_BACKOFF
             if self._closed:  # closed while connecting
                 self.close()
             else:
@@ -107,8 +107,8 @@ class Caller:
         finally:
             self._opening.release()
 
-    def _on_end(self, _: LinkLost) -> None:
-        self._open_at = 0.0
+    def _on_link_closed(self, _: LinkLost) -> None:
+        self._next_attempt = 0.0
 
     def close(self) -> None:
         """Close the link and stop opening new ones."""
@@ -119,7 +119,7 @@ class Caller:
                 link.close(LinkLost("the client was closed"))
 
 
-def _checked(answer: Any) -> bytes | BaseException:
+def _validate_reply(answer: Any) -> bytes | BaseException:
     if isinstance(answer, (bytes, BaseException)):
         return answer
     return CommandFailed(f"a node replied with an unexpected {type(answer).__name__}")

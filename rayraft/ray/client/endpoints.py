@@ -17,8 +17,8 @@ from rayraft.links.link import Link
 from rayraft.machine.steps import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
 from rayraft.ray.client import lifelines
-from rayraft.ray.client.callers import Caller
-from rayraft.ray.client.ending import wait_at_every_end
+from rayraft.ray.client.callers import NodeCaller
+from rayraft.ray.client.exit_hooks import install_drain_hooks
 from rayraft.ray.context import ray_is_up
 from rayraft.ray.names import find_nodes, find_supervisor, prefetch_address
 
@@ -42,9 +42,9 @@ class RayEndpoints:
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
         self._watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}  # pending watches: the node and the request
         self._refreshing = threading.Lock()
-        self._hurry = threading.Event()
-        lifelines.lifelines.cover(group, handles)
-        wait_at_every_end()
+        self._refresh_now = threading.Event()
+        lifelines.lifelines.add_nodes(group, handles)
+        install_drain_hooks()
 
     def _call(self, kind: Kind, node: NodeId, data: bytes, done: ReplyCallback) -> PendingReply | None:
         try:
@@ -88,23 +88,23 @@ class RayEndpoints:
     def refresh(self, delay_s: float = 0.0) -> None:
         """Look up the group's nodes again in the background, because the Ray head may be slow or down."""
         if not delay_s:
-            self._hurry.set()
+            self._refresh_now.set()
         if self._refreshing.acquire(blocking=False):
             try:
-                threading.Thread(target=self._find_nodes, args=(delay_s,), name="rayraft-look", daemon=True).start()
+                threading.Thread(target=self._refresh_nodes, args=(delay_s,), name="rayraft-look", daemon=True).start()
             except BaseException as error:
                 self._refreshing.release()
                 if not isinstance(error, RuntimeError):  # cannot start a thread, as at exit; retried later
                     raise
 
-    def _find_nodes(self, delay_s: float) -> None:
+    def _refresh_nodes(self, delay_s: float) -> None:
         try:
-            self._hurry.wait(delay_s)
-            self._hurry.clear()
+            self._refresh_now.wait(delay_s)
+            self._refresh_now.clear()
             if not ray_is_up():
                 return
-            found = self._find()
-            for node, handle in found.items():  # keep removed nodes, which may have calls in flight
+            handles = self._look_up_nodes()
+            for node, handle in handles.items():  # keep removed nodes, which may have calls in flight
                 prefetch_address(handle)  # even for a known actor, whose process may be new
                 known = self._callers.get(node)
                 if known is not None and known.handle == handle:
@@ -113,16 +113,16 @@ class RayEndpoints:
                 self._callers[node] = self._new_caller(node, handle)
                 if known is not None:  # the node has moved; closing the old link resends its calls at once
                     known.close()
-            self.nodes, self.shutdown_error = tuple(sorted(found)), None
-            lifelines.lifelines.cover(self._group, found)
-            wait_at_every_end()  # Ray may have a new session
+            self.nodes, self.shutdown_error = tuple(sorted(handles)), None
+            lifelines.lifelines.add_nodes(self._group, handles)
+            install_drain_hooks()  # Ray may have a new session
         except Exception as error:  # the next failed call triggers another lookup
             log.debug("could not look up the nodes of %r: %s", self._group, error)
         finally:
             time.sleep(REFRESH_SECONDS)
             self._refreshing.release()
 
-    def _find(self) -> Mapping[NodeId, Any]:
+    def _look_up_nodes(self) -> Mapping[NodeId, Any]:
         """Return the group's nodes. Raises NoSuchGroup, and records the error if the group was shut down.
 
         A group that still has a supervisor was not shut down, because the supervisor will restart its nodes.
@@ -134,10 +134,10 @@ class RayEndpoints:
                 self.shutdown_error = NoSuchGroup(*error.args)  # drop the traceback; callers see this as the cause
             raise
 
-    def _new_caller(self, node: NodeId, handle: Any) -> Caller:
-        return Caller(handle, partial(self._watch_over, node), partial(self.refresh, REFRESH_DELAY_SECONDS))
+    def _new_caller(self, node: NodeId, handle: Any) -> NodeCaller:
+        return NodeCaller(handle, partial(self._resend_watches, node), partial(self.refresh, REFRESH_DELAY_SECONDS))
 
-    def _watch_over(self, node: NodeId, link: Link) -> None:
+    def _resend_watches(self, node: NodeId, link: Link) -> None:
         """Resend pending watches on the new link to ``node``, which responds sooner than a remote call."""
         for end, (asked, known) in self._watches.copy().items():
             if asked == node:

@@ -19,7 +19,7 @@ from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.feed import FROM_NOW, Poll, encode
 from rayraft.raft.types import NodeId
-from rayraft.ray.client.callers import Caller
+from rayraft.ray.client.callers import NodeCaller
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
 from rayraft.ray.names import NodeKey, node_handle
 from rayraft.ray.pending import PendingCall
@@ -27,8 +27,8 @@ from rayraft.ray.resolver import ActorResolver
 
 log = logging.getLogger("rayraft")
 CHECK_SECONDS = 1.0  # interval between checks for missing lifelines
-SIGN_SECONDS = 10.0  # interval between keepalive remote calls while a lifeline is down
-FORGET_SECONDS = 600.0  # a node with no actor for this long counts as removed rather than moving
+KEEPALIVE_SECONDS = 10.0  # interval between keepalive remote calls while a lifeline is down
+OBSOLETE_AFTER_SECONDS = 600.0  # a node with no actor for this long counts as removed rather than moving
 
 
 class Lifeline:
@@ -39,7 +39,7 @@ class Lifeline:
         self.actor = ActorResolver(self._find, wake, handle)
         self._caller = self._new_caller()
         self._link: Link | None = None
-        self._next_sign = time.monotonic() + SIGN_SECONDS
+        self._next_keepalive = time.monotonic() + KEEPALIVE_SECONDS
         self._missing_since: float | None = None
 
     @property
@@ -48,11 +48,11 @@ class Lifeline:
 
     @property
     def is_obsolete(self) -> bool:
-        """Whether the node has had no actor for `FORGET_SECONDS`."""
+        """Whether the node has had no actor for `OBSOLETE_AFTER_SECONDS`."""
         since = self._missing_since
-        return since is not None and not self.is_open and time.monotonic() - since > FORGET_SECONDS
+        return since is not None and not self.is_open and time.monotonic() - since > OBSOLETE_AFTER_SECONDS
 
-    def follow(self, handle: Any) -> None:
+    def update_handle(self, handle: Any) -> None:
         """Use the handle that a client has just looked up."""
         self._missing_since = None
         self.actor.update(handle)
@@ -69,10 +69,10 @@ class Lifeline:
         if self._missing_since is not None:
             self.actor.on_call_failed()
         self._caller.open()
-        if time.monotonic() >= self._next_sign:  # links are disabled or blocked
-            self._next_sign = time.monotonic() + SIGN_SECONDS
-            sign = encode(Poll("", FROM_NOW, f"@{this_process()}", exact=True, state=False))
-            PendingCall(handle.poll.remote(sign), self._on_sign_end).detach()
+        if time.monotonic() >= self._next_keepalive:  # links are disabled or blocked
+            self._next_keepalive = time.monotonic() + KEEPALIVE_SECONDS
+            keepalive = encode(Poll("", FROM_NOW, f"@{this_process()}", exact=True, state=False))
+            PendingCall(handle.poll.remote(keepalive), self._on_keepalive_reply).detach()
 
     def _find(self) -> Any:
         if not ray_is_up():  # a lookup would start a new Ray cluster
@@ -85,10 +85,10 @@ class Lifeline:
         self._missing_since = None
         return handle
 
-    def _new_caller(self) -> Caller:
-        return Caller(self.actor.handle, self._on_link, self.actor.on_call_failed)
+    def _new_caller(self) -> NodeCaller:
+        return NodeCaller(self.actor.handle, self._on_link, self.actor.on_call_failed)
 
-    def _on_sign_end(self, answer: Any) -> None:
+    def _on_keepalive_reply(self, answer: Any) -> None:
         if isinstance(answer, BaseException):
             self.actor.on_call_failed()
 
@@ -103,23 +103,23 @@ class Lifelines:
 
     def __init__(self) -> None:
         self._lines: dict[NodeKey, Lifeline] = {}
-        self._hurry = threading.Event()
+        self._wakeup = threading.Event()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
-    def cover(self, group: str, handles: Mapping[NodeId, Any]) -> None:
+    def add_nodes(self, group: str, handles: Mapping[NodeId, Any]) -> None:
         """Maintain lifelines to these nodes, starting as soon as this process has a name."""
         with self._lock:
             for node, handle in handles.items():
                 if (line := self._lines.get((group, node))) is not None:
-                    line.follow(handle)
+                    line.update_handle(handle)
                 else:
-                    self._lines[group, node] = Lifeline((group, node), handle, self._hurry.set)
+                    self._lines[group, node] = Lifeline((group, node), handle, self._wakeup.set)
         if is_named():
             self.begin()
 
     def begin(self) -> None:
-        self._hurry.set()
+        self._wakeup.set()
         with self._lock:
             if self._thread is None and self._lines:
                 self._thread = threading.Thread(target=self._run, name="rayraft-lifelines", daemon=True)
@@ -127,8 +127,8 @@ class Lifelines:
 
     def _run(self) -> None:
         while True:
-            self._hurry.wait(CHECK_SECONDS)
-            self._hurry.clear()
+            self._wakeup.wait(CHECK_SECONDS)
+            self._wakeup.clear()
             if not ray_is_up():
                 continue
             with self._lock:
@@ -144,11 +144,11 @@ class Lifelines:
 lifelines = Lifelines()
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     """Drop the parent's lifelines in a forked child."""
     global lifelines
     lifelines = Lifelines()
 
 
 when_named(lambda: lifelines.begin())
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)

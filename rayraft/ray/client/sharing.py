@@ -30,22 +30,22 @@ from rayraft.ray.session import connect_to_ray_for_handle
 
 
 @dataclass(slots=True)
-class Shared:
+class SharedClient:
     """The shared client for one group. ``lock`` is held during lookups on the Ray head, which may be slow."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     client: Client | None = None
 
 
-_all_shared: dict[tuple[str, ClientConfig], Shared] = {}
+_all_shared: dict[tuple[str, ClientConfig], SharedClient] = {}
 _lock = threading.Lock()  # protects only the dictionary
 
 
 def shared_access(group: str, config: ClientConfig) -> ClientProvider:
-    return ClientProvider(partial(_hold, group, config), config, shared=True)
+    return ClientProvider(partial(_acquire_client, group, config), config, shared=True)
 
 
-def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, KeepAlive]:
+def _acquire_client(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, KeepAlive]:
     """Return the shared client, creating it if needed, and keep it open even past `ClientConfig.linger`.
 
     Raises NoSuchGroup, NoQuorum if the Ray head does not respond within ``timeout_s`` seconds, and ClientClosed if this
@@ -55,9 +55,9 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
     require_ray()
     deadline = time.monotonic() + timeout_s
     with _lock:
-        shared = _all_shared.setdefault((group, config), Shared())
+        shared = _all_shared.setdefault((group, config), SharedClient())
     if not wait_for(lambda seconds: shared.lock.acquire(timeout=seconds), timeout_s):
-        raise _silent(group, timeout_s)
+        raise _head_timeout_error(group, timeout_s)
     try:
         if shared.client is not None:
             if shared.client.is_drained:
@@ -65,7 +65,7 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
             with contextlib.suppress(ClientClosed):
                 return shared.client, shared.client.hold()
         nodes = _find_nodes(group, deadline - time.monotonic(), timeout_s)
-        _forget_closed(shared)
+        _drop_closed_clients(shared)
         shared.client = client = Client(RayEndpoints(group, nodes), config, linger_s=config.linger)
         return client, client.hold()
     finally:
@@ -74,36 +74,36 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
 
 def _find_nodes(group: str, left_s: float, timeout_s: float) -> Mapping[NodeId, Any]:
     """Run `find_nodes` on another thread and wait up to ``left_s``, because Ray waits for its head forever."""
-    found = WaitableFuture()
+    lookup = WaitableFuture()
 
     def find() -> None:
         try:
-            found.set_result(find_nodes(group))
+            lookup.set_result(find_nodes(group))
         except BaseException as error:
-            found.set_exception(error)
+            lookup.set_exception(error)
 
     threading.Thread(target=find, name="rayraft-find", daemon=True).start()
-    if not wait_for(found.wait_done, left_s):
-        raise _silent(group, timeout_s)
-    return found.result()  # type: ignore[no-any-return]
+    if not wait_for(lookup.wait_done, left_s):
+        raise _head_timeout_error(group, timeout_s)
+    return lookup.result()  # type: ignore[no-any-return]
 
 
-def _silent(group: str, timeout_s: float) -> NoQuorum:
+def _head_timeout_error(group: str, timeout_s: float) -> NoQuorum:
     return NoQuorum(
         f"the Ray head did not locate the nodes of {group!r} within {timeout_s} s, so nothing was sent. Check that "
         "the head is up. (Ray cannot respond while it unpickles an object, so do not call the group in __setstate__)"
     )
 
 
-def _forget_closed(but: Shared) -> None:
+def _drop_closed_clients(keep: SharedClient) -> None:
     """Drop the closed clients of other groups."""
     with _lock:
         for key, shared in list(_all_shared.items()):
-            if shared is not but and shared.client is not None and shared.client.closed:
+            if shared is not keep and shared.client is not None and shared.client.closed:
                 del _all_shared[key]
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     """Drop the parent's clients in a forked child, where their locks may never be released."""
     global _lock
     _lock = threading.Lock()
@@ -119,4 +119,4 @@ def close_shared(group: str) -> None:
             client.close(ClientClosed("this process shut the group down before the call completed"))
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)

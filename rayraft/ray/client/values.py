@@ -10,7 +10,7 @@ from rayraft.machine.arguments import register_foreign_type, reject_argument_typ
 from rayraft.machine.code.by_value import REDUCERS
 from rayraft.machine.foreign import ForeignClass
 
-_REFERENCE = (
+_OBJECT_REF_ERROR = (
     "a Ray object reference (ray.ObjectRef) is valid only while the process that created it is alive, so the group "
     "would store a dangling reference. Store the value itself, ray.get(reference), or write a large value to a file "
     "and store its path"
@@ -26,12 +26,12 @@ def _exists(group: PlacementGroup) -> bool:
     return bool(placement_group_table(group))
 
 
-def teach() -> None:
+def register_ray_types() -> None:
     """Register Ray's object types with the call encoder."""
     # The user's class is passed to its nodes as an argument.
     ray.cloudpickle.CloudPickler.dispatch_table.update(REDUCERS)
-    reject_argument_type(ray.ObjectRef, _REFERENCE)
-    reject_argument_type(ray.ObjectRefGenerator, _REFERENCE)
+    reject_argument_type(ray.ObjectRef, _OBJECT_REF_ERROR)
+    reject_argument_type(ray.ObjectRefGenerator, _OBJECT_REF_ERROR)
     name = "the actor's name, and look it up with ray.get_actor(name)"
     register_foreign_type(ActorHandle, ForeignClass("an actor handle", name, _actor_key))
     name = "its name, and look it up with ray.util.get_placement_group(name)"
@@ -40,13 +40,13 @@ def teach() -> None:
     )
 
 
-def teach_ray_client() -> None:
+def register_ray_client_types() -> None:
     """Register the equivalent Ray Client types with the call encoder."""
     from ray.util.client.common import ClientActorHandle, ClientObjectRef  # requires grpc, like Ray Client
 
-    reject_argument_type(ClientObjectRef, _REFERENCE)
+    reject_argument_type(ClientObjectRef, _OBJECT_REF_ERROR)
     name = "the actor's name, and look it up with ray.get_actor(name)"
     register_foreign_type(ClientActorHandle, ForeignClass("an actor handle", name, _actor_key))
 
 
-teach()
+register_ray_types()

@@ -17,7 +17,7 @@ from ray.exceptions import RayActorError
 
 import rayraft
 from rayraft.ray import context as process
-from rayraft.ray.client import ending
+from rayraft.ray.client import exit_hooks
 
 SENT = 2000
 SCRIPT = """
@@ -146,14 +146,14 @@ def test_who_has_the_result_of_a_task_finds_what_it_sent(counter: rayraft.Handle
 def story(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return the list to which each wait is added. It takes no time."""
     happened: list[str] = []
-    monkeypatch.setattr(ending, "wait_for_pending_commands", lambda end: happened.append(f"waited at {end}"))
+    monkeypatch.setattr(exit_hooks, "wait_for_pending_commands", lambda end: happened.append(f"waited at {end}"))
     return happened
 
 
 def test_a_shutdown_of_ray_begins_with_it(story: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "shutdown", lambda **options: story.append(f"shut down {options}"))
     for _ in range(2):
-        ending.wait_at_every_end()
+        exit_hooks.install_drain_hooks()
     ray.shutdown(wait_for_processes=True)
     assert story == ["waited at the shutdown of Ray in this process", "shut down {'wait_for_processes': True}"]
     assert not process._shutting_down
@@ -169,8 +169,8 @@ def test_a_task_waits_before_its_end_is_noted(
         mode=ray.WORKER_MODE, core_worker=core, record_task_log_end=lambda *_: story.append("noted")
     )
     monkeypatch.setattr(ray._private.worker, "global_worker", worker)
-    monkeypatch.setattr(ending, "notice_in_a_worker", lambda: None)
+    monkeypatch.setattr(exit_hooks, "install_cancellation_check", lambda: None)
     for _ in range(2):
-        ending.wait_at_every_end()
+        exit_hooks.install_drain_hooks()
     worker.record_task_log_end("task", 0)
     assert story == ["waited at the end of this task"] * waits + ["noted"]

@@ -39,10 +39,10 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Callable[[], An
 
 def test_all_threads_get_the_same_client() -> None:
     with ThreadPoolExecutor(8) as threads:
-        held = list(threads.map(lambda _: sharing._hold("here", CONFIG, PATIENCE), range(32)))
+        held = list(threads.map(lambda _: sharing._acquire_client("here", CONFIG, PATIENCE), range(32)))
     assert len({id(client) for client, _ in held}) == 1
     # Other settings take another client.
-    assert sharing._hold("here", ClientConfig(window=2), PATIENCE)[0] is not held[0][0], (
+    assert sharing._acquire_client("here", ClientConfig(window=2), PATIENCE)[0] is not held[0][0], (
         "other settings, another client"
     )
 
@@ -53,14 +53,14 @@ def test_a_head_that_is_silent_keeps_nobody_from_another_group_and_is_not_waited
     silent = threading.Event()
     asked["there"] = lambda: silent.wait(PATIENCE) and {}
     with ThreadPoolExecutor(2) as threads:
-        first = threads.submit(sharing._hold, "there", CONFIG, 0.05)
-        second = threads.submit(sharing._hold, "there", CONFIG, 0.01)
-        assert sharing._hold("here", CONFIG, PATIENCE)
+        first = threads.submit(sharing._acquire_client, "there", CONFIG, 0.05)
+        second = threads.submit(sharing._acquire_client, "there", CONFIG, 0.01)
+        assert sharing._acquire_client("here", CONFIG, PATIENCE)
         for waiting in (first, second):
             with pytest.raises(NoQuorum, match=r"Ray head did not locate the nodes of .* within"):
                 waiting.result(PATIENCE)
         silent.set()
-    assert sharing._hold("there", CONFIG, PATIENCE)
+    assert sharing._acquire_client("there", CONFIG, PATIENCE)
 
 
 def test_a_group_that_is_not_there_is_looked_for_again(asked: dict[str, Callable[[], Any]]) -> None:
@@ -69,20 +69,20 @@ def test_a_group_that_is_not_there_is_looked_for_again(asked: dict[str, Callable
 
     asked["there"] = nowhere
     with pytest.raises(NoSuchGroup):
-        sharing._hold("there", CONFIG, PATIENCE)
+        sharing._acquire_client("there", CONFIG, PATIENCE)
     asked["there"] = dict
-    assert sharing._hold("there", CONFIG, PATIENCE)
+    assert sharing._acquire_client("there", CONFIG, PATIENCE)
 
 
 def test_a_closed_client_is_replaced_and_those_of_other_groups_are_forgotten(
     asked: dict[str, Callable[[], Any]],
 ) -> None:
     asked["there"] = dict
-    old, _ = sharing._hold("here", CONFIG, PATIENCE)
-    sharing._hold("there", CONFIG, PATIENCE)
+    old, _ = sharing._acquire_client("here", CONFIG, PATIENCE)
+    sharing._acquire_client("there", CONFIG, PATIENCE)
     sharing.close_shared("there")
     old.close()
-    new, _ = sharing._hold("here", CONFIG, PATIENCE)
+    new, _ = sharing._acquire_client("here", CONFIG, PATIENCE)
     assert new is not old
     assert not new.closed
     assert list(sharing._all_shared) == [("here", CONFIG)]

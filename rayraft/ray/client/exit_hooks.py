@@ -16,34 +16,34 @@ import ray
 
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.coordination.mailbox import release_all_holdings
-from rayraft.ray.client.cancelling import notice_in_a_worker
+from rayraft.ray.client.cancellation import install_cancellation_check
 from rayraft.ray.context import is_ray_client, record_ray_shutdown
 
 log = logging.getLogger("rayraft")
-_is_outside = False  # whether this process may be outside the Ray cluster, where its exit cannot be detected
+_is_outside_cluster = False  # whether this process may be outside the Ray cluster, where its exit cannot be detected
 
 
-def wait_at_every_end() -> None:
+def install_drain_hooks() -> None:
     """Install hooks that drain pending commands whenever Ray shuts down or this process exits.
 
     Call this every time a client connects, because Ray may have registered new exit handlers since the last call.
     """
     worker = ray._private.worker.global_worker
     if worker.mode == ray.WORKER_MODE:  # a worker is killed before `atexit` handlers run
-        _wait_at_the_end_of_tasks(worker)
-        notice_in_a_worker()
+        _drain_after_tasks(worker)
+        install_cancellation_check()
         return
-    global _is_outside
-    _is_outside |= is_ray_client()
+    global _is_outside_cluster
+    _is_outside_cluster |= is_ray_client()
     atexit.unregister(_at_exit)
     atexit.register(_at_exit)  # handlers run in reverse order, so this one runs before Ray's
     for module, name in ((ray, "shutdown"), (getattr(ray.util, "client_connect", None), "disconnect")):
         shutdown = getattr(module, name, None)
         if shutdown is not None and not hasattr(shutdown, "waits"):
-            setattr(module, name, _waiting(shutdown))
+            setattr(module, name, _with_drain(shutdown))
 
 
-def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:
+def _with_drain(shutdown: Callable[..., None]) -> Callable[..., None]:
     """Wrap ``shutdown`` to drain commands first, because it may stop the nodes or cut off access to them.
 
     Disconnecting from Ray by other means loses nothing as long as links are up, because links outlive Ray.
@@ -66,26 +66,26 @@ def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:
 def _at_exit() -> None:
     with contextlib.suppress(KeyboardInterrupt):
         wait_for_pending_commands("the end of this process")
-        if _is_outside:
+        if _is_outside_cluster:
             release_all_holdings()
             wait_for_pending_commands("the end of this process")
     record_ray_shutdown()
 
 
-def _wait_at_the_end_of_tasks(worker: Any) -> None:
+def _drain_after_tasks(worker: Any) -> None:
     """Drain pending commands at the end of each task.
 
     Ray has no hook for this, but it logs the end of a task before the caller receives the result.
     """
-    note_end = getattr(worker, "record_task_log_end", None)
-    if note_end is None:
-        _say_that_tasks_do_not_wait()
-    elif not isinstance(note_end, EndOfTask):
-        worker.record_task_log_end = EndOfTask(worker, note_end)
+    record_end = getattr(worker, "record_task_log_end", None)
+    if record_end is None:
+        _warn_no_task_hook()
+    elif not isinstance(record_end, TaskEndHook):
+        worker.record_task_log_end = TaskEndHook(worker, record_end)
 
 
 @functools.cache
-def _say_that_tasks_do_not_wait() -> None:
+def _warn_no_task_hook() -> None:
     log.warning(
         "with Ray %s, a task may finish before the commands it sent with .remote() are applied. Wait for their "
         "results inside the task",
@@ -93,12 +93,12 @@ def _say_that_tasks_do_not_wait() -> None:
     )
 
 
-class EndOfTask:
+class TaskEndHook:
     """Wraps the Ray function that logs the end of a task, and drains pending commands first."""
 
-    def __init__(self, worker: Any, note_end: Any) -> None:
+    def __init__(self, worker: Any, record_end: Any) -> None:
         self._worker = worker
-        self._note_end = note_end
+        self._record_end = record_end
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:
         core = self._worker.core_worker
@@ -106,4 +106,4 @@ class EndOfTask:
         if not core.current_actor_is_asyncio() or core.get_current_actor_should_exit():
             with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
                 wait_for_pending_commands("the end of this task")
-        self._note_end(*args, **kwargs)
+        self._record_end(*args, **kwargs)

@@ -26,7 +26,7 @@ def raise_if_cancelled() -> bool:
     return True
 
 
-def notice_in_a_worker() -> None:
+def install_cancellation_check() -> None:
     """Make blocked threads check for cancellation, if this worker runs an actor and Ray supports the check."""
     context = ray.get_runtime_context()
     if hasattr(context, "is_canceled") and context.get_actor_id() is not None:
