@@ -11,7 +11,7 @@ from rich.markup import escape
 from rayraft.cli.common import PANEL_OPERATE, Address, AsJson, Group, command, err, format_time, print_json
 from rayraft.cli.flows import failed_run_events
 from rayraft.ray.cluster import find_cluster
-from rayraft.ray.operate.events import Happened, events_of
+from rayraft.ray.operate.events import MergedEvent, fetch_events
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
@@ -30,12 +30,12 @@ def events(
     Each node stores its own events on disk, timestamped by its own clock. This command merges the events of all nodes,
     across all shards of a sharded object. By default it covers the last week.
     """
-    timeline: list[tuple[Happened, str]] = []
+    timeline: list[tuple[MergedEvent, str]] = []
     unreachable: list[tuple[str, int]] = []
     with ray_session(address, local=False):
         clusters = {group: find_cluster(group) for group in groups_of(name)}
         for group, cluster in clusters.items():
-            group_events, missing = events_of(cluster)
+            group_events, missing = fetch_events(cluster)
             if group == name:
                 group_events += failed_run_events(name)
             timeline += [(event, group) for event in group_events]

@@ -27,7 +27,7 @@ from rayraft.coordination.flows import FINISHED_STATES, STATES, Flows
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.coordination.runs import DONE, FAILED, INTERNAL, TIMED_OUT
 from rayraft.ray.connecting import connect
-from rayraft.ray.operate.events import Happened
+from rayraft.ray.operate.events import MergedEvent
 from rayraft.ray.session import ray_session
 
 flows = subcommands(
@@ -79,7 +79,7 @@ class RunRow(NamedTuple):
         return self.run, state, duration, "all" if self.state == "done" else self.steps, self.at, self.who
 
 
-def failed_run_events(name: str) -> list[Happened]:
+def failed_run_events(name: str) -> list[MergedEvent]:
     """Return an event for each failed run, or an empty list if the group has no runs or is unavailable."""
     try:
         with connect(name, timeout_s=CONNECT_SECONDS) as handle:
@@ -87,7 +87,9 @@ def failed_run_events(name: str) -> list[Happened]:
     except RayraftError:
         return []
     failed = [RunRow.from_summary(run, facts) for run, facts in failed_runs.items()]
-    return [Happened(row.since, [], f"run {row.run} failed {row.at}".strip() + f": {row.who}", True) for row in failed]
+    return [
+        MergedEvent(row.since, [], f"run {row.run} failed {row.at}".strip() + f": {row.who}", True) for row in failed
+    ]
 
 
 def _connect(name: str) -> Handle:

@@ -15,7 +15,7 @@ from rayraft.errors import StateDiverged
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import Configuration
 from rayraft.ray.operate.group import newest_log
-from rayraft.ray.operate.places import places_of
+from rayraft.ray.operate.locations import node_locations
 from rayraft.ray.placement import NOWHERE, Place
 from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
 from rayraft.replica.durations import quantile
@@ -78,7 +78,7 @@ class GroupStatus:
     @property
     def voters(self) -> dict[int, Place]:
         """The machine of each voter, where known."""
-        newest, places = newest_log(self._reports), places_of(self._reports.values())
+        newest, places = newest_log(self._reports), node_locations(self._reports.values())
         return {node: places.get(node, NOWHERE) for node in newest.configuration.voters} if newest else {}
 
     def total_size(self, field: str) -> str:
@@ -168,7 +168,7 @@ def status_rows(reports: Reports) -> list[dict[str, Any]]:
     """
     running = _replicas(reports).values()
     committed = max((replica.commit for replica in running), default=0)
-    places = places_of(report for report in reports.values() if isinstance(report, NodeReport))
+    places = node_locations(report for report in reports.values() if isinstance(report, NodeReport))
     newest = max(
         running, key=lambda replica: (replica.term, replica.role == "leader", replica.last_index), default=None
     )

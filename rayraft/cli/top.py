@@ -19,7 +19,7 @@ from rayraft.errors import RayraftError
 from rayraft.machine.steps import LEADER_SPANS
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.names import list_groups
-from rayraft.ray.operate.actors import side_by_side
+from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
@@ -78,7 +78,9 @@ def _fetch_status(name: str) -> dict[str, GroupStatus]:
     """Return the status of the group, or of each shard if the object is sharded."""
     running = list_groups()
     clusters = [find_cluster(group, running) for group in groups_of(name, running)]
-    return dict(side_by_side(lambda cluster: (cluster.name, GroupStatus(cluster.status(), time.monotonic())), clusters))
+    return dict(
+        map_concurrently(lambda cluster: (cluster.name, GroupStatus(cluster.status(), time.monotonic())), clusters)
+    )
 
 
 def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str, GroupStatus]) -> Lines:

@@ -37,13 +37,13 @@ from rayraft.ray.names import (
     object_name_of,
 )
 from rayraft.ray.operate import members, repairing, rolling, upgrades
-from rayraft.ray.operate.actors import end_actor, gather, result_of
+from rayraft.ray.operate.actors import gather, result_of, terminate_actor
 from rayraft.ray.operate.backup import take_backup
-from rayraft.ray.operate.deadlines import deadline, own_deadline, poll, sets_deadline
+from rayraft.ray.operate.deadlines import deadline, independent_deadline, poll, sets_deadline
 from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, client_of, newest_of
-from rayraft.ray.operate.places import record_members
-from rayraft.ray.operate.rolling import Progress, ignore
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.operate.locations import record_members
+from rayraft.ray.operate.rolling import Progress, ignore_progress
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import forget_records
 from rayraft.ray.session import connect_to_ray, use_parents_cluster
@@ -170,7 +170,7 @@ class Cluster(GroupActors):
         Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. Node IDs are never
         reused, and neither is the directory of a failed attempt.
         """
-        return members.add(self, members.NewNode(directory, machine), witness=witness, learner=learner)
+        return members.add_member(self, members.NewNode(directory, machine), witness=witness, learner=learner)
 
     @sets_deadline
     def remove_node(self, node: NodeId, *, timeout_s: float = 60.0) -> None:
@@ -179,7 +179,7 @@ class Cluster(GroupActors):
         Its directory is kept but cannot be reused. Raises NoQuorum, or MembershipRefused, for example if too few of the
         other nodes respond.
         """
-        members.remove(self, node)
+        members.remove_member(self, node)
 
     @sets_deadline
     def replace_node(
@@ -211,12 +211,12 @@ class Cluster(GroupActors):
     @sets_deadline
     def transfer_leadership(self, to: NodeId, *, timeout_s: float = 30.0) -> None:
         """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
-        members.transfer(self, to)
+        members.transfer_leadership(self, to)
 
     @sets_deadline
     def prefer_leader(self, *nodes: NodeId, timeout_s: float = 30.0) -> None:
         """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
-        members.order(self, PreferLeaders(list(nodes)))
+        members.send_admin_request(self, PreferLeaders(list(nodes)))
 
     # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
 
@@ -238,7 +238,7 @@ class Cluster(GroupActors):
         self.look_again()
         upgrade = repairing.upgrade_stuck if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
         version = upgrade(self, plain_class(machine), without_absent=without_absent)
-        self._update_methods(newest_of(self.reports()))
+        self._update_methods(newest_class_report(self.reports()))
         return version
 
     @sets_deadline
@@ -272,7 +272,7 @@ class Cluster(GroupActors):
         return repairing.retry_command(self, timeout_s=timeout_s).command
 
     @sets_deadline
-    def scale(self, nodes: int, *, timeout_s: float = 600.0, on_progress: Progress = ignore) -> Configuration:
+    def scale(self, nodes: int, *, timeout_s: float = 600.0, on_progress: Progress = ignore_progress) -> Configuration:
         """Resize the group to 1, 3, 5, 7 or 9 voters without downtime, and return the new configuration.
 
         New nodes catch up first, and then the membership changes atomically. Learners are promoted before new nodes are
@@ -302,7 +302,7 @@ class Cluster(GroupActors):
         *,
         allow_downtime: bool = False,
         timeout_s: float = 600.0,
-        on_progress: Progress = ignore,
+        on_progress: Progress = ignore_progress,
         runtime_env: Mapping[str, Any] | None = None,
     ) -> None:
         """Perform a rolling restart: restart the node processes one at a time, the leader last.
@@ -318,7 +318,7 @@ class Cluster(GroupActors):
         rolling.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         rolling.restart_supervisor(self, environment)
 
-    @own_deadline()  # also cleans up after a start that has timed out
+    @independent_deadline()  # also cleans up after a start that has timed out
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 
@@ -345,12 +345,12 @@ class Cluster(GroupActors):
         )
 
     def handle(self, config: ClientConfig, timeout_s: float) -> Handle:
-        newest = newest_of(self.quick_reports())
+        newest = newest_class_report(self.quick_reports())
         self._update_methods(newest)
         self.protocol = newest.protocol
         if is_ray_client():
             values.register_ray_client_types()
-        client = client_of(self, config)
+        client = new_client(self, config)
         self._clients.append(client)
         return Handle(ClientProvider(lambda _: (client, client.hold()), config), self, timeout_s)
 
@@ -459,5 +459,5 @@ def _kill_actors(name: str) -> list[str]:
         with contextlib.suppress(ValueError):
             actors[worker] = ray.get_actor(worker, namespace=NAMESPACE)
     for actor in actors.values():
-        end_actor(actor)
+        terminate_actor(actor)
     return list(actors)

@@ -6,7 +6,7 @@ A `Place` pins a node's actor to a machine, and the node moves only with its dis
    node ID, which changes at every restart and would leave the actor pending forever.
 2. Two nodes of a group share a machine only if `Placement.allow_colocated` is set.
 3. A node whose disk is known is placed only on a machine that has that disk. If there is none, the node waits
-   (`rayraft.ray.operate.start_plan`, `rayraft.ray.operate.relocation`).
+   (`rayraft.ray.startup.plan`, `rayraft.ray.operate.relocation`).
 """
 
 from __future__ import annotations

@@ -12,11 +12,11 @@ from rayraft.ray.autoscaler import SharedMachineRequest
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import list_groups
 from rayraft.ray.operate import members
-from rayraft.ray.operate.actors import NameTaken, create_actor, gather, renew_process, spec_like
+from rayraft.ray.operate.actors import NameTaken, create_actor, gather, restart_process, spec_from_template
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import answered, newest_log, running, serving_leader
-from rayraft.ray.operate.places import current_record, places_of, publish_places
+from rayraft.ray.operate.group import newest_log, received_reports, running_replicas, serving_leader
+from rayraft.ray.operate.locations import current_record, node_locations, publish_locations
 from rayraft.ray.operate.provisioning import Shortfall
 from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines
@@ -68,9 +68,9 @@ class ReconcilePass:
 
     def __init__(self, cluster: Cluster, cache: SupervisorCache) -> None:
         self._cluster, self._cache = cluster, cache
-        self._reports = answered(cluster.reports(REPLY_TIMEOUT_SECONDS))
+        self._reports = received_reports(cluster.reports(REPLY_TIMEOUT_SECONDS))
         stored = current_record(cluster.name, self._reports)
-        self._locations = places_of(self._reports.values(), stored)
+        self._locations = node_locations(self._reports.values(), stored)
         self._fetch_specs()
         leader, newest = serving_leader(self._reports), newest_log(self._reports)
         if leader is not None:
@@ -97,7 +97,7 @@ class ReconcilePass:
         if leader is not None and any(
             r.replica and self._locations.items() - r.places.items() for r in self._reports.values()
         ):
-            publish_places(cluster, {})
+            publish_locations(cluster, {})
 
     def _fetch_specs(self) -> None:
         """Fetch each node's spec once, and again after the node has moved."""
@@ -126,7 +126,7 @@ class ReconcilePass:
             return {}
         record = replace(self._record, template=self._template)
         stranded = stranded_nodes(record.places, self._reports, self._cluster.nodes, self._machines)
-        return self._cache.finder.moves(record, stranded, self._machines)
+        return self._cache.finder.find_moves(record, stranded, self._machines)
 
     def _may_move(self, node: NodeId, waited: float) -> bool:
         spec = self._moves.get(node)
@@ -170,7 +170,7 @@ class ReconcilePass:
             homeless = []
         homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
         placement, lost = self._template.placement, {str(homes.get(node)) for node in homeless}
-        lack = Shortfall.of(len(homeless), self._usable_machines(), placement, homes.values())
+        lack = Shortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, homes.values())
         request.update(self._cluster.name, lost, lack.selectors(placement))
 
     def _usable_machines(self) -> list[Machine]:
@@ -186,7 +186,7 @@ class ReconcilePass:
             unmarked_disks=self._cache.unmarked_disks.keys() - {*nodes, *self._cluster.nodes},
             has_leader=self._leader != NO_NODE,
             is_reconfiguring=self.configuration.is_joint,
-            stuck=any(status.stuck for status in running(self._reports).values()),
+            stuck=any(status.stuck for status in running_replicas(self._reports).values()),
         )
 
     def _member(self, node: NodeId, now: float) -> Member:
@@ -230,7 +230,9 @@ class ReconcilePass:
 
         If a peer can reach the node, only the supervisor may be partitioned from it.
         """
-        heard = any(node == other.leader or node in other.answering for other in running(self._reports).values())
+        heard = any(
+            node == other.leader or node in other.answering for other in running_replicas(self._reports).values()
+        )
         return node in self._cluster.nodes and node not in self._reports and not heard
 
     def _location_of(self, node: NodeId) -> Place | None:
@@ -278,7 +280,7 @@ class ReconcilePass:
                 self._move(self._record, node)
             case Action.RESTART:
                 self._cache.silent[node] = Silence(time.monotonic(), self._cache.silent[node].kill_count + 1)
-                renew_process(cluster.actor(node))
+                restart_process(cluster.actor(node))
             case Action.TRANSFER:
                 if self.configuration.preferred[:1] == (node,):  # it would regain leadership
                     cluster.prefer_leader(operation.successor, timeout_s=REPLY_TIMEOUT_SECONDS)
@@ -291,9 +293,9 @@ class ReconcilePass:
                 with deadline(REPLACEMENT_TIMEOUT_SECONDS):
                     members.finish_replacement(cluster, node, operation.successor)
             case Action.WITHDRAW_REPLACEMENT | Action.REMOVE_LEARNER:
-                members.remove(cluster, node, JOIN_SECONDS)
+                members.remove_member(cluster, node, JOIN_SECONDS)
             case Action.STOP_NON_MEMBER:
-                members.retire(cluster, node, ask=node in self._reports)
+                members.retire(cluster, node, graceful=node in self._reports)
             case Action.MARK_DISK:
                 disk = self._cache.unmarked_disks.pop(node)
                 if disk.identity is not None:
@@ -313,7 +315,7 @@ class ReconcilePass:
             home = self._location_of(node)
             if home is None:
                 raise NoQuorum(f"no node knows the machine of node {node}")
-            spec = spec_like(self._template, node, home)
+            spec = spec_from_template(self._template, node, home)
         if node not in list_groups().get(self._cluster.name, ()):  # otherwise its actor was just being replaced
             with contextlib.suppress(NameTaken):
                 self._cluster.admit(node, in_group_environment(self._cluster, create_actor, spec))

@@ -16,9 +16,8 @@ from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import is_shard, shard_number_of
-from rayraft.ray.operate.actors import failures, gather, listed
+from rayraft.ray.operate.actors import failures, format_node_reasons, gather
 from rayraft.ray.operate.deadlines import deadline
-from rayraft.ray.operate.start_options import check_arguments
 from rayraft.ray.operate.upgrades import full_members
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.process.backup_source import CHUNK_BYTES
@@ -27,6 +26,7 @@ from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.backups import backup_files, only_one_shard, verify_complete
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.ray.starting import start_object
+from rayraft.ray.startup.options import check_arguments
 from rayraft.spread.resharding import stored
 from rayraft.storage.backup import BackupHeader, open_backup
 
@@ -144,5 +144,5 @@ def _seed_nodes(cluster: Cluster, path: Path, configuration: Configuration) -> N
 def _gather_or_raise(cluster: Cluster, calls: Mapping[NodeId, Any]) -> dict[NodeId, Any]:
     answers = gather(calls)
     if failed := failures(answers):
-        raise NoQuorum(f"{cluster.name!r} could not be restored ({listed(failed)}): {_RETRY_ADVICE}")
+        raise NoQuorum(f"{cluster.name!r} could not be restored ({format_node_reasons(failed)}): {_RETRY_ADVICE}")
     return answers

@@ -15,7 +15,7 @@ from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError
 from rayraft.ray.context import check_not_forked, check_reachable, is_ray_client, was_connected
 from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
 from rayraft.ray.ground import SESSION
-from rayraft.ray.operate.actors import QUICK_DEATHS
+from rayraft.ray.operate.actors import FAIL_FAST_ENV
 
 log = logging.getLogger("rayraft")
 OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
@@ -39,7 +39,7 @@ def ray_session(
         yield
         return
     address = address or os.environ.get("RAY_ADDRESS") or ("local" if local else "auto")
-    with preserve_env_vars([*QUICK_DEATHS, "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "RAY_USAGE_STATS_ENABLED"]):
+    with preserve_env_vars([*FAIL_FAST_ENV, "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "RAY_USAGE_STATS_ENABLED"]):
         _begin_session(address, local, runtime_env)
         try:
             yield
@@ -49,7 +49,7 @@ def ray_session(
 
 def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None) -> None:
     if not local:
-        os.environ.update(QUICK_DEATHS)  # an operator's command must detect dead actors quickly
+        os.environ.update(FAIL_FAST_ENV)  # an operator's command must detect dead actors quickly
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")  # suppresses a warning from Ray
     options: dict[str, Any] = {"runtime_env": runtime_env} if runtime_env else {}
     if address == "local":

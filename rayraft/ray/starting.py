@@ -19,17 +19,17 @@ from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.ray.cluster import Origin, stop_supervisor
 from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shards_in
-from rayraft.ray.operate.actors import side_by_side
-from rayraft.ray.operate.attaching import attach, reconcile_code
-from rayraft.ray.operate.deadlines import deadline, expired, own_deadline, seconds_left
-from rayraft.ray.operate.launching import Launch, abort, finish, launch
+from rayraft.ray.operate.actors import map_concurrently
+from rayraft.ray.operate.deadlines import deadline, expired, independent_deadline, seconds_left
 from rayraft.ray.operate.notices import warn_once
-from rayraft.ray.operate.start_options import StartOptions, check_arguments
-from rayraft.ray.operate.start_plan import in_use, is_whole, survey_when_ready
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
 from rayraft.ray.spread.cluster import check_routes, handle_of_all, lead_apart
+from rayraft.ray.startup.attach import attach, reconcile_code
+from rayraft.ray.startup.launch import Launch, abort_launches, finish_launch, launch
+from rayraft.ray.startup.options import StartOptions, check_arguments
+from rayraft.ray.startup.plan import directory_in_use_error, not_sharded_error, survey_when_ready
 from rayraft.ray.supervisor import ensure_supervisor
 from rayraft.spread.handle import ShardedHandle
 from rayraft.spread.resharding import stored
@@ -122,7 +122,7 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
     existing = 1 + max(shards_in(running, options.name), default=-1)
     if options.name in running:
         if shards is not None:
-            raise is_whole(options.name)
+            raise not_sharded_error(options.name)
         return _start_group(options)
     if shards is None and not existing:
         with deadline(options.start_timeout_s):
@@ -130,7 +130,7 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
             if not disks.shards:
                 return _start_group(options, launch([options], [disks]).get(options.name))
         if options.plant is not None:
-            raise in_use(options.data_dir)
+            raise directory_in_use_error(options.data_dir)
         existing = disks.shards
     return _start_sharded(options, shards, existing)
 
@@ -138,7 +138,7 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
 def _start_group(options: StartOptions, launched: Launch | None = None) -> Handle:
     """Connect to a running group, or else bootstrap or resume it. ``launched`` holds its new actors, if any."""
     with deadline(options.start_timeout_s):
-        while (cluster := finish(launched) if launched else attach(options)) is None:
+        while (cluster := finish_launch(launched) if launched else attach(options)) is None:
             launched = launch([options]).get(options.name)  # None if another client is also starting it
             if launched is None and expired():
                 raise NoQuorum(
@@ -146,7 +146,7 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
                     "starting and stopping it. Check `rayraft list` and try again"
                 )
         remaining = max(seconds_left(), GRACE_SECONDS)
-    with own_deadline(remaining):
+    with independent_deadline(remaining):
         if options.supervise:
             ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
         result = cluster.found
@@ -202,9 +202,9 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
             # Leaders are assigned once all shards exist, so a shard without disks has lost them and must not start
             # empty.
             options = replace(options, create=False)
-            abort([launches.pop(part) for part in [*launches] if launches[part].plan.is_new])
+            abort_launches([launches.pop(part) for part in [*launches] if launches[part].plan.is_new])
         create_actors(range(1, len(table.joined)))
-        if wrong := {*side_by_side(lambda number: start_shard(number, of), range(1, len(table.joined)))} - {of}:
+        if wrong := {*map_concurrently(lambda number: start_shard(number, of), range(1, len(table.joined)))} - {of}:
             raise BadConfiguration(
                 f"{name!r} includes shards of another object, which was bootstrapped with {wrong.pop()} shards"
             )
@@ -219,7 +219,7 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
             stop_supervisor(name)
         raise
     finally:
-        abort(launches.values())
+        abort_launches(launches.values())
     handle = handle_of_all(name, [started[number] for number in range(len(table.joined))], routes, table)
     handle.cluster.found = {number: group.found for number, group in groups.items()}
     return handle

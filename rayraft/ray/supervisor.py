@@ -34,9 +34,9 @@ from rayraft.ray.names import (
     supervisor_name,
 )
 from rayraft.ray.operate import rolling
-from rayraft.ray.operate.actors import DETACHED, creating, process_of
+from rayraft.ray.operate.actors import DETACHED_OPTIONS, actor_creation_lock, process_of
 from rayraft.ray.operate.deadlines import poll
-from rayraft.ray.operate.environments import call_in_any, in_group_environment
+from rayraft.ray.operate.environments import call_in_any_actor, in_group_environment
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.reconcile import ReconcilePass, SupervisorCache
 from rayraft.ray.scheduling import is_misplaced, supervisor_options
@@ -238,7 +238,7 @@ def _relocate_if_misplaced(supervised: Mapping[str, GroupSupervisor], rules: Rul
     """Ask a node to replace this supervisor if Ray has restarted it on a machine that the group does not use."""
     if supervised and all(each.is_idle for each in supervised.values()) and is_misplaced(supervised.keys()):
         group = min(supervised)
-        call_in_any(map(process_of, find_nodes(group).values()), replace_supervisor, group, rules)
+        call_in_any_actor(map(process_of, find_nodes(group).values()), replace_supervisor, group, rules)
 
 
 def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -> None:
@@ -258,8 +258,8 @@ def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -
 def create_supervisor(group: str, rules: Rules) -> Any:
     """Return the group's supervisor, creating it in this process's environment if needed."""
     options = {"name": supervisor_name(group), "get_if_exists": True, "max_concurrency": 4}
-    options |= DETACHED | supervisor_options(group)
-    with creating:
+    options |= DETACHED_OPTIONS | supervisor_options(group)
+    with actor_creation_lock:
         return (
             _actor_class().options(**options).remote(f"{object_name_of(group)}#" if is_shard(group) else group, rules)
         )

@@ -19,7 +19,7 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry
 from rayraft.ray.operate.notices import warn_once
-from rayraft.ray.operate.start_options import pickled_founding
+from rayraft.ray.startup.options import pickle_initial_class
 
 SEARCH_SECONDS = 30.0  # time limit for identifying a nondeterministic command
 _linted: WeakSet[type] = WeakSet()
@@ -31,7 +31,7 @@ class Blueprint:
     def __init__(self, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.cls = cls
         self.is_builtin = cls.__module__.startswith("rayraft.")
-        self._founding = pickled_founding(cls, args, kwargs)
+        self._founding = pickle_initial_class(cls, args, kwargs)
         self._class_state = ClassState(cls, empty=self.is_builtin)
         self._names = ShippedClasses()
         dumps_visiting((cls, args, kwargs), self._note_class)

@@ -98,9 +98,9 @@ def test_the_zone_without_which_there_is_no_majority(zones: str, zone: str) -> N
 
 def test_the_autoscaler_is_asked_for_workers_though_the_head_would_do() -> None:
     up = [machine("head", head=True), machine("a")]
-    assert Shortfall.of(3, up, Placement()) == Shortfall(needed=1, wanted=2)
-    assert Shortfall.of(2, up, Placement(), [at("a")]) == Shortfall(needed=1, wanted=2)
-    assert Shortfall.of(3, up, Placement(allow_colocated=True)) == Shortfall()
+    assert Shortfall.for_new_nodes(3, up, Placement()) == Shortfall(needed=1, wanted=2)
+    assert Shortfall.for_new_nodes(2, up, Placement(), [at("a")]) == Shortfall(needed=1, wanted=2)
+    assert Shortfall.for_new_nodes(3, up, Placement(allow_colocated=True)) == Shortfall()
     lack = Shortfall(2, 2, "/data", [at("z")])
     assert lack.selectors(Placement(where={"pool": "raft"})) == [{MACHINE_LABEL: "z"}, {"pool": "in(raft)"}]
 
@@ -215,13 +215,17 @@ def test_a_record_forbids_an_empty_start_unless_the_data_was_deleted_on_purpose(
     monkeypatch.setattr(evidence, "find_record", lambda *key: records.get(key))
     found = Survey({at(name): Answer([], Ground()) for name in up}, map(machine, up))
     for group, data_dir in (("g", "/data"), ("g#0", "/data/shard-0")):
-        assert ("/data/node-1 on a, /data/node-2 on b" in evidence.earlier_data(group, data_dir, found)) is refused
-    assert not evidence.earlier_data("g", "/elsewhere", found)
+        assert (
+            "/data/node-1 on a, /data/node-2 on b" in evidence.describe_earlier_data(group, data_dir, found)
+        ) is refused
+    assert not evidence.describe_earlier_data("g", "/elsewhere", found)
 
 
 def test_data_on_a_machine_without_rayraft_forbids_an_empty_start() -> None:
-    assert "on gpu, where rayraft cannot" in evidence.earlier_data("g", "/data", Survey({}, (), {at("gpu"): True}))
-    assert not evidence.earlier_data("g", "/data", Survey({}, (), {at("gpu"): False}))
+    assert "on gpu, where rayraft cannot" in evidence.describe_earlier_data(
+        "g", "/data", Survey({}, (), {at("gpu"): True})
+    )
+    assert not evidence.describe_earlier_data("g", "/data", Survey({}, (), {at("gpu"): False}))
 
 
 def test_an_empty_dir_volume_is_not_permanent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ def resume_late(path: Path) -> None:
         with pytest.raises(rayraft.NotEnoughMachines, match=r"no machine for nodes 1, 2, 3: the data is visible on"):
             start(data, start_timeout_s=3.0)
         waits: list[str] = []
-        provisioning._tell = waits.append
+        provisioning._report_progress = waits.append
         provisioning.STRAGGLER_SECONDS = PATIENCE
         starting = program.submit(start, data, create=False)
         wait_until(lambda: waits or starting.done())

@@ -43,7 +43,7 @@ def test_a_disk_is_searched_for_until_a_silent_machine_is_given_up(
     workers: Workers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     finder = DiskFinder()
-    assert finder.moves(record({1: "gone"}), [1], [M1]) == {}
+    assert finder.find_moves(record({1: "gone"}), [1], [M1]) == {}
     assert (finder.is_searching(1), finder.is_searching(2)) == (True, False)
     monkeypatch.setattr(relocation, "SEARCH_SECONDS", 0.0)
     assert not finder.is_searching(1)
@@ -52,10 +52,10 @@ def test_a_disk_is_searched_for_until_a_silent_machine_is_given_up(
 def test_asking_a_slow_machine_again_does_not_delay_a_rebuild(
     workers: Workers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relocation, "FIRST_BACKOFF", 0.0)
+    monkeypatch.setattr(relocation, "INITIAL_BACKOFF", 0.0)
     workers.answers, finder = [NOTHING], DiskFinder()
     for _ in range(3):
-        finder.moves(record({1: "gone"}), [1], [M1])
+        finder.find_moves(record({1: "gone"}), [1], [M1])
     assert (len(workers.tasks), finder.is_searching(1)) == (2, False)
 
 

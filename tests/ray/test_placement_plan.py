@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 import rayraft
 from rayraft.ray.ground import Ground
-from rayraft.ray.operate import start_plan
+from rayraft.ray.operate import plan as start_plan
 from rayraft.ray.placement import (
     MACHINE_LABEL,
     Machine,
@@ -220,7 +220,7 @@ def settle(
 ) -> dict[int, Place]:
     answers = {up.place: Answer([found for place, found in disks if place == up.place], Ground()) for up in machines}
     template = NodeSpec("g", 1, "", b"", Settings().replica_config(1))
-    return start_plan.settle(template, nodes, Survey(answers, machines), recorded)
+    return start_plan.assign_machines(template, nodes, Survey(answers, machines), recorded)
 
 
 def test_each_node_comes_up_where_its_disk_is() -> None:

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from rayraft.cli.common import app
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray import restore
-from rayraft.ray.operate.start_options import StartOptions
+from rayraft.ray.startup.options import StartOptions
 from rayraft.storage.backup import BackupHeader, BackupWriter
 from rayraft.storage.snapshots import FileSnapshotStore
 

@@ -16,12 +16,13 @@ from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, WrongDire
 from rayraft.ray import survey_tasks as survey_module
 from rayraft.ray.autoscaler import AutoscalerStatus
 from rayraft.ray.ground import DirectoryUser, Ground
-from rayraft.ray.operate import start_plan, start_warnings
-from rayraft.ray.operate.start_options import StartOptions
-from rayraft.ray.operate.start_plan import StartPlan, plan_start, survey_disks
+from rayraft.ray.operate import plan
+from rayraft.ray.operate import start_warnings as start_warnings
 from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.startup.plan import StartPlan, plan_start, survey_disks
 from rayraft.ray.survey import (
     Answer,
     NodeDirectory,
@@ -77,13 +78,13 @@ def decided(
     nodes: int = 3,
     group: str = "g",
 ) -> StartPlan:
-    monkeypatch.setattr(start_plan, "alive_machines", lambda _: machines)
+    monkeypatch.setattr(plan, "alive_machines", lambda _: machines)
     monkeypatch.setattr(
-        start_plan,
+        plan,
         "survey",
         lambda _, asked, *__, **___: Survey({each.place: answers[each.place] for each in asked}, asked),
     )
-    monkeypatch.setattr(start_plan, "session_name", lambda: "session")
+    monkeypatch.setattr(plan, "session_name", lambda: "session")
     monkeypatch.setattr(start_warnings, "owns_ray_cluster", lambda: True)
     monkeypatch.setattr(start_warnings, "autoscaler_status", lambda: AutoscalerStatus(0))
     founding = FoundingClass("C", (), (), "", (3, 10))
@@ -341,7 +342,7 @@ def test_an_interrupted_founding_of_another_size_says_how_to_go_on(
 
 def test_a_disk_that_another_ray_cluster_uses_names_that_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """RocksDB's error about a lock file would not help the user."""
-    monkeypatch.setattr(start_plan, "RELEASE_SECONDS", 0.0)
+    monkeypatch.setattr(plan, "RELEASE_SECONDS", 0.0)
     disks = [found(node, f"m{node}") for node in FOUNDERS]
     held = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.9:6379", "another"))
     ours = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.1:6379", "session"))

@@ -120,7 +120,7 @@ class Deadly(Simulation):
             self._order(leader, RepairEntry(repair))
             return
         statuses = {node.id: node.replica.status() for node in nodes if node.replica is not None}
-        for id, own in repairing.may_retry(statuses, max(status.commit for status in statuses.values())).items():
+        for id, own in repairing.retryable_nodes(statuses, max(status.commit for status in statuses.values())).items():
             self._order(self.world.nodes[id], TryAgain(own.index))
 
     def _order(self, node: Node, order: Order) -> None:

@@ -35,8 +35,8 @@ def test_many_seeds(killing: Killing) -> None:
 
 def test_a_node_that_is_cut_off_does_not_retry_what_the_others_have_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     simulate(882, Killing.SOME)
-    may_retry = repairing.may_retry
-    monkeypatch.setattr(repairing, "may_retry", lambda nodes, commit: may_retry(nodes, 0))
+    may_retry = repairing.retryable_nodes
+    monkeypatch.setattr(repairing, "retryable_nodes", lambda nodes, commit: may_retry(nodes, 0))
     assert first_failure(simulate, [882], killing=Killing.SOME).violation.name == "state machine safety"
 
 

@@ -24,8 +24,8 @@ from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.connecting import connect
 from rayraft.ray.names import find_nodes, list_groups
-from rayraft.ray.operate.actors import ask
-from rayraft.ray.operate.events import events_of
+from rayraft.ray.operate.actors import call_all
+from rayraft.ray.operate.events import fetch_events
 from rayraft.ray.spec import NodeReport
 
 REPORT_SECONDS = 0.25  # interval between a node's reports
@@ -140,7 +140,7 @@ class GroupPoller:
 
     def _poll_node(self, cluster: Cluster, node: int) -> None:
         try:
-            answer = ask({node: cluster.actor(node)}, "report", 10.0)[node]
+            answer = call_all({node: cluster.actor(node)}, "report", 10.0)[node]
         except Exception as error:  # this process lost its Ray connection or is exiting
             answer = error
         self._reports[node] = time.monotonic(), answer
@@ -162,7 +162,7 @@ class GroupPoller:
         self._points.append([time.time(), *(None if math.isnan(value) else value for value in traffic)])
 
     def _poll_events(self) -> None:
-        events, _ = events_of(Cluster(self.name, find_nodes(self.name)))
+        events, _ = fetch_events(Cluster(self.name, find_nodes(self.name)))
         self._events = [event._asdict() for event in events[-MAX_ITEMS:]]
 
     def _poll_primitives(self) -> None:

@@ -60,7 +60,7 @@ def reserve_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator
     """On an autoscaled cluster, request one machine per node, up to the cluster's limit, and hold them."""
 
     def check() -> Shortfall:
-        lack = Shortfall.of(nodes, alive_machines(ANYWHERE.label), ANYWHERE)
+        lack = Shortfall.for_new_nodes(nodes, alive_machines(ANYWHERE.label), ANYWHERE)
         return lack._replace(needed=min(1, lack.needed))  # nodes share machines if the cluster cannot grow
 
     with MachineRequest() as request:

@@ -18,7 +18,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.names import NAMESPACE, NodeKey, actor_name, host_name
 from rayraft.ray.node import Node, concurrency_groups
-from rayraft.ray.operate.deadlines import FOREVER, own_deadline, poll, seconds_left
+from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
@@ -30,20 +30,20 @@ Item = TypeVar("Item")
 T = TypeVar("T")
 
 # Makes a call to a dead process fail immediately instead of after a second or two.
-QUICK_DEATHS = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
+FAIL_FAST_ENV = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
 # A process with a custom environment starts more slowly, because Ray has no prestarted worker for it. Only nodes
 # without links need these settings, so only they get a custom environment.
-WITHOUT_LINKS = {
-    **QUICK_DEATHS,  # lets an election start within milliseconds
+NO_LINKS_ENV = {
+    **FAIL_FAST_ENV,  # lets an election start within milliseconds
     # With a node's few connections, poll wakes up faster than epoll, which cuts commit latency by 5%.
     "GRPC_POLL_STRATEGY": "poll",
 }
-END_SECONDS = 15.0  # timeout for a host to terminate a node
-AGAIN_SECONDS = 0.5  # delay before an unresponsive node is probed again
-NAME_SECONDS = 3.0  # timeout for Ray to release a killed actor's name
-AT_ONCE = 8  # maximum number of groups started or changed concurrently
+TERMINATE_TIMEOUT_SECONDS = 15.0  # timeout for a host to terminate a node
+PROBE_DELAY_SECONDS = 0.5  # delay before an unresponsive node is probed again
+NAME_RELEASE_SECONDS = 3.0  # timeout for Ray to release a killed actor's name
+MAX_CONCURRENT_GROUPS = 8  # maximum number of groups started or changed concurrently
 # Options for every named actor: it outlives its creator, and Ray restarts it whenever its process dies.
-DETACHED = {
+DETACHED_OPTIONS = {
     "namespace": NAMESPACE,
     "lifetime": "detached",
     "max_restarts": -1,
@@ -51,7 +51,7 @@ DETACHED = {
     "enable_task_events": False,
     "scheduling_strategy": "DEFAULT",  # an actor in its creator's placement group would be killed with that group
 }
-creating = threading.Lock()  # Ray cannot create one named actor from several threads
+actor_creation_lock = threading.Lock()  # Ray cannot create one named actor from several threads
 
 
 class NameTaken(ValueError):
@@ -66,7 +66,7 @@ def is_name_taken(error: BaseException) -> bool:
 @contextmanager
 def _creating(group: str) -> Iterator[None]:
     try:
-        with creating:
+        with actor_creation_lock:
             yield
     except ValueError as error:
         if is_name_taken(error):
@@ -74,7 +74,7 @@ def _creating(group: str) -> Iterator[None]:
         raise BadConfiguration(f"Ray failed to create a node of {group!r}: {error}") from error
 
 
-def spec_like(template: NodeSpec, node: NodeId, home: Place) -> NodeSpec:
+def spec_from_template(template: NodeSpec, node: NodeId, home: Place) -> NodeSpec:
     """Return the spec for another node in the same group as ``template``."""
     config = replace(template.config, raft=replace(template.config.raft, node_id=node))
     directory = directory_of(template.data_dir, home, node)
@@ -98,8 +98,8 @@ def create_actor(spec: NodeSpec) -> Any:
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
         max_concurrency=8,
-        **({} if spec.links else {"runtime_env": {"env_vars": WITHOUT_LINKS}}),
-        **DETACHED | spec.home.options(),
+        **({} if spec.links else {"runtime_env": {"env_vars": NO_LINKS_ENV}}),
+        **DETACHED_OPTIONS | spec.home.options(),
     )
     with _creating(spec.group):
         return options.remote(replace(spec, machine=b""), None, *split(spec.machine))
@@ -111,7 +111,7 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[NodeKey, HostedNode]:
     Raises NameTaken.
     """
     name = host_name((spec.group, spec.node_id) for spec in specs)
-    options = _host_class().options(name=name, **DETACHED | specs[0].home.options())
+    options = _host_class().options(name=name, **DETACHED_OPTIONS | specs[0].home.options())
     with _creating(specs[0].group):
         machine = specs[0].machine
         bare = [replace(spec, machine=b"") if spec.machine == machine else spec for spec in specs]
@@ -128,7 +128,7 @@ def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
     """Kill the actor ``old``, if any, and immediately create one for ``specs``. Raises NameTaken."""
     if old is not None:
         ray.kill(old, no_restart=True)
-    for _ in poll(NAME_SECONDS):
+    for _ in poll(NAME_RELEASE_SECONDS):
         with suppress(NameTaken):
             return create_nodes(specs)
     return create_nodes(specs)
@@ -145,34 +145,36 @@ def _host_class() -> Any:
     return ray.remote(num_cpus=0, max_concurrency=10_000)(Host)
 
 
-@own_deadline()  # timing out early would kill the host along with other groups' nodes
-def end_actor(node: Any) -> None:
+@independent_deadline()  # timing out early would kill the host along with other groups' nodes
+def terminate_actor(node: Any) -> None:
     """Terminate a node's actor permanently. A host keeps running as long as it has other nodes."""
     if isinstance(node, HostedNode):
-        others = result_of(node.host.end.remote(node.group, node.node), END_SECONDS)
+        others = result_of(node.host.end.remote(node.group, node.node), TERMINATE_TIMEOUT_SECONDS)
         if isinstance(others, int) and others:
             return
         node = node.host  # also if the host is unresponsive: the supervisor restarts its other nodes
     ray.kill(node, no_restart=True)
 
 
-def renew_process(node: Any) -> None:
+def restart_process(node: Any) -> None:
     """Kill the process of an unresponsive node so that it is restarted."""
     if isinstance(node, HostedNode):
-        if not isinstance(result_of(node.host.renew.remote(node.group, node.node), END_SECONDS), Exception):
+        if not isinstance(
+            result_of(node.host.renew.remote(node.group, node.node), TERMINATE_TIMEOUT_SECONDS), Exception
+        ):
             return
         node = node.host
     ray.kill(node, no_restart=False)
 
 
-def side_by_side(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+def map_concurrently(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
     """Apply ``work`` to each item, up to `MAX_CONCURRENT_GROUPS` at a time, and return the results in order."""
     context = copy_context()  # propagates the deadline
-    with ThreadPoolExecutor(AT_ONCE, "rayraft-groups") as pool:
+    with ThreadPoolExecutor(MAX_CONCURRENT_GROUPS, "rayraft-groups") as pool:
         return list(pool.map(lambda item: context.copy().run(work, item), items))
 
 
-def ask(
+def call_all(
     nodes: Mapping[NodeId, Any],
     method: str,
     timeout_s: float,
@@ -185,12 +187,12 @@ def ask(
     unresponsive node is therefore probed again, which reveals why it did not respond.
     """
     references = {node: getattr(handle, method).remote() for node, handle in nodes.items()}
-    answers = gather(references, min(AGAIN_SECONDS, timeout_s))
+    results = gather(references, min(PROBE_DELAY_SECONDS, timeout_s))
     # Created by `gather`, not by a node.
-    silent = [node for node, answer in answers.items() if type(answer) is TimeoutError]
-    if not silent or enough(answers):
-        return answers
-    for node in silent:
+    unresponsive = [node for node, answer in results.items() if type(answer) is TimeoutError]
+    if not unresponsive or enough(results):
+        return results
+    for node in unresponsive:
         nodes[node].__ray_ready__.remote()
     return gather(references, timeout_s)
 
@@ -221,10 +223,10 @@ def failures(results: Mapping[NodeId, object]) -> dict[NodeId, Exception]:
     return {node: result for node, result in results.items() if isinstance(result, Exception)}
 
 
-def cause_of(error: Exception) -> str:
+def error_message(error: Exception) -> str:
     """Return the message of the exception that a node raised, without Ray's traceback."""
     return str(getattr(error, "cause", None) or error)
 
 
-def listed(reasons: Mapping[NodeId, object]) -> str:
+def format_node_reasons(reasons: Mapping[NodeId, object]) -> str:
     return "; ".join(f"node {node}: {reason}" for node, reason in sorted(reasons.items()))

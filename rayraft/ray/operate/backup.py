@@ -9,16 +9,16 @@ import ray
 
 from rayraft.errors import BadConfiguration, DiskFailed, NoQuorum
 from rayraft.raft.types import NodeId
-from rayraft.ray.operate.actors import cause_of, listed, result_of
+from rayraft.ray.operate.actors import error_message, format_node_reasons, result_of
 from rayraft.ray.operate.deadlines import expired, sets_deadline
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.process.backup_source import IDLE_SECONDS
 from rayraft.storage.backup import BackupHeader, BackupWriter
 
-LEADER_SECONDS = 30.0  # a group without a leader for this long has lost its quorum
+LEADER_TIMEOUT_SECONDS = 30.0  # a group without a leader for this long has lost its quorum
 
 
-class _Unable(Exception):
+class _BackupUnavailable(Exception):
     """This node cannot provide a backup, but another node may."""
 
 
@@ -31,26 +31,26 @@ def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> 
     if not path.parent.is_dir():
         raise DiskFailed(f"cannot write {path} because the directory {path.parent} does not exist: create it first")
     failed: dict[NodeId, object] = {}
-    leader = cluster.leader(min(timeout_s, LEADER_SECONDS))
+    leader = cluster.leader(min(timeout_s, LEADER_TIMEOUT_SECONDS))
     # Try the leader last to keep load off it.
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
-            return _fetch(cluster.actor(node), path)
-        except _Unable as error:
+            return _download_backup(cluster.actor(node), path)
+        except _BackupUnavailable as error:
             failed[node] = error
-    reasons = listed(failed)
+    reasons = format_node_reasons(failed)
     raise NoQuorum(
         f"no node of {cluster.name!r} could provide a backup ({reasons}): see `rayraft status {cluster.name}`"
     )
 
 
-def _fetch(actor: Any, path: Path) -> BackupHeader:
+def _download_backup(actor: Any, path: Path) -> BackupHeader:
     def ask(method: Any, *arguments: Any) -> Any:
         if expired():
-            raise _Unable("timed out: pass a larger timeout_s")
+            raise _BackupUnavailable("timed out: pass a larger timeout_s")
         answer = result_of(method.remote(*arguments), 2 * IDLE_SECONDS)
         if isinstance(answer, Exception):
-            raise _Unable(" ".join(cause_of(answer).split()))
+            raise _BackupUnavailable(" ".join(error_message(answer).split()))
         return answer
 
     ticket = ask(actor.backup_begin)
@@ -59,13 +59,15 @@ def _fetch(actor: Any, path: Path) -> BackupHeader:
             pass  # each call is a long poll
         with BackupWriter(path) as writer:
             writer.write_header(header)
-            held = 0
-            while held < header.snapshot_bytes:
-                data = ask(actor.backup_read, ticket, held)
+            received = 0
+            while received < header.snapshot_bytes:
+                data = ask(actor.backup_read, ticket, received)
                 if not data:
-                    raise _Unable(f"its snapshot is truncated after {held} of {header.snapshot_bytes} bytes")
+                    raise _BackupUnavailable(
+                        f"its snapshot is truncated after {received} of {header.snapshot_bytes} bytes"
+                    )
                 writer.write(data)
-                held += len(data)
+                received += len(data)
             return writer.commit()
     finally:
         if ray.is_initialized():

@@ -18,24 +18,24 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 
 FOREVER = float("inf")
-LAST_SECONDS = 0.5  # minimum wait for a call made after the deadline; most nodes respond sooner
+MIN_WAIT_SECONDS = 0.5  # minimum wait for a call made after the deadline; most nodes respond sooner
 POLL_SECONDS = 0.05
-_end: ContextVar[float] = ContextVar("end", default=FOREVER)  # on the monotonic clock
+_deadline: ContextVar[float] = ContextVar("end", default=FOREVER)  # on the monotonic clock
 
 
 def deadline(timeout_s: float) -> AbstractContextManager[None]:
     """Limit all waits in the block to about ``timeout_s`` in total. An earlier enclosing deadline still applies."""
-    return own_deadline(min(timeout_s, _end.get() - time.monotonic()))
+    return independent_deadline(min(timeout_s, _deadline.get() - time.monotonic()))
 
 
 @contextmanager
-def own_deadline(timeout_s: float = FOREVER) -> Iterator[None]:
+def independent_deadline(timeout_s: float = FOREVER) -> Iterator[None]:
     """Set a deadline that ignores any enclosing one, for cleanup and rollback. Also works as a decorator."""
-    token = _end.set(time.monotonic() + timeout_s)
+    token = _deadline.set(time.monotonic() + timeout_s)
     try:
         yield
     finally:
-        _end.reset(token)
+        _deadline.reset(token)
 
 
 def sets_deadline(method: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
@@ -53,12 +53,12 @@ def sets_deadline(method: Callable[Arguments, Value]) -> Callable[Arguments, Val
 
 
 def expired() -> bool:
-    return time.monotonic() > _end.get()
+    return time.monotonic() > _deadline.get()
 
 
 def seconds_left(at_most: float = FOREVER) -> float:
     """Return how long to wait for a response: the time until the deadline, capped by ``at_most``."""
-    return min(at_most, max(LAST_SECONDS, _end.get() - time.monotonic()))
+    return min(at_most, max(MIN_WAIT_SECONDS, _deadline.get() - time.monotonic()))
 
 
 def poll(timeout_s: float = FOREVER, pause: float | None = None) -> Iterator[None]:

@@ -16,7 +16,7 @@ from ray.runtime_env import RuntimeEnv
 from rayraft.errors import BadConfiguration, NoQuorum
 from rayraft.ray.founding import open_initial_class
 from rayraft.ray.names import NodeKey, find_supervisor
-from rayraft.ray.operate.actors import NameTaken, cause_of, is_name_taken, process_of, replace_actor, result_of
+from rayraft.ray.operate.actors import NameTaken, error_message, is_name_taken, process_of, replace_actor, result_of
 from rayraft.ray.operate.deadlines import seconds_left
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.spec import NodeSpec
@@ -24,8 +24,8 @@ from rayraft.ray.wire import check_version
 
 T = TypeVar("T")
 log = logging.getLogger("rayraft")
-READY_SECONDS = 5.0  # timeout for any of a group's actors to respond
-CREATE_SECONDS = 30.0
+READY_TIMEOUT_SECONDS = 5.0  # timeout for any of a group's actors to respond
+CREATE_TIMEOUT_SECONDS = 30.0
 
 
 def in_group_environment(cluster: GroupActors, create: Callable[..., T], *arguments: Any, without: Any = None) -> T:
@@ -34,29 +34,29 @@ def in_group_environment(cluster: GroupActors, create: Callable[..., T], *argume
     """
     actors = [*(process_of(cluster.actor(node)) for node in cluster.nodes), find_supervisor(cluster.name)]
     try:
-        return call_in_any([actor for actor in actors if actor not in (None, without)], create, *arguments)
+        return call_in_any_actor([actor for actor in actors if actor not in (None, without)], create, *arguments)
     except NoQuorum as error:
         log.debug("%s: creating the actor in this process's environment", error)
         return create(*arguments)
 
 
-def call_in_any(actors: Iterable[Any], function: Callable[..., T], *arguments: Any) -> T:
+def call_in_any_actor(actors: Iterable[Any], function: Callable[..., T], *arguments: Any) -> T:
     """Call ``function`` in the first of ``actors`` to respond. Raises NameTaken, or NoQuorum for other failures."""
     probes = {actor.__ray_ready__.remote(): actor for actor in actors}
     waiting = list(probes)
     while waiting:
-        ready, waiting = ray.wait(waiting, timeout=seconds_left(READY_SECONDS))
+        ready, waiting = ray.wait(waiting, timeout=seconds_left(READY_TIMEOUT_SECONDS))
         if not ready:
             break
-        if isinstance(result_of(ready[0], READY_SECONDS), Exception):
+        if isinstance(result_of(ready[0], READY_TIMEOUT_SECONDS), Exception):
             continue
         # The lambda is pickled by value, so an actor running an older version can execute it.
-        result = result_of(probes[ready[0]].__ray_call__.remote(lambda _: function(*arguments)), CREATE_SECONDS)
+        result = result_of(probes[ready[0]].__ray_call__.remote(lambda _: function(*arguments)), CREATE_TIMEOUT_SECONDS)
         if not isinstance(result, Exception):
             return result  # type: ignore[no-any-return]
         if is_name_taken(getattr(result, "cause", result)):
-            raise NameTaken(cause_of(result))
-        raise NoQuorum(f"{function.__name__} failed in an actor of the group: {cause_of(result)}")
+            raise NameTaken(error_message(result))
+        raise NoQuorum(f"{function.__name__} failed in an actor of the group: {error_message(result)}")
     raise NoQuorum("none of the group's actors responded")
 
 
@@ -104,7 +104,7 @@ class NewEnvironment:
         if isinstance(result, Exception):
             raise BadConfiguration(
                 f"node {spec.node_id} of {spec.group!r} cannot run in the new runtime_env on machine {spec.home}, so "
-                f"no more nodes will be restarted: {cause_of(result)}"
+                f"no more nodes will be restarted: {error_message(result)}"
             )
         return result  # type: ignore[no-any-return]
 

@@ -9,37 +9,37 @@ from rayraft.ray.cluster import Cluster
 from rayraft.ray.operate.actors import failures, gather
 from rayraft.storage.journal import Event
 
-ANSWER_SECONDS = 10.0
+RESPONSE_TIMEOUT_SECONDS = 10.0
 
 
-class Happened(NamedTuple):
+class MergedEvent(NamedTuple):
     time: float  # Unix time
     nodes: list[NodeId]  # the nodes that recorded the event
     what: str
     of_group: bool
 
 
-def events_of(cluster: Cluster) -> tuple[list[Happened], dict[NodeId, Exception]]:
+def fetch_events(cluster: Cluster) -> tuple[list[MergedEvent], dict[NodeId, Exception]]:
     """Return a group's events in chronological order, and the error for each node that did not respond."""
-    answers = gather({node: cluster.actor(node).events.remote() for node in cluster.nodes}, ANSWER_SECONDS)
-    silent = failures(answers)
-    return merge({node: answer for node, answer in answers.items() if node not in silent}), silent
+    answers = gather({node: cluster.actor(node).events.remote() for node in cluster.nodes}, RESPONSE_TIMEOUT_SECONDS)
+    unreachable = failures(answers)
+    return merge_events({node: answer for node, answer in answers.items() if node not in unreachable}), unreachable
 
 
-def merge(noted: dict[NodeId, list[tuple[float, str, bool]]]) -> list[Happened]:
+def merge_events(recorded: dict[NodeId, list[tuple[float, str, bool]]]) -> list[MergedEvent]:
     """Merge the nodes' events chronologically. A group-wide event appears once, with its earliest timestamp.
 
     Each node records a group-wide event once, possibly hours later if the node was down. The same text from another
     node is therefore the same event. The same text from the same node is a new event, because membership can change
     back and forth.
     """
-    found: list[Happened] = []
-    newest: dict[str, Happened] = {}
-    for event, node in sorted((Event(*event[:3]), node) for node, events in noted.items() for event in events):
+    merged: list[MergedEvent] = []
+    newest: dict[str, MergedEvent] = {}
+    for event, node in sorted((Event(*event[:3]), node) for node, events in recorded.items() for event in events):
         same = newest.get(event.what)
         if event.of_group and same is not None and node not in same.nodes:
             same.nodes.append(node)
             continue
-        found.append(Happened(event.time, [node], event.what, event.of_group))
-        newest[event.what] = found[-1]
-    return found
+        merged.append(MergedEvent(event.time, [node], event.what, event.of_group))
+        newest[event.what] = merged[-1]
+    return merged

@@ -15,20 +15,20 @@ from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, 
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.actors import ask, cause_of, failures, gather, result_of
+from rayraft.ray.operate.actors import call_all, error_message, failures, gather, result_of
 from rayraft.ray.operate.deadlines import deadline, poll, seconds_left, sets_deadline
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.divergence import Divergence
 
-CLOSE_BEHIND = 100  # log entries by which a node under load may lag and still count as caught up
-COMPARED_EVERY = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
-NOT_KNOWN = (
+MAX_CAUGHT_UP_LAG = 100  # log entries by which a node under load may lag and still count as caught up
+COMPARE_INTERVAL_SECONDS = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
+UNKNOWN_CAUSE_HINT = (
     "the command that caused it is not known yet: `rayraft status` shows it once it is identified. A command must "
     "depend only on the state and its arguments"
 )
-COMPARE_SECONDS = 10.0  # timeout for the nodes to compare their snapshots
+COMPARE_TIMEOUT_SECONDS = 10.0  # timeout for the nodes to compare their snapshots
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 
 
@@ -54,7 +54,7 @@ class GroupActors:
 
     def reports(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
         """Return each node's report, or the exception that prevented it within ``timeout_s`` seconds."""
-        reports = self._answers("report", timeout_s)
+        reports = self._call_nodes("report", timeout_s)
         leader = newest_leader(reports)
         if leader is None or leader.configuration.members() == self.nodes:
             return reports
@@ -63,18 +63,18 @@ class GroupActors:
         reports |= gather(others, timeout_s)
         return {node: report for node, report in reports.items() if node in self._handles}
 
-    def _answers(
+    def _call_nodes(
         self, method: str, timeout_s: float = 5.0, enough: Callable[[Reports], bool] = lambda answers: False
     ) -> dict[NodeId, Any]:
         """Call ``method`` on all nodes with `call_all`. If all actors are dead, retry on the restarted group's actors.
 
         Raises WrongVersion if a node runs an incompatible version of rayraft.
         """
-        answers = ask(self._handles, method, timeout_s, enough)
-        if _are_gone(answers):
+        answers = call_all(self._handles, method, timeout_s, enough)
+        if _actors_are_dead(answers):
             self.look_again()
-            answers = ask(self._handles, method, timeout_s, enough)
-        for report in answered(answers).values():
+            answers = call_all(self._handles, method, timeout_s, enough)
+        for report in received_reports(answers).values():
             if report.replica is not None:  # a node that is not running must remain restartable
                 check_version(self._name, report.protocol, report.oldest_protocol, report.host)
         return answers
@@ -93,12 +93,12 @@ class GroupActors:
         """Wait as `leader` does, and return the leader's report and replica status."""
         timeout_s = seconds_left(timeout_s)
         for _ in poll():
-            reports = self._answers("report", enough=lambda reports: serving_leader(reports) is not None)
+            reports = self._call_nodes("report", enough=lambda reports: serving_leader(reports) is not None)
             leader = serving_leader(reports)
             if leader is not None:
                 return reports[leader.leader], leader
             self.look_again()
-        raise NoQuorum(f"{self._name!r} has no leader after {timeout_s:.3g} s:\n{_explain(reports)}")
+        raise NoQuorum(f"{self._name!r} has no leader after {timeout_s:.3g} s:\n{_format_reports(reports)}")
 
     def configuration(self) -> Configuration:
         """Return the current voters, learners, witnesses and preferred leaders. Raises NoQuorum."""
@@ -107,7 +107,7 @@ class GroupActors:
 
     def quick_reports(self) -> dict[NodeId, NodeReport | Exception]:
         """Return the reports of the nodes that respond promptly, waiting longer only if none does."""
-        return self._answers("report", enough=lambda reports: bool(answered(reports)))
+        return self._call_nodes("report", enough=lambda reports: bool(received_reports(reports)))
 
     def look_again(self) -> None:
         """Look up the nodes again, in case another client changed the membership."""
@@ -117,7 +117,7 @@ class GroupActors:
     @sets_deadline
     def digests(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Return the applied index and state hash of every node that responds and holds a replica."""
-        return _digests_in(self._answers("digest", timeout_s))
+        return _digests_in(self._call_nodes("digest", timeout_s))
 
     @sets_deadline
     def wait_until_equal(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
@@ -131,22 +131,22 @@ class GroupActors:
         """
         compared = False
         for _ in poll():
-            answers = self._answers("digest", seconds_left())
+            answers = self._call_nodes("digest", seconds_left())
             digests = _digests_in(answers)
             if len(answers) < len(self._handles) or failures(answers):
                 self.look_again()
             elif len(set(digests.values())) <= 1:
                 return digests
-            elif _differing(digests):
+            elif _diverged_nodes(digests):
                 if not compared:
-                    self._have_compared()
+                    self._trigger_comparison()
                     compared = True
-                elif any(found.culprit and not found.by_majority for found in self._divergences()):
+                elif any(divergence.culprit and not divergence.by_majority for divergence in self._divergences()):
                     break  # no majority agrees on a state, so no replica will be rebuilt
-                time.sleep(COMPARED_EVERY)
-        raise self._not_equal(answers, timeout_s)
+                time.sleep(COMPARE_INTERVAL_SECONDS)
+        raise self._convergence_error(answers, timeout_s)
 
-    def _have_compared(self) -> None:
+    def _trigger_comparison(self) -> None:
         """Trigger a state comparison by making the leader take a snapshot."""
         leading = serving_leader(self.quick_reports())
         if leading is not None:
@@ -154,20 +154,20 @@ class GroupActors:
 
     def _divergences(self) -> list[Divergence]:
         """Return the unresolved divergences that the nodes report."""
-        found = [status.divergence for status in running(self.quick_reports()).values()]
-        return [divergence for divergence in found if divergence is not None and not divergence.over]
+        reported = [status.divergence for status in running_replicas(self.quick_reports()).values()]
+        return [divergence for divergence in reported if divergence is not None and not divergence.over]
 
-    def _not_equal(self, answers: Mapping[NodeId, Any], timeout_s: float) -> RayraftError:
+    def _convergence_error(self, answers: Mapping[NodeId, Any], timeout_s: float) -> RayraftError:
         digests = _digests_in(answers)
-        differing = _differing(digests)
+        differing = _diverged_nodes(digests)
         if differing:
-            told = max(map(str, self._divergences()), key=len, default="")
+            description = max(map(str, self._divergences()), key=len, default="")
             same = f"nodes {differing} have applied the log up to entry {digests[differing[0]][0]} and have different"
             return StateDiverged(
-                f"the replicas of {self._name!r} have diverged: {told or f'{same} states; {NOT_KNOWN}'}"
+                f"the replicas of {self._name!r} have diverged: {description or f'{same} states; {UNKNOWN_CAUSE_HINT}'}"
             )
         lines = [
-            f"  node {node}: {f'has applied entry {digests[node][0]}' if node in digests else cause_of(answer)}"
+            f"  node {node}: {f'has applied entry {digests[node][0]}' if node in digests else error_message(answer)}"
             for node, answer in sorted(answers.items())
         ]
         return CommandTimeout(
@@ -183,7 +183,7 @@ class GroupActors:
             reports = self.quick_reports()
             newest = newest_leader(reports)
             goal = goal or (newest.last_index if newest else 0)
-            if all(status.last_index >= goal for status in running(reports).values()):
+            if all(status.last_index >= goal for status in running_replicas(reports).values()):
                 return
 
     def take_snapshot(self, timeout_s: float = 600.0) -> dict[NodeId, str]:
@@ -201,7 +201,7 @@ class GroupActors:
             with deadline(timeout_s):
                 goal = result_of(self._handles[node].take_snapshot.remote(), 30.0)
                 if isinstance(goal, Exception):
-                    failed[node] = cause_of(goal)
+                    failed[node] = error_message(goal)
                     continue
                 for _ in poll():
                     report = self._report(node)
@@ -210,18 +210,18 @@ class GroupActors:
             if _why_not_saved(report, goal):
                 goals[node] = goal
         with deadline(timeout_s):
-            return dict(sorted((failed | self._not_compared(goals)).items()))
+            return dict(sorted((failed | self._unverified_snapshots(goals)).items()))
 
     def _report(self, node: NodeId) -> NodeReport | Exception:
-        found: NodeReport | Exception = result_of(self._handles[node].report.remote(), 5.0)
-        return found
+        report: NodeReport | Exception = result_of(self._handles[node].report.remote(), 5.0)
+        return report
 
-    def _not_compared(self, goals: Mapping[NodeId, int]) -> dict[NodeId, str]:
+    def _unverified_snapshots(self, goals: Mapping[NodeId, int]) -> dict[NodeId, str]:
         """Return the nodes whose snapshots are not verified yet, each with the reason.
 
         Snapshots are compared only after the leader has taken its own.
         """
-        for _ in poll(COMPARE_SECONDS):
+        for _ in poll(COMPARE_TIMEOUT_SECONDS):
             reasons = {node: _why_not_saved(self._report(node), goal) for node, goal in goals.items()}
             if not any(reasons.values()):
                 break
@@ -236,7 +236,7 @@ class GroupActors:
         return self._handles.pop(node, None)
 
 
-def client_of(group: GroupActors, config: ClientConfig | None = None) -> Client:
+def new_client(group: GroupActors, config: ClientConfig | None = None) -> Client:
     """Return a new client for the group. The caller must close it."""
     return Client(RayEndpoints(group.name, group._handles), config or ClientConfig())
 
@@ -246,11 +246,11 @@ def client_of(group: GroupActors, config: ClientConfig | None = None) -> Client:
 
 def _digests_in(answers: Mapping[NodeId, Any]) -> dict[NodeId, tuple[int, str]]:
     """Return the applied index and state hash of each node that responded and holds a replica."""
-    found = {node: answer for node, answer in answers.items() if not isinstance(answer, Exception)}
-    return {node: (index, digest.hex()) for node, (index, digest) in found.items() if digest}
+    responses = {node: answer for node, answer in answers.items() if not isinstance(answer, Exception)}
+    return {node: (index, digest.hex()) for node, (index, digest) in responses.items() if digest}
 
 
-def _differing(digests: Mapping[NodeId, tuple[int, str]]) -> list[NodeId]:
+def _diverged_nodes(digests: Mapping[NodeId, tuple[int, str]]) -> list[NodeId]:
     """Return nodes that are at the same applied index but have different states."""
     by_index: dict[int, dict[NodeId, str]] = {}
     for node, (index, digest) in digests.items():
@@ -261,35 +261,37 @@ def _differing(digests: Mapping[NodeId, tuple[int, str]]) -> list[NodeId]:
 # --- node reports -----------------------------------------------------------------------------------------------------
 
 
-def _are_gone(answers: Mapping[NodeId, Any]) -> bool:
+def _actors_are_dead(answers: Mapping[NodeId, Any]) -> bool:
     """Return whether no node responded and Ray reports at least one actor as permanently dead."""
     errors = failures(answers).values()
     return len(errors) == len(answers) and any(isinstance(error, ActorDiedError) for error in errors)
 
 
-def answered(reports: Reports) -> dict[NodeId, NodeReport]:
+def received_reports(reports: Reports) -> dict[NodeId, NodeReport]:
     return {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
 
 
-def running(reports: Reports) -> dict[NodeId, ReplicaStatus]:
+def running_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
     """Return the replica status of each running node."""
-    return {node: report.replica for node, report in answered(reports).items() if report.replica is not None}
+    return {node: report.replica for node, report in received_reports(reports).items() if report.replica is not None}
 
 
-def founders(reports: Reports) -> set[NodeId]:
+def initial_voters(reports: Reports) -> set[NodeId]:
     """Return the voters that the group was bootstrapped with."""
-    return {voter for report in answered(reports).values() if report.identity for voter in report.identity.voters}
+    return {
+        voter for report in received_reports(reports).values() if report.identity for voter in report.identity.voters
+    }
 
 
 def newest_leader(reports: Reports) -> ReplicaStatus | None:
     """Return the status of the leader with the highest term."""
-    leaders = [status for status in running(reports).values() if status.role == "leader"]
+    leaders = [status for status in running_replicas(reports).values() if status.role == "leader"]
     return max(leaders, key=lambda status: status.term, default=None)
 
 
 def newest_log(reports: Reports) -> ReplicaStatus | None:
     """Return the status of the node with the most recent log, which has the latest membership."""
-    return max(running(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
+    return max(running_replicas(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
 
 
 def serving_leader(reports: Reports) -> ReplicaStatus | None:
@@ -298,12 +300,12 @@ def serving_leader(reports: Reports) -> ReplicaStatus | None:
     return newest if newest is not None and newest.serves else None
 
 
-def newest_of(reports: Reports) -> NodeReport:
+def newest_class_report(reports: Reports) -> NodeReport:
     """Return the report of a node with the latest class version. Other nodes may lag behind."""
-    found = answered(reports).values()
-    if not found:
-        raise NoQuorum(f"none of the group's nodes responded:\n{_explain(reports)}")
-    return max(found, key=lambda report: report.version)
+    received = received_reports(reports).values()
+    if not received:
+        raise NoQuorum(f"none of the group's nodes responded:\n{_format_reports(reports)}")
+    return max(received, key=lambda report: report.version)
 
 
 def _is_saving(report: NodeReport | Exception, goal: int) -> bool:
@@ -334,7 +336,7 @@ def _why_not_saved(report: NodeReport | Exception, goal: int) -> str:
     )
 
 
-def _explain(reports: Reports) -> str:
+def _format_reports(reports: Reports) -> str:
     return "\n".join(
         f"  node {node}: {report}"
         if isinstance(report, Exception)

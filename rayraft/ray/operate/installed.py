@@ -11,7 +11,7 @@ from rayraft.errors import WrongVersion
 from rayraft.ray.placement import Place
 from rayraft.versions import __version__
 
-ANSWER_SECONDS = 20.0
+RESPONSE_TIMEOUT_SECONDS = 20.0
 
 
 def check_installed(places: Iterable[Place]) -> None:
@@ -22,7 +22,7 @@ def check_installed(places: Iterable[Place]) -> None:
     ours = _installed()
     task = ray.remote(num_cpus=0, max_retries=0)(_installed)
     asked = {place: task.options(**place.options()).remote() for place in set(places)}
-    ray.wait(list(asked.values()), num_returns=len(asked), timeout=ANSWER_SECONDS)
+    ray.wait(list(asked.values()), num_returns=len(asked), timeout=RESPONSE_TIMEOUT_SECONDS)
     for place, answer in asked.items():
         try:
             theirs = ray.get(answer, timeout=0)
@@ -31,13 +31,13 @@ def check_installed(places: Iterable[Place]) -> None:
             continue
         if theirs[1:] != ours[1:]:
             raise WrongVersion(
-                f"machine {place} has a different rayraft build than this driver: {_text(*theirs)} there, "
-                f"{_text(*ours)} here. Install the same build on every machine in the Ray cluster (`pip install "
+                f"machine {place} has a different rayraft build than this driver: {_describe_build(*theirs)} there, "
+                f"{_describe_build(*ours)} here. Install the same build on every machine in the Ray cluster (`pip install "
                 "...`) and restart Ray there, or run the driver with the build that the machines have"
             )
 
 
-def _text(folder: str, protocol: int, code: str) -> str:
+def _describe_build(folder: str, protocol: int, code: str) -> str:
     return f"version {__version__} with protocol {protocol} (code {code}, in {folder})"
 
 

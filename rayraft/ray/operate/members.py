@@ -20,12 +20,12 @@ from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.names import find_supervisor
-from rayraft.ray.operate.actors import NameTaken, create_actor, end_actor, result_of, spec_like
-from rayraft.ray.operate.deadlines import FOREVER, deadline, expired, own_deadline, poll, seconds_left
+from rayraft.ray.operate.actors import NameTaken, create_actor, result_of, spec_from_template, terminate_actor
+from rayraft.ray.operate.deadlines import FOREVER, deadline, expired, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, answered
-from rayraft.ray.operate.places import known_places, publish_places, record_members
-from rayraft.ray.operate.provisioning import Shortfall, naming_unusable, wait_for_machines
+from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors, received_reports
+from rayraft.ray.operate.locations import known_locations, publish_locations, record_members
+from rayraft.ray.operate.provisioning import Shortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines, plan
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.survey import alive_machines
@@ -33,13 +33,13 @@ from rayraft.ray.survey_tasks import mark_removed, survey
 from rayraft.replica.administration import ChangeMembers, Order, TransferLeadership, encode_order
 
 log = logging.getLogger("rayraft")
-HANG_SECONDS = 2.0  # wait for a response this long before checking for a new leader
+LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
 LEAVE_SECONDS = 5.0  # timeout for a removed node to notice its removal
-TAKE_BACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
+ROLLBACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
 WITHDRAW_SECONDS = 10.0  # timeout for a node that failed to join to flag its disk; its process may still be starting
 SURVEY_SECONDS = 90.0  # timeout for surveying a new node's machine; Ray abandons a hung worker after 60 s
 VACATE_SECONDS = 5.0  # timeout for a running node to notice that its directory was emptied
-OTHERS_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
+USED_IDS_SURVEY_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class NewNode:
 # --- admin operations -------------------------------------------------------------------------------------------------
 
 
-def add(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: bool = False) -> NodeId:
+def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: bool = False) -> NodeId:
     """Start a node with an unused ID, let it catch up, and promote it to voter. Return the ID.
 
     If another client adds a node with a higher ID in the meantime, this node is terminated and a new one is started.
@@ -73,8 +73,8 @@ def add(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: b
             record_members(cluster)
             return node
         except BaseException as error:
-            again = isinstance(error, MembershipRefused) and _was_passed_over(cluster, node) and not expired()
-            _give_up(cluster, spec, cluster_id, may_vote)
+            again = isinstance(error, MembershipRefused) and _was_superseded(cluster, node) and not expired()
+            _abort_join(cluster, spec, cluster_id, may_vote)
             if not again:
                 raise
         if new.directory is not None:
@@ -84,12 +84,12 @@ def add(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: b
             )
 
 
-def remove(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER) -> None:
+def remove_member(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER) -> None:
     """Remove ``node`` from the group within ``timeout_s`` and terminate its actor. Its directory is kept."""
     _require_member(cluster, node)
     with deadline(timeout_s):
         _change(cluster, ChangeKind.REMOVE, node)
-    _end_removed(cluster, node)
+    _terminate_removed(cluster, node)
 
 
 def replace(cluster: GroupActors, new: NewNode) -> NodeId:
@@ -99,7 +99,7 @@ def replace(cluster: GroupActors, new: NewNode) -> NodeId:
     """
     old = new.replaces
     before = _require_member(cluster, old)
-    node = _started_earlier(cluster, new, before) or begin_replacement(cluster, new)
+    node = _existing_replacement(cluster, new, before) or begin_replacement(cluster, new)
     try:
         finish_replacement(cluster, old, node)
     except MembershipRefused as error:
@@ -108,20 +108,20 @@ def replace(cluster: GroupActors, new: NewNode) -> NodeId:
             raise
         if old in before.voters and node not in configuration.voters:  # a different node replaced it
             with contextlib.suppress(Exception):
-                remove(cluster, node, TAKE_BACK_SECONDS)
+                remove_member(cluster, node, ROLLBACK_SECONDS)
             raise MembershipRefused(
                 f"another client has already replaced node {old} of {cluster.name!r} (voters: "
                 f"{', '.join(map(str, configuration.voters))}), so the redundant replacement, node {node}, was "
                 "removed"
             ) from error
-        _end_removed(cluster, old)  # another client finished the change, or the response was lost
+        _terminate_removed(cluster, old)  # another client finished the change, or the response was lost
     return node
 
 
-def _started_earlier(cluster: GroupActors, new: NewNode, configuration: Configuration) -> NodeId:
+def _existing_replacement(cluster: GroupActors, new: NewNode, configuration: Configuration) -> NodeId:
     """Return a healthy member already started for this replacement on a suitable machine, or NO_NODE."""
     if new.directory is None:
-        for node, report in answered(cluster.reports()).items():
+        for node, report in received_reports(cluster.reports()).items():
             fits = report.replaces == new.replaces and new.machine in (None, report.home.value)
             if fits and report.replica and configuration.has_member(node):
                 return node
@@ -133,7 +133,7 @@ def begin_replacement(cluster: GroupActors, new: NewNode) -> NodeId:
     is one.
     """
     witness = new.replaces in _require_member(cluster, new.replaces).witnesses
-    return add(cluster, new, witness=witness, learner=not witness)
+    return add_member(cluster, new, witness=witness, learner=not witness)
 
 
 def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
@@ -147,17 +147,17 @@ def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
         _wait_until_caught_up(cluster, new)
     if old in configuration.voters and new not in configuration.voters:
         changes.insert(0, MembershipChange(ChangeKind.ADD_VOTER, new))
-    order(cluster, ChangeMembers(changes, [old, new]))
-    _end_removed(cluster, old)
+    send_admin_request(cluster, ChangeMembers(changes, [old, new]))
+    _terminate_removed(cluster, old)
 
 
-@own_deadline()
+@independent_deadline()
 def remove_learners(cluster: GroupActors, added: Sequence[NodeId]) -> None:
     """Remove the nodes in ``added`` that are still learners. Fails fast with NoQuorum if the group is down."""
     if added:
-        cluster.leader(TAKE_BACK_SECONDS)
+        cluster.leader(ROLLBACK_SECONDS)
         for node in set(added) & set(cluster.configuration().learners):
-            remove(cluster, node, TAKE_BACK_SECONDS)
+            remove_member(cluster, node, ROLLBACK_SECONDS)
 
 
 def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequence[NodeId]) -> None:
@@ -165,25 +165,25 @@ def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequen
     if both := sorted(set(voters) & set(learners)):
         raise MembershipRefused(f"{both} cannot be both voters and learners: put each node in only one list")
     configuration = cluster.configuration()
-    members, wanted = set(configuration.members()), {*voters, *learners}
-    if unknown := wanted - members:
+    members, target = set(configuration.members()), {*voters, *learners}
+    if unknown := target - members:
         raise MembershipRefused(f"{sorted(unknown)} are not members: start them with add_node(learner=True) first")
-    removed = sorted(members - wanted)
+    removed = sorted(members - target)
     changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in voters if node not in configuration.witnesses]
     changes += [MembershipChange(ChangeKind.ADD_LEARNER, node) for node in learners]
     changes += [MembershipChange(ChangeKind.REMOVE, node) for node in removed]
     for node in set(voters) - set(configuration.voters):
         _wait_until_caught_up(cluster, node)
-    order(cluster, ChangeMembers(changes, []))
+    send_admin_request(cluster, ChangeMembers(changes, []))
     for node in removed:
-        _end_removed(cluster, node)
+        _terminate_removed(cluster, node)
 
 
-def transfer(cluster: GroupActors, to: NodeId) -> None:
+def transfer_leadership(cluster: GroupActors, to: NodeId) -> None:
     """Transfer leadership to node ``to``."""
     _require_member(cluster, to)
     while cluster.leader(seconds_left()) != to:
-        order(cluster, TransferLeadership(to))
+        send_admin_request(cluster, TransferLeadership(to))
 
 
 def _require_member(cluster: GroupActors, node: NodeId) -> Configuration:
@@ -206,13 +206,13 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
     if leader.identity is None:
         raise NoQuorum(f"node {leader.node_id}, the leader of {cluster.name!r}, has no identity on its disk")
     template, cluster_id = spec_of(cluster, leader.node_id), leader.identity.cluster_id
-    place, used = _find_place(cluster, template, status.configuration, new)
+    place, used = _choose_machine(cluster, template, status.configuration, new)
     if new.directory is not None:
         _wait_until_vacated(cluster, place, str(Path(new.directory).expanduser().resolve()))
     highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
     # Skip IDs used by nodes that never became members, because their disks may reappear.
     for node in (node for node in itertools.count(highest + 1) if node not in used):
-        spec = spec_like(template, node, place)
+        spec = spec_from_template(template, node, place)
         directory = spec.directory if new.directory is None else str(Path(new.directory).expanduser().resolve())
         spec = dataclasses.replace(spec, directory=directory, replaces=new.replaces, ordered=new.ordered)
         with contextlib.suppress(NameTaken):  # another client is adding a node concurrently
@@ -227,7 +227,7 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
             raise MembershipRefused(f"node {node} did not start on machine {place} in time: {joined}") from joined
         if joined.state is not NodeState.RUNNING:
             raise joined.error or MembershipRefused(f"node {node} is {joined.state.value}: {directory} cannot be used")
-        publish_places(cluster, {node: place})
+        publish_locations(cluster, {node: place})
     except BaseException:
         _withdraw(cluster, spec, cluster_id)
         raise
@@ -236,7 +236,7 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
 
 def _wait_until_vacated(cluster: GroupActors, place: Place, directory: str) -> None:
     """Wait for any node running in ``directory`` to stop, so that it cannot write among the new node's files."""
-    for node, report in answered(cluster.quick_reports()).items():
+    for node, report in received_reports(cluster.quick_reports()).items():
         if (report.home, report.directory) == (place, directory):
             for _ in poll(VACATE_SECONDS):
                 now = result_of(cluster.actor(node).report.remote(), VACATE_SECONDS)
@@ -252,20 +252,23 @@ def spec_of(cluster: GroupActors, node: NodeId) -> NodeSpec:
     return spec
 
 
-def wait_for_room(cluster: GroupActors, count: int, on_progress: Callable[[str], None]) -> None:
+def wait_for_capacity(cluster: GroupActors, count: int, on_progress: Callable[[str], None]) -> None:
     """Request machines for ``count`` new nodes from the autoscaler in one batch, and wait for them."""
     leader, status = cluster.leader_report()
-    rules, homes = spec_of(cluster, leader.node_id).placement, _homes(cluster, status.configuration).values()
+    rules, homes = spec_of(cluster, leader.node_id).placement, _member_locations(cluster, status.configuration).values()
     wait_for_machines(
-        cluster.name, rules, lambda: Shortfall.of(count, alive_machines(rules.label), rules, homes), on_progress
+        cluster.name,
+        rules,
+        lambda: Shortfall.for_new_nodes(count, alive_machines(rules.label), rules, homes),
+        on_progress,
     )
 
 
-def _find_place(
+def _choose_machine(
     cluster: GroupActors, template: NodeSpec, configuration: Configuration, new: NewNode
 ) -> tuple[Place, set[NodeId]]:
     """Choose a machine for a new node. Return it with the IDs already used. Raises NotEnoughMachines or NoQuorum."""
-    rules, homes = template.placement, _homes(cluster, configuration)
+    rules, homes = template.placement, _member_locations(cluster, configuration)
     if new.machine is not None:
         rules = msgspec.structs.replace(rules, machines=(new.machine,), allow_colocated=True)
     staying = {node: home for node, home in homes.items() if node != new.replaces}
@@ -276,12 +279,12 @@ def _find_place(
         return [machine for machine in alive_machines(rules.label) if not any(map(machine.is_at, avoided))]
 
     while True:  # each iteration rules out one machine
-        wait_for_machines(cluster.name, rules, lambda: Shortfall.of(1, usable(), rules, staying.values()))
+        wait_for_machines(cluster.name, rules, lambda: Shortfall.for_new_nodes(1, usable(), rules, staying.values()))
         machines = usable()
         if new.machine is not None and not unusable and not any(new.machine in machine.names for machine in machines):
             names = ", ".join(machine.name for machine in machines)
             raise NotEnoughMachines(f"no machine named {new.machine!r} is up (up: {names or 'none'})")
-        with naming_unusable(unusable):
+        with explain_unusable_machines(unusable):
             beside = homes if free_machines(machines, rules, homes.values()) else staying
             if new.replaces in homes:  # the new node may reuse the old node's zone
                 others = [machine for machine in machines if not machine.is_at(homes[new.replaces])]
@@ -296,14 +299,14 @@ def _find_place(
     if place not in there.answers:
         raise NoQuorum(f"machine {place}, chosen for a new node of {cluster.name!r}, became unreachable: try again")
     others = [machine for machine in eligible_machines(usable(), template.placement) if machine not in chosen]
-    elsewhere = survey(template.data_dir, others, OTHERS_SECONDS, strict=False)
-    return place, there.used_node_ids() | elsewhere.used_node_ids() | known_places(
+    elsewhere = survey(template.data_dir, others, USED_IDS_SURVEY_SECONDS, strict=False)
+    return place, there.used_node_ids() | elsewhere.used_node_ids() | known_locations(
         cluster.name, cluster.quick_reports()
     ).keys()
 
 
-def _homes(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:
-    known = known_places(cluster.name, cluster.quick_reports())
+def _member_locations(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:
+    known = known_locations(cluster.name, cluster.quick_reports())
     return {node: place for node, place in known.items() if configuration.has_member(node)}
 
 
@@ -311,14 +314,14 @@ def _wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
     for _ in poll():
         _, status = cluster.leader_report()
         match = status.match.get(node, 0)
-        if match and match >= status.commit - CLOSE_BEHIND:
+        if match and match >= status.commit - MAX_CAUGHT_UP_LAG:
             return
     raise MembershipRefused(
         f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout_s"
     )
 
 
-def _was_passed_over(cluster: GroupActors, node: NodeId) -> bool:
+def _was_superseded(cluster: GroupActors, node: NodeId) -> bool:
     """Return whether another client's node with a higher ID became a member first."""
     with contextlib.suppress(NoQuorum):
         configuration = cluster.configuration()
@@ -329,8 +332,8 @@ def _was_passed_over(cluster: GroupActors, node: NodeId) -> bool:
 # --- terminating nodes ------------------------------------------------------------------------------------------------
 
 
-@own_deadline()
-def _give_up(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bool) -> None:
+@independent_deadline()
+def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bool) -> None:
     """Remove and terminate a node that could not be added.
 
     If no leader confirms the removal, the node may still be a member. In that case it is terminated only if it cannot
@@ -338,7 +341,7 @@ def _give_up(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bo
     keeps running.
     """
     node, may_end = spec.node_id, False
-    with contextlib.suppress(Exception), deadline(TAKE_BACK_SECONDS):
+    with contextlib.suppress(Exception), deadline(ROLLBACK_SECONDS):
         _change(cluster, ChangeKind.REMOVE, node)
         may_end = True
     with contextlib.suppress(Exception):  # Ray's head is down
@@ -350,18 +353,18 @@ def _give_up(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bo
         log.warning(text + "remove it with remove_node(%d)", cluster.name, node, node)
 
 
-@own_deadline()
+@independent_deadline()
 def _withdraw(cluster: GroupActors, spec: NodeSpec, cluster_id: str) -> None:
     """Terminate a node that will not become a member, and flag its disk so that the node never starts from it."""
     node = spec.node_id
     silent = isinstance(result_of(cluster.actor(node).retire.remote(cluster_id), WITHDRAW_SECONDS), Exception)
-    end(cluster, node, ask=not silent)
+    terminate_node(cluster, node, graceful=not silent)
     if silent:  # the process has exited, so it can no longer write an identity
         with contextlib.suppress(Exception):  # if the machine is down, a cold start detects the leftover directory
             mark_removed(spec.home, spec.directory, node, cluster_id, WITHDRAW_SECONDS)
 
 
-def _end_removed(cluster: GroupActors, node: NodeId) -> None:
+def _terminate_removed(cluster: GroupActors, node: NodeId) -> None:
     """Terminate a removed node once it has noticed its removal and flagged its disk. A leader steps down first."""
     if node not in cluster.nodes:  # its actor has already exited
         return
@@ -373,56 +376,56 @@ def _end_removed(cluster: GroupActors, node: NodeId) -> None:
     record_members(cluster)
 
 
-def retire(cluster: GroupActors, node: NodeId, *, ask: bool = True) -> None:
+def retire(cluster: GroupActors, node: NodeId, *, graceful: bool = True) -> None:
     """Make a non-member flag its disk as removed, then call `terminate_node`."""
-    if ask:
+    if graceful:
         result_of(cluster.actor(node).retire.remote(), LEAVE_SECONDS)
-    end(cluster, node, ask=ask)
+    terminate_node(cluster, node, graceful=graceful)
 
 
-def end(cluster: GroupActors, node: NodeId, *, ask: bool = True) -> None:
+def terminate_node(cluster: GroupActors, node: NodeId, *, graceful: bool = True) -> None:
     """Terminate a non-member's actor. Pass ``graceful=False`` if its machine is down."""
     actor = cluster.dismiss(node)
     if actor is not None:
-        if ask:
+        if graceful:
             result_of(actor.stop.remote(), 10.0)
         with contextlib.suppress(Exception):
-            end_actor(actor)
+            terminate_actor(actor)
 
 
 # --- admin requests ---------------------------------------------------------------------------------------------------
 
 
 def _change(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
-    order(cluster, ChangeMembers([MembershipChange(kind, node)], []))
+    send_admin_request(cluster, ChangeMembers([MembershipChange(kind, node)], []))
 
 
-def order(cluster: GroupActors, what: Order) -> None:
+def send_admin_request(cluster: GroupActors, request: Order) -> None:
     """Send an admin request to the leader, retrying on the new leader if leadership changes.
 
     Admin requests are idempotent: each states the desired result and is rejected if that result has become impossible.
     """
-    data = encode_order(what)
+    data = encode_order(request)
     for _ in poll():
         leader = cluster.leader(seconds_left())
-        reply = _ask_leader(cluster, leader, data)
+        reply = _call_leader(cluster, leader, data)
         if isinstance(reply, bytes) and reply[0] == Status.OK:
             return
         if isinstance(reply, bytes) and reply[0] == Status.REFUSED:
             raise MembershipRefused(reply[1:].decode())
-        if isinstance(what, TransferLeadership) and not expired():
+        if isinstance(request, TransferLeadership) and not expired():
             return  # the caller checks which node is the leader now
     raise MembershipRefused(
-        f"the change did not complete in time; the leader, node {leader}, replied: {_said(reply)}. It may still take "
+        f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. It may still take "
         "effect: check handle.cluster.configuration(), or try again"
     )
 
 
-def _ask_leader(cluster: GroupActors, leader: NodeId, data: bytes) -> bytes | Exception:
+def _call_leader(cluster: GroupActors, leader: NodeId, data: bytes) -> bytes | Exception:
     """Return the leader's reply to an admin request. If the leader hangs, wait only until another node is elected."""
     answer = cluster.actor(leader).order.remote(data)
     while True:
-        reply: bytes | Exception = result_of(answer, HANG_SECONDS)
+        reply: bytes | Exception = result_of(answer, LEADER_RECHECK_SECONDS)
         if not isinstance(reply, TimeoutError) or expired():
             return reply
         with contextlib.suppress(NoQuorum):
@@ -430,7 +433,7 @@ def _ask_leader(cluster: GroupActors, leader: NodeId, data: bytes) -> bytes | Ex
                 return reply
 
 
-def _said(reply: bytes | Exception) -> str:
+def _describe_reply(reply: bytes | Exception) -> str:
     if isinstance(reply, Exception):
         return str(reply)
     status = Status(reply[0])

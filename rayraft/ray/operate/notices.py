@@ -6,7 +6,7 @@ import logging
 import sys
 
 log = logging.getLogger("rayraft")
-_said: set[str] = set()
+_warned_subjects: set[str] = set()
 
 
 def announce(text: str) -> None:
@@ -17,6 +17,6 @@ def announce(text: str) -> None:
 
 def warn_once(subject: str, text: str) -> None:
     """Log a warning once per process and ``subject``, no matter how many groups the process starts."""
-    if subject not in _said:
-        _said.add(subject)
+    if subject not in _warned_subjects:
+        _warned_subjects.add(subject)
         log.warning("%s", text)

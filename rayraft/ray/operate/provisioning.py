@@ -33,7 +33,9 @@ class Shortfall(NamedTuple):
     homes: Collection[Place] = ()  # machines that hosted nodes and are now down
 
     @classmethod
-    def of(cls, count: int, machines: Iterable[Machine], rules: Placement, homes: Iterable[Place] = ()) -> Shortfall:
+    def for_new_nodes(
+        cls, count: int, machines: Iterable[Machine], rules: Placement, homes: Iterable[Place] = ()
+    ) -> Shortfall:
         """Return the shortfall for ``count`` new nodes, given existing nodes at ``homes``. The head is a last
         resort.
         """
@@ -61,33 +63,33 @@ def wait_for_machines(
     ``check`` is called again whenever machines join or leave. Once enough are up, stragglers get a grace period. The
     autoscaler request is withdrawn on return, unless the caller passes its own request as ``hold``.
     """
-    seen, lack = _ray_nodes(), check()
-    if not lack.needed:
+    seen, shortfall = _ray_nodes(), check()
+    if not shortfall.needed:
         return
     now = time.monotonic()
     end = now + seconds_left() - min(RESERVE_SECONDS, seconds_left() / 3)
-    checked, told = now, (0, now)
+    checked, last_notice = now, (0, now)
     with MachineRequest() if hold is None else contextlib.nullcontext(hold) as request:
-        if not request.submit(lack.selectors(rules)) and not lack.expected:
+        if not request.submit(shortfall.selectors(rules)) and not shortfall.expected:
             return
-        while lack.wanted and now < end:
-            if lack.needed != told[0] or now - told[1] >= REMIND_SECONDS:
-                told = lack.needed, now
-                (on_progress or _tell)(_waiting(name, lack, asked=bool(request.count)))
+        while shortfall.wanted and now < end:
+            if shortfall.needed != last_notice[0] or now - last_notice[1] >= REMIND_SECONDS:
+                last_notice = shortfall.needed, now
+                (on_progress or _report_progress)(_waiting_message(name, shortfall, asked=bool(request.count)))
             time.sleep(POLL_SECONDS)
             now, nodes = time.monotonic(), _ray_nodes()
             if nodes != seen or now - checked >= RECHECK_SECONDS:
-                seen, checked, lack = nodes, now, check()
-                if not lack.needed:
+                seen, checked, shortfall = nodes, now, check()
+                if not shortfall.needed:
                     end = min(end, time.monotonic() + STRAGGLER_SECONDS)
-            coming = lack.wanted - request.rejected_count()
-            if coming < max(1, lack.needed) and not (lack.expected and lack.needed):
+            coming = shortfall.wanted - request.rejected_count()
+            if coming < max(1, shortfall.needed) and not (shortfall.expected and shortfall.needed):
                 check()  # machines may have joined since the last check
                 return
 
 
 @contextlib.contextmanager
-def naming_unusable(places: Collection[Place]) -> Iterator[None]:
+def explain_unusable_machines(places: Collection[Place]) -> Iterator[None]:
     """Extend a NotEnoughMachines error with the machines that were skipped because rayraft is not installed."""
     try:
         yield
@@ -104,9 +106,9 @@ def _ray_nodes() -> set[str]:
     return {node["NodeID"] for node in ray.nodes() if node["Alive"]}
 
 
-def _waiting(name: str, lack: Shortfall, *, asked: bool) -> str:
-    machines = f"{lack.wanted} more machine{'s' * (lack.wanted > 1)}"
-    volume = f", with its data in {lack.expected}" if lack.expected else ""
+def _waiting_message(name: str, shortfall: Shortfall, *, asked: bool) -> str:
+    machines = f"{shortfall.wanted} more machine{'s' * (shortfall.wanted > 1)}"
+    volume = f", with its data in {shortfall.expected}" if shortfall.expected else ""
     return (
         f"{name!r} is waiting for {machines}"
         + (" from the autoscaler" if asked else " to join the Ray cluster")
@@ -114,6 +116,6 @@ def _waiting(name: str, lack: Shortfall, *, asked: bool) -> str:
     )
 
 
-def _tell(text: str) -> None:
+def _report_progress(text: str) -> None:
     log.info("%s", text)
     announce(text)

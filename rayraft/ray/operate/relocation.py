@@ -22,7 +22,14 @@ from typing import Any
 from rayraft.errors import LostDisk, NotEnoughMachines
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import Groups, find_nodes, list_groups, shard_number_of
-from rayraft.ray.operate.actors import NameTaken, end_actor, process_of, replace_actor, result_of, spec_like
+from rayraft.ray.operate.actors import (
+    NameTaken,
+    process_of,
+    replace_actor,
+    result_of,
+    spec_from_template,
+    terminate_actor,
+)
 from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines, plan
@@ -33,10 +40,10 @@ from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines, m
 from rayraft.ray.survey_tasks import BackgroundSurvey, survey
 
 SURVEY_SECONDS = 30.0  # timeout for a machine that has responded before
-FIRST_BACKOFF, LONGEST_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are surveyed again
+INITIAL_BACKOFF, MAX_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are surveyed again
 SEARCH_SECONDS = 90.0  # wait for an unresponsive machine this long before rebuilding the node
 STOP_SECONDS = 10.0  # timeout for a node on a draining machine to close its log
-_moving = threading.Lock()  # an object's shards share hosts
+_relocation_lock = threading.Lock()  # an object's shards share hosts
 
 
 def stranded_nodes(
@@ -57,16 +64,20 @@ def stranded_nodes(
 
 
 def plan_moves(
-    group: GroupRecord, stranded: Collection[NodeId], found: Survey, up: Sequence[Machine]
+    group: GroupRecord, stranded: Collection[NodeId], disk_survey: Survey, up: Sequence[Machine]
 ) -> dict[NodeId, NodeSpec]:
     """Return a new spec for each stranded node whose disk is on another machine. ``up`` lists all live machines."""
     template, homes, moves = group.template, dict(group.places), {}
-    disks = {node: _disks_of(group, node, found) for node in stranded}
+    disks = {node: _disks_of(group, node, disk_survey) for node in stranded}
     for node in stranded:
         # A live machine has sole ownership of the directory under its name.
         if any(machine.is_at(homes[node]) for machine in up):
-            disks[node] = {at: disk for at, disk in disks[node].items() if not _is_under(template, homes[node], disk)}
-    seen_by = {node: [machine for machine in found.machines if machine.place in disks[node]] for node in stranded}
+            disks[node] = {
+                at: disk
+                for at, disk in disks[node].items()
+                if not _is_in_machine_directory(template, homes[node], disk)
+            }
+    seen_by = {node: [machine for machine in disk_survey.machines if machine.place in disks[node]] for node in stranded}
     moving = [node for node in stranded if not any(machine.is_at(homes[node]) for machine in seen_by[node])]
     for node in moving:
         del homes[node]
@@ -74,35 +85,35 @@ def plan_moves(
         if len({disk.file for disk in disks[node].values()}) == 1:
             with contextlib.suppress(NotEnoughMachines):
                 place = homes[node] = plan(template.group, [node], seen_by[node], template.placement, homes, up)[node]
-                moves[node] = replace(spec_like(template, node, place), directory=disks[node][place].directory)
+                moves[node] = replace(spec_from_template(template, node, place), directory=disks[node][place].directory)
     return moves
 
 
-def _is_under(template: NodeSpec, home: Place, disk: Disk) -> bool:
+def _is_in_machine_directory(template: NodeSpec, home: Place, disk: Disk) -> bool:
     """Return whether another machine sees ``disk`` under the name of ``home`` in a ``{machine}`` path."""
     return disk.place != home and machine_name_in(template.data_dir, Path(disk.directory).parent) == home.value
 
 
-def _disks_of(group: GroupRecord, node: NodeId, found: Survey) -> dict[Place, Disk]:
+def _disks_of(group: GroupRecord, node: NodeId, disk_survey: Survey) -> dict[Place, Disk]:
     return {
         disk.place: disk
-        for disk in found.best_of(DiskKind.MEMBER)
+        for disk in disk_survey.best_of(DiskKind.MEMBER)
         if disk.node == node and disk.identity and disk.identity.cluster_id == group.cluster_id and not disk.copied
     }
 
 
 def check_moves(
-    group: GroupRecord, stranded: Collection[NodeId], found: Survey, moves: Mapping[NodeId, NodeSpec]
+    group: GroupRecord, stranded: Collection[NodeId], disk_survey: Survey, moves: Mapping[NodeId, NodeSpec]
 ) -> None:
     """Verify the invariants above independently of `plan_moves`."""
     rules, staying = group.template.placement, [home for node, home in group.places.items() if node not in stranded]
     for node, spec in moves.items():
-        (disk,) = [disk for disk in found.disks if (disk.place, disk.directory) == (spec.home, spec.directory)]
+        (disk,) = [disk for disk in disk_survey.disks if (disk.place, disk.directory) == (spec.home, spec.directory)]
         assert disk.identity is not None, "1: the disk belongs to a node"
         assert (disk.identity.cluster_id, disk.node) == (group.cluster_id, node), "1: the disk belongs to this node"
         assert not disk.copied, "1: the disk is not a copy"
         others = [*staying, *(other.home for other in moves.values() if other is not spec)]
-        assert spec.home in [machine.place for machine in free_machines(found.machines, rules, others)], (
+        assert spec.home in [machine.place for machine in free_machines(disk_survey.machines, rules, others)], (
             "2: the machine has capacity"
         )
         assert node in stranded, "3: a healthy node stays"
@@ -115,26 +126,32 @@ class DiskFinder:
     """
 
     def __init__(self) -> None:
-        self._silent: dict[tuple[str, ...], float] = {}  # machines that have not responded yet, and since when
-        self._heard: set[tuple[str, ...]] = set()  # surveying these again does not delay a rebuild
+        self._unresponsive_since: dict[
+            tuple[str, ...], float
+        ] = {}  # machines that have not responded yet, and since when
+        self._responded: set[tuple[str, ...]] = set()  # surveying these again does not delay a rebuild
         self._survey = BackgroundSurvey()
         # Keyed by a machine's Ray nodes; None if rayraft is not installed there.
         self._answers: dict[tuple[str, ...], Answer | None] = {}
         self._stranded: Collection[NodeId] = ()
-        self._backoff = self._again = 0.0
+        self._backoff = self._next_survey_at = 0.0
 
     def is_searching(self, node: NodeId) -> bool:
         """Return whether a machine may still report the disk of ``node``. Unresponsive machines eventually time out."""
-        return node in self._stranded and any(time.monotonic() - at < SEARCH_SECONDS for at in self._silent.values())
+        return node in self._stranded and any(
+            time.monotonic() - at < SEARCH_SECONDS for at in self._unresponsive_since.values()
+        )
 
-    def moves(self, group: GroupRecord, stranded: Collection[NodeId], up: Sequence[Machine]) -> dict[NodeId, NodeSpec]:
+    def find_moves(
+        self, group: GroupRecord, stranded: Collection[NodeId], up: Sequence[Machine]
+    ) -> dict[NodeId, NodeSpec]:
         """Survey the candidate machines and return the result of `plan_moves`."""
         now, template = time.monotonic(), group.template
         if stranded != self._stranded:
-            self._heard = set()
-        if stranded != self._stranded or now >= self._again:
-            self._backoff = FIRST_BACKOFF if stranded != self._stranded else min(2 * self._backoff, LONGEST_BACKOFF)
-            self._answers, self._stranded, self._again = {}, stranded, now + self._backoff
+            self._responded = set()
+        if stranded != self._stranded or now >= self._next_survey_at:
+            self._backoff = INITIAL_BACKOFF if stranded != self._stranded else min(2 * self._backoff, MAX_BACKOFF)
+            self._answers, self._stranded, self._next_survey_at = {}, stranded, now + self._backoff
         staying = [home for node, home in group.places.items() if node not in stranded]
         homes = [machine for machine in up if any(machine.is_at(group.places[node]) for node in stranded)]
         free = free_machines(up, template.placement, staying) if stranded else []
@@ -142,11 +159,13 @@ class DiskFinder:
             machine for machine in up if machine.drain_deadline is None and (machine in free or machine in homes)
         ]
         new = [machine for machine in candidates if machine.ray_nodes not in self._answers]
-        found = self._survey.poll(template.data_dir, new, template.group)
-        silent = [machine for machine in new if machine.place not in (*found.answers, *found.unusable)]
-        self._heard |= {machine.ray_nodes for machine in new if machine not in silent}
-        self._silent = {key: self._silent.get(key, now) for key in {each.ray_nodes for each in silent} - self._heard}
-        self._answers |= {each.ray_nodes: found.answers.get(each.place) for each in new if each not in silent}
+        disk_survey = self._survey.poll(template.data_dir, new, template.group)
+        silent = [machine for machine in new if machine.place not in (*disk_survey.answers, *disk_survey.unusable)]
+        self._responded |= {machine.ray_nodes for machine in new if machine not in silent}
+        self._unresponsive_since = {
+            key: self._unresponsive_since.get(key, now) for key in {each.ray_nodes for each in silent} - self._responded
+        }
+        self._answers |= {each.ray_nodes: disk_survey.answers.get(each.place) for each in new if each not in silent}
         answers = {each.place: answer for each in candidates if (answer := self._answers.get(each.ray_nodes))}
         # A node whose own machine has not responded waits, because that machine may still have its disk.
         sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in silent)]
@@ -158,7 +177,7 @@ def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
 
     If the node's host is down, the other shards' nodes on that host move too, provided the new machine has their disks.
     """
-    with _moving:
+    with _relocation_lock:
         node, running = spec.node_id, list_groups()
         old = cluster.actor(node) if node in cluster.nodes else None
         if old != _actor_of(spec, running):
@@ -169,10 +188,10 @@ def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
         if old is not None and is_up:
             result_of(old.stop.remote(), STOP_SECONDS)
         if isinstance(old, HostedNode) and is_up:
-            end_actor(cluster.dismiss(node))
+            terminate_actor(cluster.dismiss(node))
             old = None
         elif isinstance(old, HostedNode):
-            moves += _neighbours(spec, running, up)
+            moves += _cohosted_moves(spec, running, up)
         with contextlib.suppress(NameTaken):
             specs, process = (
                 sorted((spec for _, spec in moves), key=lambda spec: shard_number_of(spec.group)),
@@ -191,12 +210,12 @@ def _actor_of(spec: NodeSpec, running: Groups) -> Any:
     return find_nodes(spec.group, running).get(spec.node_id) if spec.group in running else None
 
 
-def _neighbours(spec: NodeSpec, running: Groups, up: Sequence[Machine]) -> list[tuple[GroupRecord, NodeSpec]]:
+def _cohosted_moves(spec: NodeSpec, running: Groups, up: Sequence[Machine]) -> list[tuple[GroupRecord, NodeSpec]]:
     """Return the moves for nodes that share a host with ``spec``'s node and whose disks are on its new machine."""
     target = eligible_machines([machine for machine in up if machine.is_at(spec.home)], spec.placement)
     moves = []
     for name, node in running.nodes_on_same_host(spec.group, spec.node_id):
         if (record := find_record(name)) is not None and node in record.places:
-            found = survey(record.template.data_dir, target, SURVEY_SECONDS, strict=False, group=name)
-            moves += [(record, moved) for moved in plan_moves(record, [node], found, up).values()]
+            disk_survey = survey(record.template.data_dir, target, SURVEY_SECONDS, strict=False, group=name)
+            moves += [(record, moved) for moved in plan_moves(record, [node], disk_survey, up).values()]
     return moves

@@ -15,27 +15,27 @@ from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
-from rayraft.ray.operate.actors import failures, gather, listed, result_of
-from rayraft.ray.operate.deadlines import FOREVER, expired, own_deadline, poll, seconds_left, sets_deadline
+from rayraft.ray.operate.actors import failures, format_node_reasons, gather, result_of
+from rayraft.ray.operate.deadlines import FOREVER, expired, independent_deadline, poll, seconds_left, sets_deadline
 from rayraft.ray.operate.group import (
     GroupActors,
     Reports,
+    newest_class_report,
     newest_leader,
     newest_log,
-    newest_of,
-    running,
+    running_replicas,
     serving_leader,
 )
-from rayraft.ray.operate.upgrades import full_members, refusal, with_new_attributes
+from rayraft.ray.operate.upgrades import full_members, upgrade_error, with_new_attributes
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
 from rayraft.replica.status import ReplicaStatus, Stuck, repair_key
 
 CHECK_SECONDS = 2.0  # interval between checks for stuck nodes
-ORDER_SECONDS = 10.0  # timeout for one attempt at an admin request
+ADMIN_REQUEST_SECONDS = 10.0  # timeout for one attempt at an admin request
 
 
 def _stuck_nodes(reports: Reports) -> dict[NodeId, Stuck]:
-    return {node: replica.stuck for node, replica in running(reports).items() if replica.stuck is not None}
+    return {node: replica.stuck for node, replica in running_replicas(reports).items() if replica.stuck is not None}
 
 
 def stuck_command(reports: Reports) -> Stuck | None:
@@ -54,13 +54,13 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
             cluster.leader(CHECK_SECONDS)
             return None
         except NoQuorum:
-            with own_deadline():  # the reports are needed even after the deadline
+            with independent_deadline():  # the reports are needed even after the deadline
                 reports = cluster.reports()
-            is_over = time.monotonic() > end or expired()
+            timed_out = time.monotonic() > end or expired()
             # Wait for all nodes or the timeout, because a node that is still starting may be able to apply the command.
-            if is_stuck(reports) and (is_over or len(running(reports)) == len(reports)):
+            if is_stuck(reports) and (timed_out or len(running_replicas(reports)) == len(reports)):
                 return stuck_command(reports)
-            if is_over:
+            if timed_out:
                 raise
 
 
@@ -68,7 +68,7 @@ def is_stuck(reports: Reports) -> bool:
     """Return whether at least one node is stuck, and so is every other running node except witnesses."""
     return stuck_command(reports) is not None and all(
         replica.stuck is not None or node in replica.configuration.witnesses
-        for node, replica in running(reports).items()
+        for node, replica in running_replicas(reports).items()
     )
 
 
@@ -117,17 +117,17 @@ def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> i
     packed = with_new_attributes(cluster, cls, min(members))
     versions = gather({node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members})
     if failed := failures(versions):
-        raise refusal(min(failed), full_name(cls), failed[min(failed)])
+        raise upgrade_error(min(failed), full_name(cls), failed[min(failed)])
     _repair(cluster, stuck, Repair(stuck.index, upgrade=packed))
     version = int(max(versions.values())) + 1
-    if newest_of(cluster.reports()).version < version:
+    if newest_class_report(cluster.reports()).version < version:
         raise UpgradeFailed(
             f"{cluster.name!r} is past {stuck.command} but still runs its old class: upgrade again to see why"
         )
     return version
 
 
-def may_retry(nodes: Mapping[NodeId, ReplicaStatus], commit: int) -> dict[NodeId, Stuck]:
+def retryable_nodes(nodes: Mapping[NodeId, ReplicaStatus], commit: int) -> dict[NodeId, Stuck]:
     """Return the stuck nodes that have committed the log up to ``commit``.
 
     Any other node may be missing the repair entry that skips its command. It would apply the command, and stale reads
@@ -143,23 +143,25 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
     If the command still crashes the nodes, they become stuck again after a few attempts. Raises the same errors as
     `skip_command`, and RayraftError if the command was skipped in the meantime.
     """
-    commit = max((status.commit for status in running(cluster.reports()).values()), default=0)
+    commit = max((status.commit for status in running_replicas(cluster.reports()).values()), default=0)
     for _ in poll(CHECK_SECONDS):  # under load, a follower always lags slightly
         reports = cluster.reports()
-        everyone, found = _stuck_nodes(reports), may_retry(running(reports), commit)
-        if found == everyone:
+        all_stuck, retryable = _stuck_nodes(reports), retryable_nodes(running_replicas(reports), commit)
+        if retryable == all_stuck:
             break
-    if not everyone:
-        raise _nothing_stuck(cluster)
-    if not found:
+    if not all_stuck:
+        raise _not_stuck_error(cluster)
+    if not retryable:
         raise NoQuorum(
-            f"nothing was retried: node {', '.join(map(str, everyone))} of {cluster.name!r} is stuck but is missing "
+            f"nothing was retried: node {', '.join(map(str, all_stuck))} of {cluster.name!r} is stuck but is missing "
             "log entries, possibly including the decision to skip its command. Check that it can reach the other "
             "nodes; it then adopts their state automatically"
         )
-    orders = {node: encode_order(TryAgain(stuck.index)) for node, stuck in found.items()}
-    gather({node: cluster.actor(node).order.remote(order) for node, order in orders.items()}, ORDER_SECONDS)
-    stuck = max(found.values(), key=lambda stuck: stuck.index)
+    requests = {node: encode_order(TryAgain(stuck.index)) for node, stuck in retryable.items()}
+    gather(
+        {node: cluster.actor(node).order.remote(request) for node, request in requests.items()}, ADMIN_REQUEST_SECONDS
+    )
+    stuck = max(retryable.values(), key=lambda stuck: stuck.index)
     if _was_skipped(_wait_until_past(cluster, stuck), stuck):
         raise RayraftError(
             f"{stuck.command} (entry {stuck.index}) was not applied because another operator skipped it. If you "
@@ -179,9 +181,9 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
     for _ in poll():
         cluster.look_again()
         reports = cluster.reports()
-        up, newest, stuck = running(reports), newest_log(reports), stuck_command(reports)
+        up, newest, stuck = running_replicas(reports), newest_log(reports), stuck_command(reports)
         if newest is None or stuck is None:
-            raise _nothing_stuck(cluster)
+            raise _not_stuck_error(cluster)
         members = full_members(newest.configuration)
         absent = {node: reports.get(node, "it has no actor") for node in members if node not in up}
         waiting = [node for node in members if node in up and up[node].stuck is None]
@@ -194,7 +196,7 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
             f"{text}: node {names} may be able to apply it, in which case the others adopt its state automatically"
         )
     raise RayraftError(
-        f"{text}, because an unreachable node may have applied it ({listed(absent)}). Bring that node back or remove "
+        f"{text}, because an unreachable node may have applied it ({format_node_reasons(absent)}). Bring that node back or remove "
         "it. To proceed without it and undo anything it acknowledged, pass without_absent=True"
     )
 
@@ -206,15 +208,15 @@ def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
     """
     unanswered = False
     for _ in poll():
-        status = _ask_leader(cluster, RepairEntry(repair))
+        status = _send_to_leader(cluster, RepairEntry(repair))
         if status is Status.OK:
             break
         unanswered |= status in (None, Status.NOT_LEADER)  # this attempt may have been appended
         # A leader also rejects the request while it replays its log, before it becomes stuck again.
-        if status is Status.REFUSED and _is_past(reports := cluster.reports(), stuck):
-            if _was_honoured(reports, repair):
+        if status is Status.REFUSED and _is_past_command(reports := cluster.reports(), stuck):
+            if _was_honored(reports, repair):
                 break
-            raise _overtaken(stuck, repair, reports, unanswered)
+            raise _repair_too_late_error(stuck, repair, reports, unanswered)
     else:
         raise NoQuorum(
             f"no leader of {cluster.name!r} confirmed the repair in time, but it may still take effect: check that a "
@@ -225,29 +227,29 @@ def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
     cluster.take_snapshot(seconds_left() / len(cluster.nodes))
 
 
-def _ask_leader(cluster: GroupActors, order: Order) -> Status | None:
+def _send_to_leader(cluster: GroupActors, request: Order) -> Status | None:
     """Send an admin request to the leader and return its status: BUSY if there is no leader, None if no reply."""
     leading = newest_leader(cluster.reports())
     if leading is None:
         return Status.BUSY
-    answer = result_of(cluster.actor(leading.leader).order.remote(encode_order(order)), ORDER_SECONDS)
+    answer = result_of(cluster.actor(leading.leader).order.remote(encode_order(request)), ADMIN_REQUEST_SECONDS)
     return Status(answer[0]) if isinstance(answer, bytes) and answer else None
 
 
-def _is_past(reports: Reports, stuck: Stuck) -> bool:
+def _is_past_command(reports: Reports, stuck: Stuck) -> bool:
     leading = newest_leader(reports)
     return leading is not None and (leading.serves or (leading.stuck is not None and leading.stuck.index > stuck.index))
 
 
-def _was_honoured(reports: Reports, repair: Repair) -> bool:
-    return any(repair_key(repair) in status.honoured for status in running(reports).values())
+def _was_honored(reports: Reports, repair: Repair) -> bool:
+    return any(repair_key(repair) in status.honoured for status in running_replicas(reports).values())
 
 
 def _was_skipped(reports: Reports, stuck: Stuck) -> bool:
-    return stuck.place is not None and _was_honoured(reports, Repair(stuck.index, skipped=stuck.place))
+    return stuck.place is not None and _was_honored(reports, Repair(stuck.index, skipped=stuck.place))
 
 
-def _overtaken(stuck: Stuck, repair: Repair, reports: Reports, unanswered: bool) -> RayraftError:
+def _repair_too_late_error(stuck: Stuck, repair: Repair, reports: Reports, unanswered: bool) -> RayraftError:
     """Return the error for a repair that the leader rejected because it is already past the command."""
     command = f"{stuck.command} (entry {stuck.index})"
     if unanswered:
@@ -281,7 +283,7 @@ def _wait_until_past(cluster: GroupActors, before: Stuck) -> Reports:
     raise NoQuorum(f"{cluster.name!r} is not available yet. {now or 'Its nodes are starting'}")
 
 
-def _nothing_stuck(cluster: GroupActors) -> RayraftError:
+def _not_stuck_error(cluster: GroupActors) -> RayraftError:
     return RayraftError(
         f"{cluster.name!r} is not stuck at any command: see `rayraft status {cluster.name}` or cluster.status() for "
         "the state of its nodes"

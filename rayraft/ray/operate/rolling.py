@@ -17,10 +17,10 @@ from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.names import find_nodes, find_supervisor, is_shard, list_groups, shard_number_of
 from rayraft.ray.operate import members
-from rayraft.ray.operate.actors import gather, process_of, replace_actor, result_of, side_by_side
-from rayraft.ray.operate.deadlines import FOREVER, own_deadline, poll, seconds_left
+from rayraft.ray.operate.actors import gather, map_concurrently, process_of, replace_actor, result_of
+from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment, in_group_environment
-from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, Reports, answered, running
+from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors, Reports, received_reports, running_replicas
 from rayraft.ray.placement import MACHINE_LABEL, zones_of
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.settings import GROUP_SIZES, bad_size_error
@@ -30,20 +30,22 @@ from rayraft.ray.survey import alive_machines
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import PreferLeaders
 
-PATIENCE_SECONDS = 5.0
+GRACE_SECONDS = 5.0
 RECOVERY_SECONDS = 20.0
-PREFER_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
+RESTORE_PREFERRED_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
 Progress: TypeAlias = Callable[[str], None]
 replace_supervisor: Any = None  # set by `rayraft.ray.supervisor`, which imports this module
 
 
-def ignore(_: str) -> None:
+def ignore_progress(_: str) -> None:
     """Discard a progress message."""
 
 
-def _healthy(reports: Reports) -> dict[NodeId, ReplicaStatus]:
+def _healthy_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
     """Return the status of each node that is reachable, running and not diverged."""
-    return running({node: report for node, report in answered(reports).items() if report.state is NodeState.RUNNING})
+    return running_replicas(
+        {node: report for node, report in received_reports(reports).items() if report.state is NodeState.RUNNING}
+    )
 
 
 # --- scaling ----------------------------------------------------------------------------------------------------------
@@ -65,37 +67,40 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
     zones = _zones(reports) if nodes < len(configuration.voters) else {}
-    stay, healthy = _who_stays(configuration, reports, nodes, cluster.leader(seconds_left()), zones), _healthy(reports)
-    sick, coming = [node for node in stay if node not in healthy], nodes - len(stay)
-    if nodes - len(sick) < majority(nodes):
+    stay, healthy = (
+        _voters_to_keep(configuration, reports, nodes, cluster.leader(seconds_left()), zones),
+        _healthy_replicas(reports),
+    )
+    unhealthy, coming = [node for node in stay if node not in healthy], nodes - len(stay)
+    if nodes - len(unhealthy) < majority(nodes):
         raise MembershipRefused(
-            f"only {nodes - len(sick)} of {nodes} voters would be reachable, which is not a majority: first bring "
-            f"back or replace nodes {', '.join(map(str, sick))}"
+            f"only {nodes - len(unhealthy)} of {nodes} voters would be reachable, which is not a majority: first bring "
+            f"back or replace nodes {', '.join(map(str, unhealthy))}"
         )
     learners = [node for node in configuration.learners if node in healthy][:coming]
     still_learners = [node for node in configuration.learners if node not in learners]
     added: list[NodeId] = []
     try:
         if coming > len(learners):
-            members.wait_for_room(cluster, coming - len(learners), on_progress)
+            members.wait_for_capacity(cluster, coming - len(learners), on_progress)
         while len(learners) + len(added) < coming:
             on_progress(f"starting node {len(stay) + len(learners) + len(added) + 1} of {nodes}")
-            added.append(members.add(cluster, members.NewNode(), learner=True))
-        wanted = sorted([*stay, *learners, *added])
-        if set(wanted) != set(configuration.voters) or configuration.is_joint:
-            on_progress(_describe_change(configuration, wanted))
-            _require_voters(cluster, configuration)
-            members.set_members(cluster, wanted, still_learners)
+            added.append(members.add_member(cluster, members.NewNode(), learner=True))
+        target = sorted([*stay, *learners, *added])
+        if set(target) != set(configuration.voters) or configuration.is_joint:
+            on_progress(_describe_change(configuration, target))
+            _require_voters_unchanged(cluster, configuration)
+            members.set_members(cluster, target, still_learners)
     except BaseException:
         with suppress(Exception):
             members.remove_learners(cluster, added)
         raise
-    _end_leftovers(cluster)
-    on_progress(f"{len(wanted)} voters: {', '.join(map(str, wanted))}")
+    _terminate_leftovers(cluster)
+    on_progress(f"{len(target)} voters: {', '.join(map(str, target))}")
     return cluster.configuration()
 
 
-def _require_voters(cluster: GroupActors, before: Configuration) -> None:
+def _require_voters_unchanged(cluster: GroupActors, before: Configuration) -> None:
     """Raise MembershipRefused if another client has changed the voters, so that its change is not undone."""
     now = cluster.configuration()
     if set(now.voters) != set(before.voters):
@@ -105,28 +110,28 @@ def _require_voters(cluster: GroupActors, before: Configuration) -> None:
         )
 
 
-def _end_leftovers(cluster: GroupActors) -> None:
+def _terminate_leftovers(cluster: GroupActors) -> None:
     """Terminate actors left over from an interrupted operation. A node with an ID below the highest can never join."""
     configuration = cluster.configuration()
     cluster.look_again()
     for node in set(cluster.nodes) - set(configuration.members()):
         if node <= configuration.highest_id:
-            members.end(cluster, node)
+            members.terminate_node(cluster, node)
 
 
-def _describe_change(configuration: Configuration, wanted: list[NodeId]) -> str:
-    come = [str(node) for node in wanted if node not in configuration.voters]
-    go = [str(node) for node in configuration.voters if node not in wanted]
+def _describe_change(configuration: Configuration, target: list[NodeId]) -> str:
+    come = [str(node) for node in target if node not in configuration.voters]
+    go = [str(node) for node in configuration.voters if node not in target]
     parts = [f"promoting nodes {', '.join(come)}"] * bool(come) + [f"removing nodes {', '.join(go)}"] * bool(go)
     return " and ".join(parts)
 
 
 def _zones(reports: Reports) -> dict[NodeId, str]:
-    homes = {node: report.home for node, report in answered(reports).items()}
+    homes = {node: report.home for node, report in received_reports(reports).items()}
     return zones_of(homes, alive_machines(MACHINE_LABEL))
 
 
-def _who_stays(
+def _voters_to_keep(
     configuration: Configuration,
     reports: Reports,
     nodes: int,
@@ -137,8 +142,8 @@ def _who_stays(
 
     Unhealthy nodes are removed first, then nodes on crowded machines and in crowded zones. The leader is removed last.
     """
-    stay, healthy = list(configuration.voters), _healthy(reports)
-    homes = {node: str(report.home) for node, report in answered(reports).items()}
+    stay, healthy = list(configuration.voters), _healthy_replicas(reports)
+    homes = {node: str(report.home) for node, report in received_reports(reports).items()}
     while len(stay) > nodes:
         machines, crowds = Counter(map(homes.get, stay)), Counter(zones[node] for node in stay if node in zones)
         ranks = {
@@ -156,7 +161,7 @@ def restart_nodes(
     cluster: GroupActors,
     allow_downtime: bool,
     on_progress: Progress,
-    renewed: set[Any],
+    restarted_hosts: set[Any],
     environment: NewEnvironment | None = None,
 ) -> None:
     """Restart the node processes one at a time. A host restarts with all its nodes, including other groups' nodes.
@@ -172,27 +177,27 @@ def restart_nodes(
     cluster.reports()  # raises WrongVersion
     if environment is not None:
         on_progress("installing the runtime environment")
-        side_by_side(environment.check, [members.spec_of(cluster, node) for node in cluster.nodes])
-    with _nobody_preferred(cluster):
+        map_concurrently(environment.check, [members.spec_of(cluster, node) for node in cluster.nodes])
+    with _without_preferred_leaders(cluster):
         leader, done = cluster.leader(seconds_left()), set[NodeId]()
         while True:
             todo = [node for node in cluster.configuration().members() if node not in done and node in cluster.nodes]
             if not todo:
                 return
             reports = cluster.reports()
-            node = _next(todo, leader, reports)
+            node = _next_to_restart(todo, leader, reports)
             host = getattr(cluster.actor(node), "host", None)
-            if host is None or host not in renewed:
-                for group, leaving in _sharing_a_process(cluster, node):
+            if host is None or host not in restarted_hosts:
+                for group, leaving in _cohosted_nodes(cluster, node):
                     if not allow_downtime:
                         _wait_until_safe(group, group.configuration(), leaving)
-                    _hand_over(group, leaving, on_progress)
+                    _hand_over_leadership(group, leaving, on_progress)
                 on_progress(f"restarting node {node} ({len(done) + 1} of {len(done) + len(todo)})")
                 if environment is None:
                     _restart(cluster, node, reports.get(node))
                 else:
                     _recreate(cluster, node, environment)
-                renewed.add(getattr(cluster.actor(node), "host", None) if node in cluster.nodes else host)
+                restarted_hosts.add(getattr(cluster.actor(node), "host", None) if node in cluster.nodes else host)
             done.add(node)
             leader = cluster.leader(seconds_left())
 
@@ -209,40 +214,44 @@ def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None)
         environment.call(spec, replace_supervisor, spec.group, rules)
 
 
-def _next(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
+def _next_to_restart(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
     """Choose the next node. Unhealthy nodes go first: a restart may fix them and does not weaken the group."""
-    return min(todo, key=lambda node: (node == leader, node in _healthy(reports), node))
+    return min(todo, key=lambda node: (node == leader, node in _healthy_replicas(reports), node))
 
 
 @contextmanager
-def _nobody_preferred(cluster: GroupActors) -> Iterator[None]:
+def _without_preferred_leaders(cluster: GroupActors) -> Iterator[None]:
     """Temporarily clear the preferred leaders, which would otherwise regain leadership before being restarted."""
     preferred = cluster.configuration().preferred
     if preferred:
-        members.order(cluster, PreferLeaders([]))
+        members.send_admin_request(cluster, PreferLeaders([]))
     try:
         yield
     except BaseException:
-        with suppress(RayraftError), own_deadline(PREFER_SECONDS):
-            _prefer_again(cluster, preferred)
+        with suppress(RayraftError), independent_deadline(RESTORE_PREFERRED_SECONDS):
+            _restore_preferred_leaders(cluster, preferred)
         raise
-    with own_deadline(max(PREFER_SECONDS, seconds_left())):
-        _prefer_again(cluster, preferred)
+    with independent_deadline(max(RESTORE_PREFERRED_SECONDS, seconds_left())):
+        _restore_preferred_leaders(cluster, preferred)
 
 
-def _prefer_again(cluster: GroupActors, preferred: tuple[NodeId, ...]) -> None:
+def _restore_preferred_leaders(cluster: GroupActors, preferred: tuple[NodeId, ...]) -> None:
     """Restore the preferred leaders, except those that have left the group."""
     if preferred:
         there = cluster.configuration().members()
-        members.order(cluster, PreferLeaders([node for node in preferred if node in there]))
+        members.send_admin_request(cluster, PreferLeaders([node for node in preferred if node in there]))
 
 
 def _wait_until_safe(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:
     """Wait briefly for a majority excluding ``node`` to catch up. Raise NoQuorum if it does not."""
-    for _ in poll(PATIENCE_SECONDS):
+    for _ in poll(GRACE_SECONDS):
         reports = cluster.reports()
-        commit = max((status.commit for status in running(reports).values()), default=0)
-        current = {other for other, status in _healthy(reports).items() if status.applied >= commit - CLOSE_BEHIND}
+        commit = max((status.commit for status in running_replicas(reports).values()), default=0)
+        current = {
+            other
+            for other, status in _healthy_replicas(reports).items()
+            if status.applied >= commit - MAX_CAUGHT_UP_LAG
+        }
         for voters in (configuration.voters, configuration.outgoing):
             up = [voter for voter in voters if voter != node and voter in current]
             if node in voters and len(up) < majority(len(voters)):
@@ -261,7 +270,7 @@ def _wait_until_safe(cluster: GroupActors, configuration: Configuration, node: N
     )
 
 
-def _sharing_a_process(cluster: GroupActors, node: NodeId) -> Iterator[tuple[GroupActors, NodeId]]:
+def _cohosted_nodes(cluster: GroupActors, node: NodeId) -> Iterator[tuple[GroupActors, NodeId]]:
     """Yield (group, node) for each node that restarts with ``node``: the node itself and the others on its host."""
     yield cluster, node
     if isinstance(cluster.actor(node), HostedNode):
@@ -270,15 +279,15 @@ def _sharing_a_process(cluster: GroupActors, node: NodeId) -> Iterator[tuple[Gro
             yield GroupActors(name, find_nodes(name, groups)), other
 
 
-def _hand_over(cluster: GroupActors, node: NodeId, on_progress: Progress) -> None:
+def _hand_over_leadership(cluster: GroupActors, node: NodeId, on_progress: Progress) -> None:
     """If ``node`` is the leader, transfer leadership to another eligible node, if there is one."""
     if cluster.leader(seconds_left()) != node:
         return
-    healthy, configuration = _healthy(cluster.reports()), cluster.configuration()
-    if heirs := (healthy.keys() & configuration.voters) - {node, *configuration.witnesses}:
-        heir = max(heirs, key=lambda other: (healthy[other].applied, -other))
-        on_progress(f"transferring leadership from node {node} to node {heir}")
-        members.transfer(cluster, heir)
+    healthy, configuration = _healthy_replicas(cluster.reports()), cluster.configuration()
+    if candidates := (healthy.keys() & configuration.voters) - {node, *configuration.witnesses}:
+        successor = max(candidates, key=lambda other: (healthy[other].applied, -other))
+        on_progress(f"transferring leadership from node {node} to node {successor}")
+        members.transfer_leadership(cluster, successor)
 
 
 def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception | None) -> None:
@@ -287,19 +296,19 @@ def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception 
     Ray restarts the actor under the same name on the same machine. Stops waiting if another client removes the node.
     """
     ray.kill(cluster.actor(node), no_restart=False)
-    _wait_until_back(cluster, node, before.pid if isinstance(before, NodeReport) else 0)
+    _wait_until_restarted(cluster, node, before.pid if isinstance(before, NodeReport) else 0)
 
 
 def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
     """Replace a node's actor with one in ``environment``. Roll back if the node fails there."""
-    sharing = list(_sharing_a_process(cluster, node))
+    sharing = list(_cohosted_nodes(cluster, node))
     specs = sorted((members.spec_of(*each) for each in sharing), key=lambda spec: shard_number_of(spec.group))
-    gather({number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)}, PATIENCE_SECONDS)
+    gather({number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)}, GRACE_SECONDS)
     try:
         cluster.admit(node, environment.recreate(process_of(cluster.actor(node)), specs)[cluster.name, node])
-        _wait_until_back(cluster, node, 0)
+        _wait_until_restarted(cluster, node, 0)
     except BaseException:
-        with suppress(Exception), own_deadline(PREFER_SECONDS):
+        with suppress(Exception), independent_deadline(RESTORE_PREFERRED_SECONDS):
             cluster.look_again()
             failed = process_of(cluster.actor(node)) if node in cluster.nodes else None
             actors = in_group_environment(cluster, replace_actor, failed, specs, without=failed)
@@ -307,45 +316,45 @@ def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -
         raise
 
 
-def _wait_until_back(cluster: GroupActors, node: NodeId, old: int) -> None:
+def _wait_until_restarted(cluster: GroupActors, node: NodeId, old_pid: int) -> None:
     """Wait until the node runs under a PID other than ``old_pid`` and has caught up. Raises NoQuorum."""
     actor = cluster.actor(node)
     goal, failing_since = 0, FOREVER
     for _ in poll():
         report = result_of(actor.report.remote(), 5.0)
         if isinstance(report, ActorDiedError):  # the actor is permanently dead
-            actor = _next_actor(cluster, node)
+            actor = _replacement_actor(cluster, node)
             if actor is None:
                 return
-        if isinstance(report, NodeReport) and report.pid != old:
+        if isinstance(report, NodeReport) and report.pid != old_pid:
             failing = report.state is NodeState.FAILED
             failing_since = min(failing_since, time.monotonic()) if failing else FOREVER
             if time.monotonic() - failing_since > RECOVERY_SECONDS:  # until then the node may recover on its own
                 raise NoQuorum(
                     f"node {node} of {cluster.name!r} cannot start, so no more nodes will be restarted: {report.error}"
                 )
-            if not goal and _healthy({node: report}):
+            if not goal and _healthy_replicas({node: report}):
                 _, leader = cluster.leader_report(seconds_left())
                 goal = leader.commit
             if goal and report.replica is not None and report.replica.applied >= goal:
                 return
-    found = report if isinstance(report, Exception) else report.error or report.state.value
+    reason = report if isinstance(report, Exception) else report.error or report.state.value
     raise NoQuorum(
-        f"node {node} of {cluster.name!r} did not restart in time, so no more nodes will be restarted: {found}"
+        f"node {node} of {cluster.name!r} did not restart in time, so no more nodes will be restarted: {reason}"
     )
 
 
-def _next_actor(cluster: GroupActors, node: NodeId) -> Any | None:
+def _replacement_actor(cluster: GroupActors, node: NodeId) -> Any | None:
     """Return the new actor of a node whose actor was terminated, or None if the node was removed.
 
     Raises NoQuorum or NoSuchGroup.
     """
-    found = find_nodes(cluster.name).get(node)
-    if found is not None:
-        cluster.admit(node, found)
+    actor = find_nodes(cluster.name).get(node)
+    if actor is not None:
+        cluster.admit(node, actor)
     elif node in cluster.configuration().members():
         raise NoQuorum(
             f"the actor of node {node} of {cluster.name!r} was terminated during its restart, so no more nodes will "
             "be restarted: retry once the supervisor has restarted the node, or replace the node"
         )
-    return found
+    return actor

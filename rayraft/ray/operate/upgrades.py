@@ -17,18 +17,18 @@ from rayraft.machine.code.unpickling import full_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.operate.actors import cause_of, failures, gather, listed, result_of
-from rayraft.ray.operate.deadlines import own_deadline, seconds_left
-from rayraft.ray.operate.group import GroupActors, client_of
+from rayraft.ray.operate.actors import error_message, failures, format_node_reasons, gather, result_of
+from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
+from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.operate.notices import warn_once
 
 log = logging.getLogger("rayraft")
-ASK_SECONDS = 10.0
-COMMAND_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
+COMPARE_TIMEOUT_SECONDS = 10.0
+MIN_COMMAND_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
 
 
-@own_deadline(ASK_SECONDS)
-def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) -> list[str]:
+@independent_deadline(COMPARE_TIMEOUT_SECONDS)
+def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) -> list[str]:
     """Return the names of the parts of ``cls`` that differ from the code running on ``node``.
 
     ``founding`` is the pickled initial class that `start` would send. Returns an empty list if the comparison fails,
@@ -36,7 +36,7 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
     """
     attached = read_attached_sources(founding)
     sources = unpack_sources(attached.sources) if attached is not None else {}
-    answer = _ask(cluster, node, "code", list(sources))
+    answer = _call_node(cluster, node, "code", list(sources))
     if isinstance(answer, Exception):
         log.debug("could not compare the code of %r with %s: %s", cluster.name, full_name(cls), answer)
         return []
@@ -52,16 +52,16 @@ def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
         warn_once(warning, warning)
     leader = cluster.leader(seconds_left())
     packed = with_new_attributes(cluster, cls, leader)
-    _check_moved(cluster, cls, packed, leader)
+    _check_missing_classes(cluster, cls, packed, leader)
     return upgrade_to(cluster, packed, full_name(cls), without_absent=without_absent)
 
 
 def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent: bool) -> int:
     """Upgrade the group to the class in ``packed``, as `upgrade` does."""
-    replaces = _rehearse(cluster, name, packed, without_absent)
-    client = client_of(cluster)
+    replaces = _dry_run(cluster, name, packed, without_absent)
+    client = new_client(cluster)
     try:
-        remaining = max(COMMAND_SECONDS, seconds_left())
+        remaining = max(MIN_COMMAND_SECONDS, seconds_left())
         version: int = client.command(encode_call(UPGRADE, (replaces, packed), {}), remaining).result(remaining)
     finally:
         client.close()
@@ -70,14 +70,14 @@ def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent
     return version
 
 
-def _ask(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
+def _call_node(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
     """Call ``method`` on ``node`` and return the result or the exception: AttributeError if an older rayraft
     lacks it.
     """
-    found = getattr(cluster.actor(node), method, None)
-    if found is None:
+    remote_method = getattr(cluster.actor(node), method, None)
+    if remote_method is None:
         return AttributeError(f"node {node} runs an older version of rayraft")
-    return result_of(found.remote(*arguments))
+    return result_of(remote_method.remote(*arguments))
 
 
 def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
@@ -86,29 +86,29 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
     The values are chosen once, here, so that all nodes get the same ones. Raises UpgradeFailed.
     """
     packed = pack_class(cls)
-    found = _ask(cluster, node, "new_attributes", packed)
-    if type(found) is AttributeError:  # the node runs an older rayraft, which does not add attributes
+    attributes = _call_node(cluster, node, "new_attributes", packed)
+    if type(attributes) is AttributeError:  # the node runs an older rayraft, which does not add attributes
         return packed
-    if isinstance(found, Exception):  # otherwise the dry run could pass with the attributes missing
-        raise refusal(node, full_name(cls), found) from None
-    if found.others:
-        names = ", ".join(found.others)
+    if isinstance(attributes, Exception):  # otherwise the dry run could pass with the attributes missing
+        raise upgrade_error(node, full_name(cls), attributes) from None
+    if attributes.others:
+        names = ", ".join(attributes.others)
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: the stored "
             f"object has no {names}, which the new __init__ sets. Add this to the class, with values that suit the "
-            f"stored data:\n\n{generate_hook(cls, [*found.others, *found.plain])}\n"
+            f"stored data:\n\n{generate_hook(cls, [*attributes.others, *attributes.plain])}\n"
         )
-    if not found.plain:
+    if not attributes.plain:
         return packed
-    shown = ", ".join(f"{name} = {value}" for name, value in found.plain.items())
+    shown = ", ".join(f"{name} = {value}" for name, value in attributes.plain.items())
     log.warning("%r: adding the new attributes of %s to the stored object: %s", cluster.name, cls.__name__, shown)
-    return with_values(packed, found.values)
+    return with_values(packed, attributes.values)
 
 
-def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
+def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
     """Raise UpgradeFailed if the state contains instances of a class that this driver does not define."""
-    found = _ask(cluster, node, "left_behind", packed)
-    missing = [] if isinstance(found, Exception) else [name for name in found if not is_class_available(name)]
+    names = _call_node(cluster, node, "left_behind", packed)
+    missing = [] if isinstance(names, Exception) else [name for name in names if not is_class_available(name)]
     if missing:
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: it contains "
@@ -117,18 +117,20 @@ def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -
         )
 
 
-def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
+def _dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
     """Make every member load the class and migrate a copy of its state. Return the leader's class version."""
     report, status = cluster.leader_report(seconds_left())
     leader, members = report.node_id, full_members(status.configuration)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
     answers = gather(calls)
-    wrong = {node: NoQuorum("it has no actor") for node in members if node not in answers} | failures(answers)
-    for node, error in sorted(wrong.items()):
+    errors = {node: NoQuorum("it has no actor") for node in members if node not in answers} | failures(answers)
+    for node, error in sorted(errors.items()):
         if isinstance(error, (UpgradeFailed, ClassNotLoadable)):
-            raise refusal(node, name, error) from None
-    if leader in wrong or (wrong and not without_absent):
-        absent = listed({node: cause_of(why) if isinstance(why, RayraftError) else why for node, why in wrong.items()})
+            raise upgrade_error(node, name, error) from None
+    if leader in errors or (errors and not without_absent):
+        absent = format_node_reasons(
+            {node: error_message(why) if isinstance(why, RayraftError) else why for node, why in errors.items()}
+        )
         raise UpgradeFailed(
             f"nothing was changed because some nodes could not confirm that they can load {name}: {absent}. Bring "
             "them back or remove them first, or pass without_absent=True to proceed without them. A node that "
@@ -142,5 +144,5 @@ def full_members(configuration: Configuration) -> list[NodeId]:
     return [node for node in configuration.members() if node not in configuration.witnesses]
 
 
-def refusal(node: NodeId, name: str, error: Exception) -> UpgradeFailed:
-    return UpgradeFailed(f"node {node} cannot upgrade to {name}, so nothing was changed: {cause_of(error)}")
+def upgrade_error(node: NodeId, name: str, error: Exception) -> UpgradeFailed:
+    return UpgradeFailed(f"node {node} cannot upgrade to {name}, so nothing was changed: {error_message(error)}")

@@ -22,13 +22,13 @@ from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, find_cluster, stop_supervisor
 from rayraft.ray.names import find_nodes, list_groups, shard_name, shard_number_of, shards_in
-from rayraft.ray.operate.actors import gather, side_by_side
+from rayraft.ray.operate.actors import gather, map_concurrently
 from rayraft.ray.operate.deadlines import deadline, seconds_left, sets_deadline
 from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, answered, client_of, running
+from rayraft.ray.operate.group import GroupActors, new_client, received_reports, running_replicas
+from rayraft.ray.operate.locations import node_locations
 from rayraft.ray.operate.members import SURVEY_SECONDS
-from rayraft.ray.operate.places import places_of
-from rayraft.ray.operate.rolling import Progress, ignore, restart_nodes, restart_supervisor
+from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
 from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.spread.backups import replacing_backup
@@ -76,7 +76,7 @@ def end_empty_groups(name: str) -> None:
     for number in numbers[::-1]:
         if table.settled and number >= table.groups:
             group = Cluster(shard_name(name, number))
-            if not any(status.sessions for status in running(group.reports()).values()):
+            if not any(status.sessions for status in running_replicas(group.reports()).values()):
                 group.shutdown()
 
 
@@ -99,7 +99,7 @@ def lead_apart(
 ) -> None:
     """Place the leaders of the shards in ``homes`` on different machines where possible."""
     leaders = choose_leaders(homes)
-    side_by_side(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
+    map_concurrently(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
 
 
 def _homes(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
@@ -107,7 +107,7 @@ def _homes(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
     homes = {}
     for number, group in groups.items():
         group.refresh()
-        places = places_of(answered(group.reports()).values())
+        places = node_locations(received_reports(group.reports()).values())
         homes[number] = {node: places[node] for node in group.configuration().voters if node in places}
     return homes
 
@@ -130,7 +130,7 @@ def _connect_group(spread: ShardedObject, number: int, config: ClientConfig, sha
 
 def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
     """Fetch the routing table from the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
-    client = client_of(GroupActors(shard_name(name, 0)))
+    client = new_client(GroupActors(shard_name(name, 0)))
     try:
         return stored(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), founded)
     finally:
@@ -141,7 +141,7 @@ def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> Sharde
     """Return a handle to a sharded object. Raises NoSuchGroup or NoQuorum."""
     cluster = ShardedCluster(name)
     groups, routes = cluster.groups, cluster.routes()
-    handles = side_by_side(lambda group: group.handle(config, timeout_s), groups.values())
+    handles = map_concurrently(lambda group: group.handle(config, timeout_s), groups.values())
     return handle_of_all(name, handles, routes, cluster.table())
 
 
@@ -220,7 +220,7 @@ class ShardedCluster:
 
     def _each(self, work: Callable[[Cluster], T]) -> dict[int, T]:
         groups = self.groups
-        return dict(zip(groups, side_by_side(work, groups.values()), strict=True))
+        return dict(zip(groups, map_concurrently(work, groups.values()), strict=True))
 
     def status(self, timeout_s: float = 5.0) -> dict[int, dict[NodeId, NodeReport | Exception]]:
         """Return each node's report by shard, or the error if it did not respond within ``timeout_s`` seconds."""
@@ -298,7 +298,7 @@ class ShardedCluster:
         *,
         allow_downtime: bool = False,
         timeout_s: float = 600.0,
-        on_progress: Progress = ignore,
+        on_progress: Progress = ignore_progress,
         runtime_env: Mapping[str, Any] | None = None,
     ) -> None:
         """Perform a rolling restart of every node, one shard at a time. See `Cluster.restart_nodes`."""
@@ -348,4 +348,4 @@ class ShardedCluster:
         stop_supervisor(self.name)
         groups = list_groups()
         names = [shard_name(self.name, number) for number in shards_in(groups, self.name)]
-        side_by_side(lambda name: Cluster(name, find_nodes(name, groups)).shutdown(timeout_s), names)
+        map_concurrently(lambda name: Cluster(name, find_nodes(name, groups)).shutdown(timeout_s), names)

@@ -15,14 +15,14 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.ray.founding import describe_class, open_initial_class
 from rayraft.ray.names import list_groups, shard_name
-from rayraft.ray.operate.actors import create_nodes, gather, side_by_side
+from rayraft.ray.operate.actors import create_nodes, gather, map_concurrently
 from rayraft.ray.operate.deadlines import expired, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import GroupActors, client_of, newest_of
-from rayraft.ray.operate.launching import abort, finish, launch
-from rayraft.ray.operate.start_options import StartOptions
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
+from rayraft.ray.startup.options import StartOptions
 from rayraft.spread.resharding import OnProgress, Order, Pause, Start, stored
 from rayraft.spread.resharding import reshard as steps_of_resharding
 
@@ -44,7 +44,7 @@ def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> No
         if isinstance(step, Start):
             return _start(name, step.groups)
         if step.group not in clients:
-            clients[step.group] = client_of(GroupActors(shard_name(name, step.group)))
+            clients[step.group] = new_client(GroupActors(shard_name(name, step.group)))
         call, timeout_s = encode_call(step.method, step.args, {}), seconds_left(ORDER_SECONDS)
         return clients[step.group].command(call, timeout_s, waits=True).result(timeout_s)
 
@@ -98,11 +98,11 @@ def _start_like_first(name: str, numbers: Iterable[int]) -> None:
         raise NoQuorum(f"another client is starting {parts[0].name!r}. Reshard again")
 
     def found(part: StartOptions) -> None:
-        group = finish(launches.pop(part.name))
-        if packed and not newest_of(group.reports()).version:
+        group = finish_launch(launches.pop(part.name))
+        if packed and not newest_class_report(group.reports()).version:
             upgrade_to(group, packed, report.machine, without_absent=False)
 
     try:
-        side_by_side(found, parts)
+        map_concurrently(found, parts)
     finally:
-        abort(launches.values())
+        abort_launches(launches.values())

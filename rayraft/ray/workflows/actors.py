@@ -14,7 +14,7 @@ from rayraft.errors import NoSuchGroup
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.ray.cluster import connect
 from rayraft.ray.names import actor_names, is_worker_of, worker_names
-from rayraft.ray.operate.actors import DETACHED, creating
+from rayraft.ray.operate.actors import DETACHED_OPTIONS, actor_creation_lock
 from rayraft.ray.scheduling import colocation_options
 
 WORKERS = 2  # per pool, so that one can take over at once if the other dies
@@ -50,8 +50,10 @@ def create_actors(
 ) -> None:
     """Create the named detached actors that do not exist yet, on the machines of the group's nodes."""
     for index, name in enumerate(names):
-        options = DETACHED | colocation_options(group, index) | ({"runtime_env": runtime_env} if runtime_env else {})
-        with creating:
+        options = (
+            DETACHED_OPTIONS | colocation_options(group, index) | ({"runtime_env": runtime_env} if runtime_env else {})
+        )
+        with actor_creation_lock:
             _actor_class(cls).options(name=name, get_if_exists=True, **options).remote(group, *args)
 
 

@@ -277,7 +277,7 @@ def test_start_tells_it_before_anything_runs(
         raise NoRay
 
     monkeypatch.setattr(starting, "ensure_ray", refuse)
-    monkeypatch.setattr(notices, "_said", set())
+    monkeypatch.setattr(notices, "_warned_subjects", set())
     with pytest.raises(NoRay):
         rayraft.start(only("by_module"), name="warned", data_dir=tmp_path)
     assert "Only.by_module, line " in caplog.text

@@ -165,7 +165,7 @@ def joins(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> list[NodeId]
         return replace(pattern(), node_id=node), "c"
 
     monkeypatch.setattr(members, "_start_node", join)
-    monkeypatch.setattr(members, "wait_for_room", lambda *_: None)
+    monkeypatch.setattr(members, "wait_for_capacity", lambda *_: None)
     return started
 
 
@@ -202,7 +202,7 @@ def test_a_replacement_that_somebody_else_has_finished_is_a_success(group: Scrip
 def test_who_loses_the_race_for_an_id_takes_the_next(group: ScriptedGroup, joins: list[NodeId]) -> None:
     """The operator cannot choose the id, so an error about it would not help."""
     group.meanwhile = [lambda: group.become(voters=(1, 2, 3, 5), highest_id=5)]
-    assert members.add(group, NewNode()) == 6
+    assert members.add_member(group, NewNode()) == 6
     assert joins == [4, 6]
     assert group.ended == group.retired == [4]
     assert group.now.voters == (1, 2, 3, 5, 6)
@@ -213,19 +213,19 @@ def test_with_a_directory_that_was_named_the_loser_is_told_what_to_do(
 ) -> None:
     group.meanwhile = [lambda: group.become(voters=(1, 2, 3, 5), highest_id=5)]
     with pytest.raises(MembershipRefused, match=r"node 4 was not added because another client.*different directory"):
-        members.add(group, NewNode(directory="/disk"))
+        members.add_member(group, NewNode(directory="/disk"))
     assert group.ended == joins == [4]
 
 
 def test_what_is_refused_for_another_reason_is_not_tried_again(group: ScriptedGroup, joins: list[NodeId]) -> None:
     group.refusals = ["no quorum of the new voters answers"]
     with pytest.raises(MembershipRefused, match="no quorum of the new voters"):
-        members.add(group, NewNode())
+        members.add_member(group, NewNode())
     assert group.ended == joins == [4]
 
 
 def scale(group: ScriptedGroup, nodes: int) -> Configuration:
-    return rolling.scale(cast("Any", group), nodes, rolling.ignore)
+    return rolling.scale(cast("Any", group), nodes, rolling.ignore_progress)
 
 
 def test_a_group_grows_by_new_nodes(group: ScriptedGroup, joins: list[NodeId]) -> None:
@@ -280,9 +280,9 @@ def test_a_machine_that_nobody_knows_is_named_with_those_there_are(
     machines = [Machine(Place("", f"10.0.0.{i}"), f"10.0.0.{i}", f"host-{i}", {}, ()) for i in (1, 2)]
     monkeypatch.setattr(members, "alive_machines", lambda label: machines)
     monkeypatch.setattr(members, "wait_for_machines", lambda *_: None)
-    monkeypatch.setattr(members, "_homes", lambda *_: {})
+    monkeypatch.setattr(members, "_member_locations", lambda *_: {})
     with pytest.raises(NotEnoughMachines, match=r"named 'nowhere' is up \(up: 10\.0\.0\.1, 10\.0\.0\.2"):
-        members._find_place(group, pattern(), group.now, NewNode(machine="nowhere"))
+        members._choose_machine(group, pattern(), group.now, NewNode(machine="nowhere"))
 
 
 def pattern() -> NodeSpec:
@@ -304,10 +304,10 @@ def test_a_node_that_does_not_come_up_in_time_is_refused_in_our_words(
     )
     monkeypatch.setattr(group.actors[1], "on_spec", pattern, raising=False)
     monkeypatch.setattr(group, "leader_report", lambda: (report, report.replica))
-    monkeypatch.setattr(members, "_find_place", lambda *_: (Place("", "here"), frozenset()))
+    monkeypatch.setattr(members, "_choose_machine", lambda *_: (Place("", "here"), frozenset()))
     monkeypatch.setattr(members, "in_group_environment", lambda _, __, spec: create(spec))
     with pytest.raises(MembershipRefused, match="node 4 did not start on machine here in time"):
-        members.add(group, NewNode())
+        members.add_member(group, NewNode())
     assert group.ended == [4]
 
 
@@ -355,10 +355,10 @@ def test_an_order_at_a_leader_that_hangs_goes_to_the_next_leader(
         return scripted_gather(calls, timeout_s)
 
     monkeypatch.setattr(actors, "gather", gather)
-    members.order(group, PreferLeaders([3]))
+    members.send_admin_request(group, PreferLeaders([3]))
     assert group.now.preferred == (3,)
     assert set(group.asked) == {1, 2}
-    assert max(waits) <= members.HANG_SECONDS
+    assert max(waits) <= members.LEADER_RECHECK_SECONDS
 
 
 def test_an_order_that_takes_long_is_not_given_twice_to_one_leader(
@@ -369,7 +369,7 @@ def test_an_order_that_takes_long_is_not_given_twice_to_one_leader(
     monkeypatch.setattr(actors, "gather", lambda calls, timeout_s: dict.fromkeys(calls, next(answers)))
     given: list[bytes] = []
     monkeypatch.setattr(group, "actor", lambda node: SimpleNamespace(order=SimpleNamespace(remote=given.append)))
-    members.order(group, PreferLeaders([3]))
+    members.send_admin_request(group, PreferLeaders([3]))
     assert len(given) == 1
 
 
@@ -401,7 +401,7 @@ def test_who_is_preferred_and_a_member_still_is_preferred_again(
     with contextlib.ExitStack() as stack:
         if error is not None:
             stack.enter_context(pytest.raises(error))
-        stack.enter_context(rolling._nobody_preferred(group))
+        stack.enter_context(rolling._without_preferred_leaders(group))
         assert group.now.preferred == ()
         group.become(voters=(1, 2))
         if error is not None:

@@ -11,12 +11,12 @@ import pytest
 
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.operate import actors
-from rayraft.ray.operate.actors import side_by_side
+from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import (
-    LAST_SECONDS,
+    MIN_WAIT_SECONDS,
     deadline,
     expired,
-    own_deadline,
+    independent_deadline,
     poll,
     seconds_left,
     sets_deadline,
@@ -44,12 +44,12 @@ def test_nothing_waits_longer_than_the_whole(clock: list[float]) -> None:
 
     assert ask("who leads?") == ("who leads?", 6.0, False)
     assert ask("who leads?", timeout_s=5) == ("who leads?", 1.0, False)
-    assert ask("who leads?", 1) == ("who leads?", LAST_SECONDS, True)
+    assert ask("who leads?", 1) == ("who leads?", MIN_WAIT_SECONDS, True)
     assert seconds_left(30.0) == 30.0
 
 
 def test_what_undoes_something_has_its_own_time(clock: list[float]) -> None:
-    @own_deadline()
+    @independent_deadline()
     def clear_up() -> float:
         return seconds_left(30.0)
 
@@ -60,7 +60,7 @@ def test_what_undoes_something_has_its_own_time(clock: list[float]) -> None:
 
 def test_the_deadline_holds_for_what_is_done_side_by_side(clock: list[float]) -> None:
     with deadline(3):
-        assert side_by_side(seconds_left, [2.0, 30.0]) == [2.0, 3.0]
+        assert map_concurrently(seconds_left, [2.0, 30.0]) == [2.0, 3.0]
 
 
 def test_a_host_has_its_time_to_end_one_node_when_the_operator_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,7 +74,7 @@ def test_a_host_has_its_time_to_end_one_node_when_the_operator_has_none(monkeypa
     monkeypatch.setattr(actors, "ray", ray)
     host = SimpleNamespace(end=SimpleNamespace(remote=lambda group, node: "the call"))
     with deadline(0.0):
-        actors.end_actor(HostedNode(host, "kv#0", 1))
+        actors.terminate_actor(HostedNode(host, "kv#0", 1))
     assert killed == []
 
 

@@ -13,7 +13,7 @@ import rayraft
 from rayraft.cli import app
 from rayraft.raft.types import Configuration
 from rayraft.ray.names import node_handle
-from rayraft.ray.operate.events import merge
+from rayraft.ray.operate.events import merge_events
 from rayraft.ray.process.observer import changes
 from tests.ray.support import wait_until
 from tests.replica.support import Group
@@ -21,7 +21,7 @@ from tests.replica.support import Group
 
 def test_what_all_have_noted_comes_once() -> None:
     leads, fewer = "node 1 leads, in term 1", "the nodes of the group are 1, 2; before: 1, 2, 3"
-    found = merge(
+    found = merge_events(
         {
             1: [(1.0, "has started", False), (3.0, leads, True), (5.0, fewer, True), (9.0, fewer, True)],
             2: [(2.0, "has started", False), (3.1, leads, True), (5.1, fewer, True), (8.9, fewer, True)],

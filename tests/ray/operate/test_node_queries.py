@@ -31,10 +31,10 @@ def test_who_does_not_answer_is_called_again(monkeypatch: pytest.MonkeyPatch) ->
         return list(done), list(silent)
 
     monkeypatch.setattr(actors, "ray", SimpleNamespace(wait=wait_for, get=lambda future: future.result()))
-    monkeypatch.setattr(actors, "AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr(actors, "PROBE_DELAY_SECONDS", 0.01)
     well: Future[Any] = Future()
     well.set_result("a report")
     nodes = {1: SimpleNamespace(report=SimpleNamespace(remote=lambda: well)), 2: Restarting()}
-    found = actors.ask(nodes, "report", 60.0)
+    found = actors.call_all(nodes, "report", 60.0)
     assert found[1] == "a report"
     assert explain_no_reply(found[2]).startswith("its process has exited; Ray restarts it")

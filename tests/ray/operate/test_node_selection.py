@@ -11,10 +11,10 @@ import pytest
 from rayraft.errors import LostDisk, NoQuorum, WrongDirectory
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.raft.types import Configuration
-from rayraft.ray.operate import actors, deadlines, group, launching, rolling, upgrades
-from rayraft.ray.operate.start_plan import StartPlan
+from rayraft.ray.operate import actors, deadlines, group, launch, rolling, upgrades
 from rayraft.ray.placement import Place
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.startup.plan import StartPlan
 from rayraft.storage.identity import Identity
 
 FIVE = Configuration(voters=(1, 2, 3, 4, 5))
@@ -32,7 +32,7 @@ def stays(nodes: int, leader: int, hosts: str, **sick: NodeState | Exception) ->
     for name, how in sick.items():
         node = int(name[1:])
         reports[node] = how if isinstance(how, Exception) else report(node, hosts[node - 1], how)
-    return rolling._who_stays(FIVE, reports, nodes, leader)
+    return rolling._voters_to_keep(FIVE, reports, nodes, leader)
 
 
 def test_a_group_that_grows_keeps_all() -> None:
@@ -58,8 +58,8 @@ def test_full_machines_are_emptied_one_by_one() -> None:
 
 
 def test_a_choice_without_the_leader_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = rolling._who_stays
-    monkeypatch.setattr(rolling, "_who_stays", lambda c, r, nodes, leader: right(c, r, nodes, 1))
+    right = rolling._voters_to_keep
+    monkeypatch.setattr(rolling, "_voters_to_keep", lambda c, r, nodes, leader: right(c, r, nodes, 1))
     with pytest.raises(AssertionError):
         check_the_leader_stays()
 
@@ -69,10 +69,10 @@ def test_a_choice_without_the_leader_is_noticed(monkeypatch: pytest.MonkeyPatch)
 
 def test_the_sick_are_restarted_first_and_the_leader_last() -> None:
     reports = {node: report(node, "a") for node in (1, 2, 4)}
-    assert rolling._next([1, 2, 3, 4], 1, reports) == 3
-    assert rolling._next([1, 2, 4], 1, reports) == 2
-    assert rolling._next([1, 4], 1, reports) == 4
-    assert rolling._next([1], 1, reports) == 1
+    assert rolling._next_to_restart([1, 2, 3, 4], 1, reports) == 3
+    assert rolling._next_to_restart([1, 2, 4], 1, reports) == 2
+    assert rolling._next_to_restart([1, 4], 1, reports) == 4
+    assert rolling._next_to_restart([1], 1, reports) == 1
 
 
 class Group:
@@ -100,8 +100,8 @@ class Group:
 
 def hand_over(group: Group, node: int) -> list[int]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rolling.members, "transfer", lambda _, heir: group.transfers.append(heir))
-        rolling._hand_over(cast("Any", group), node, rolling.ignore)
+        patch.setattr(rolling.members, "transfer_leadership", lambda _, heir: group.transfers.append(heir))
+        rolling._hand_over_leadership(cast("Any", group), node, rolling.ignore_progress)
     return group.transfers
 
 
@@ -117,7 +117,7 @@ def wait_until_safe(group: Group, node: int) -> None:
 
 def test_a_node_goes_only_while_a_majority_without_it_is_up_and_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Node 5 of the five is too far behind to count."""
-    monkeypatch.setattr(rolling, "PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr(rolling, "GRACE_SECONDS", 0.0)
     wait_until_safe(Group(), 4)
     wait_until_safe(Group(n3=NodeState.FAILED), 5)
     wait_until_safe(Group(n3=NodeState.FAILED, n4=NodeState.FAILED), 9)  # no voter
@@ -125,7 +125,7 @@ def test_a_node_goes_only_while_a_majority_without_it_is_up_and_has_caught_up(mo
         wait_until_safe(Group(n3=NodeState.FAILED), 4)
     with pytest.raises(NoQuorum, match="it is the only voter"):
         rolling._wait_until_safe(cast("Any", Group()), Configuration((4,)), 4)
-    monkeypatch.setattr(rolling, "CLOSE_BEHIND", 1000)  # a planted bug: every node that is up counts
+    monkeypatch.setattr(rolling, "MAX_CAUGHT_UP_LAG", 1000)  # a planted bug: every node that is up counts
     wait_until_safe(Group(n3=NodeState.FAILED), 4)
 
 
@@ -150,7 +150,7 @@ class AlwaysSaving:
 
 
 def ask(nodes: dict[int, Any], method: str, *_: Any) -> dict[int, Any]:
-    """Replaces `actors.ask`, and asks as the test says."""
+    """Replaces `actors.call_all`, and asks as the test says."""
     gathered: dict[int, Any] = actors.gather(
         {node: getattr(each, method).remote() for node, each in nodes.items()}, 0.0
     )
@@ -165,11 +165,11 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
     found._name = "g"
     found._handles = {1: node}
     monkeypatch.setattr(actors, "gather", lambda asked, timeout_s: {node: answer() for node, answer in asked.items()})
-    monkeypatch.setattr(group, "ask", ask)
+    monkeypatch.setattr(group, "call_all", ask)
     monkeypatch.setattr(group, "check_version", lambda *_: None)
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1))
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
-    monkeypatch.setattr(group, "COMPARE_SECONDS", 0.0)
+    monkeypatch.setattr(group, "COMPARE_TIMEOUT_SECONDS", 0.0)
     found.take_snapshot(timeout_s=patience)
     assert node.looks == 5, "it looked until it had time no more, or did not wait for what was asked for"
 
@@ -184,9 +184,9 @@ def test_an_upgrade_waits_for_snapshots_no_longer_than_it_has_time(monkeypatch: 
     waited: list[float] = []
     done = SimpleNamespace(result=lambda timeout_s: 1)
     client = SimpleNamespace(command=lambda call, timeout_s: done, close=lambda: None)
-    monkeypatch.setattr(upgrades, "_rehearse", lambda *_: 0)
+    monkeypatch.setattr(upgrades, "_dry_run", lambda *_: 0)
     monkeypatch.setattr(upgrades, "with_new_attributes", lambda *_: b"")
-    monkeypatch.setattr(upgrades, "client_of", lambda *_: client)
+    monkeypatch.setattr(upgrades, "new_client", lambda *_: client)
     cluster = SimpleNamespace(
         name="g", nodes=[1, 2, 3], actor=lambda node: None, leader=lambda timeout_s: 1, take_snapshot=waited.append
     )
@@ -223,11 +223,11 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
         7: Saves(7, saved(7, saving=True)),
     }
     monkeypatch.setattr(actors, "gather", lambda answers, timeout_s: answers)
-    monkeypatch.setattr(group, "ask", ask)
+    monkeypatch.setattr(group, "call_all", ask)
     monkeypatch.setattr(group, "check_version", lambda *_: None)
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1))
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
-    monkeypatch.setattr(group, "COMPARE_SECONDS", 0.0)
+    monkeypatch.setattr(group, "COMPARE_TIMEOUT_SECONDS", 0.0)
     failed = found.take_snapshot(timeout_s=0.01)
     assert failed == {
         2: "no answer within 30.0 s",
@@ -254,7 +254,7 @@ def lost_of(configuration: Configuration, running: set[int]) -> dict[int, str]:
     status: Any = SimpleNamespace(term=1, last_index=1, configuration=configuration)
     reports = {node: replace(report(node, "a"), replica=status) for node in running}
     absent = dict.fromkeys(voters - running, "its machine is down")
-    return launching._check_disks("g", len(voters), reports, absent, {})
+    return launch._check_disks("g", len(voters), reports, absent, {})
 
 
 def test_a_group_starts_without_the_disks_of_a_minority() -> None:
@@ -263,9 +263,9 @@ def test_a_group_starts_without_the_disks_of_a_minority() -> None:
         lost_of(FIVE, {1, 2})
 
 
-def launched(*, is_new: bool, plant: Any = None) -> launching.Launch:
+def launched(*, is_new: bool, plant: Any = None) -> launch.Launch:
     options: Any = SimpleNamespace(plant=plant)
-    return launching.Launch(StartPlan(options, is_new, [], {}, {}, {}), cast("Any", SimpleNamespace(name="g")))
+    return launch.Launch(StartPlan(options, is_new, [], {}, {}, {}), cast("Any", SimpleNamespace(name="g")))
 
 
 def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again(
@@ -273,17 +273,17 @@ def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again
 ) -> None:
     """An empty group would take its place, and say that it was resumed."""
     blank = replace(report(1, "a", NodeState.BLANK), directory="/data/node-1")
-    monkeypatch.setattr(launching, "_first_reports", lambda *_: {1: blank})
+    monkeypatch.setattr(launch, "_first_reports", lambda *_: {1: blank})
     with pytest.raises(LostDisk, match=r"'g' existed before.*node 1: its directory /data/node-1 is empty"):
-        launching.finish(launched(is_new=False))
+        launch.finish_launch(launched(is_new=False))
 
 
 def test_a_backup_is_not_restored_over_disks_that_were_not_seen_before(monkeypatch: pytest.MonkeyPatch) -> None:
     identity = Identity(group="g", cluster_id="c", node_id=1, disk_id="d", voters=(1,), sealed=True)
     found = replace(report(1, "a"), identity=identity, directory="/data/node-1")
-    monkeypatch.setattr(launching, "_first_reports", lambda *_: {1: found})
+    monkeypatch.setattr(launch, "_first_reports", lambda *_: {1: found})
     with pytest.raises(WrongDirectory, match="restored to empty directories, and these are in use: /data/node-1"):
-        launching.finish(launched(is_new=True, plant=print))
+        launch.finish_launch(launched(is_new=True, plant=print))
 
 
 def test_a_disk_that_may_have_been_renamed_is_named() -> None:
@@ -291,7 +291,7 @@ def test_a_disk_that_may_have_been_renamed_is_named() -> None:
     status: Any = SimpleNamespace(term=1, last_index=1, configuration=Configuration(voters=(1, 2, 3)))
     reports = {node: replace(report(node, "a"), replica=status) for node in (1, 2)}
     reports[3] = replace(report(3, "a", NodeState.BLANK), directory="/data/node-3")
-    lost = launching._check_disks("g", 3, reports, {}, {3: "/data/third"})
+    lost = launch._check_disks("g", 3, reports, {}, {3: "/data/third"})
     assert lost == {
         3: "its directory /data/node-3 is missing or empty (if /data/third is its renamed disk and not a copy, rename "
         "it back to node-3)"

@@ -19,13 +19,13 @@ import ray
 import rayraft
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import Groups, actor_names, host_name, hosted_by, list_groups
-from rayraft.ray.operate.launching import hosts_for
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.pipe import PipeClosed, PipeEnd
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec, Vitals
+from rayraft.ray.startup.launch import partition_into_hosts
 from tests.ray.support import wait_until
 
 
@@ -41,12 +41,12 @@ def test_two_nodes_of_one_group_never_have_one_host() -> None:
         return NodeSpec(f"kv#{group}", node, "", b"", Settings().replica_config(node), home=Place("", place))
 
     apart = [spec(group, node, f"m{node}") for group in range(3) for node in (1, 2)]
-    assert [[(each.group, each.node_id) for each in host] for host in hosts_for(apart)] == [
+    assert [[(each.group, each.node_id) for each in host] for host in partition_into_hosts(apart)] == [
         [("kv#0", 1), ("kv#1", 1), ("kv#2", 1)],
         [("kv#0", 2), ("kv#1", 2), ("kv#2", 2)],
     ]
     crowded = [spec(group, node, "m1") for group in range(200) for node in (1, 2, 3)]
-    hosts = hosts_for(crowded)
+    hosts = partition_into_hosts(crowded)
     assert sum(map(len, hosts)) == 600
     assert all(len({each.group for each in host}) == len(host) <= 64 for host in hosts)
 

@@ -16,7 +16,7 @@ import ray
 import rayraft
 from rayraft import BadCall, BadConfiguration, KeyValue
 from rayraft.ray.names import list_groups, shards_in
-from rayraft.ray.operate import launching
+from rayraft.ray.operate import launch
 from rayraft.ray.spread import balancer
 from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
 from tests.ray.spread.test_sharding import Bank, options
@@ -33,7 +33,7 @@ def test_a_new_group_is_started_again_if_its_nodes_fail_meanwhile(
 ) -> None:
     kv = rayraft.start(KeyValue, shards=1, **options)
     kv.put("a", 1)
-    step, failed = launching._on_every_node, list[str]()
+    step, failed = launch._run_bootstrap_phase, list[str]()
 
     def fail_first(cluster: Any, nodes: Any, name: str, *rest: Any) -> Any:
         if name == "seal" and not failed:
@@ -41,7 +41,7 @@ def test_a_new_group_is_started_again_if_its_nodes_fail_meanwhile(
             raise rayraft.NoQuorum("a node was killed")
         return step(cluster, nodes, name, *rest)
 
-    monkeypatch.setattr(launching, "_on_every_node", fail_first)
+    monkeypatch.setattr(launch, "_run_bootstrap_phase", fail_first)
     kv.cluster.reshard(2)
     assert failed == ["spread#1"]
     assert shards_in(list_groups(), "spread") == [0, 1]

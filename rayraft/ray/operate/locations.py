@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import gather, result_of
-from rayraft.ray.operate.group import GroupActors, Reports, answered, newest_log
+from rayraft.ray.operate.group import GroupActors, Reports, newest_log, received_reports
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec
@@ -17,7 +17,7 @@ log = logging.getLogger("rayraft")
 PUBLISH_SECONDS = 2.0  # timeout for a node to store its peers' locations
 
 
-def places_of(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
+def node_locations(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
     """Return each node's machine, preferring its own report, then ``record``, then the locations its peers stored."""
     reports = list(reports)
     remembered = {node: place for report in reports for node, place in report.places.items()}
@@ -27,17 +27,19 @@ def places_of(reports: Iterable[NodeReport], record: GroupRecord | None = None) 
 def current_record(group: str, reports: Reports) -> GroupRecord | None:
     """Return a running group's record, or None if it is missing or belongs to an earlier group with the same name."""
     record = find_record(group)
-    clusters = {report.identity.cluster_id for report in answered(reports).values() if report.identity is not None}
+    clusters = {
+        report.identity.cluster_id for report in received_reports(reports).values() if report.identity is not None
+    }
     return record if record is not None and (not clusters or record.cluster_id in clusters) else None
 
 
-def known_places(group: str, reports: Reports) -> dict[NodeId, Place]:
-    return places_of(answered(reports).values(), current_record(group, reports))
+def known_locations(group: str, reports: Reports) -> dict[NodeId, Place]:
+    return node_locations(received_reports(reports).values(), current_record(group, reports))
 
 
-def publish_places(cluster: GroupActors, places: Mapping[NodeId, Place]) -> None:
+def publish_locations(cluster: GroupActors, places: Mapping[NodeId, Place]) -> None:
     """Store ``places``, merged with the locations already known, on every reachable node."""
-    known = {**known_places(cluster.name, cluster.quick_reports()), **places}
+    known = {**known_locations(cluster.name, cluster.quick_reports()), **places}
     gather({node: cluster.actor(node).note_places.remote(known) for node in cluster.nodes}, PUBLISH_SECONDS)
 
 
@@ -46,12 +48,12 @@ def record_members(cluster: GroupActors, places: Mapping[NodeId, Place] | None =
     try:
         reports = cluster.quick_reports()
         newest = newest_log(reports)
-        source = next((report for report in answered(reports).values() if report.replica is not None), None)
+        source = next((report for report in received_reports(reports).values() if report.replica is not None), None)
         if newest is None or source is None or source.identity is None:
             return
         spec = result_of(cluster.actor(source.node_id).spec.remote(), PUBLISH_SECONDS)
         if isinstance(spec, NodeSpec):
-            known = {**known_places(cluster.name, reports), **(places or {})}
+            known = {**known_locations(cluster.name, reports), **(places or {})}
             members = {node: place for node, place in known.items() if newest.configuration.has_member(node)}
             save_record(make_record(spec, source.identity.cluster_id, members, alive_machines(spec.placement.label)))
     except Exception as error:

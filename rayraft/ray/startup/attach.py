@@ -14,18 +14,25 @@ from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.operate.deadlines import expired, seconds_left
-from rayraft.ray.operate.group import Reports, answered, founders, newest_of, running, serving_leader
-from rayraft.ray.operate.places import current_record, places_of
+from rayraft.ray.operate.group import (
+    Reports,
+    initial_voters,
+    newest_class_report,
+    received_reports,
+    running_replicas,
+    serving_leader,
+)
+from rayraft.ray.operate.locations import current_record, node_locations
 from rayraft.ray.operate.provisioning import Shortfall
 from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.operate.repairing import wait_for_leader
-from rayraft.ray.operate.start_options import StartOptions
-from rayraft.ray.operate.upgrades import differences
+from rayraft.ray.operate.upgrades import code_differences
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.survey import alive_machines, machine_name_in
 
 log = logging.getLogger("rayraft")
-SHOWN = 6  # maximum number of changed class members named in a message
+MAX_NAMES_SHOWN = 6  # maximum number of changed class members named in a message
 ATTACH_SECONDS = 2.0  # interval between checks that an unavailable group still exists
 
 
@@ -36,10 +43,10 @@ def attach(options: StartOptions) -> Cluster | None:
     ``options``, and NoQuorum if it does not become available in time.
     """
     with MachineRequest() as request:
-        return _attach(options, Rescue(request))
+        return _attach(options, NodeRescuer(request))
 
 
-def _attach(options: StartOptions, rescue: Rescue) -> Cluster | None:
+def _attach(options: StartOptions, rescue: NodeRescuer) -> Cluster | None:
     while True:
         try:
             cluster = Cluster(options.name)
@@ -59,15 +66,15 @@ def _attach(options: StartOptions, rescue: Rescue) -> Cluster | None:
                 f"{error}\nA group with this name is running but unavailable. If its startup was interrupted, stop "
                 f"it with `rayraft shutdown {options.name}` and start it again; no data will be lost"
             ) from None
-        reports = answered(cluster.reports())
-        _check_same(cluster, reports, options)
+        reports = received_reports(cluster.reports())
+        _check_same_group(cluster, reports, options)
         if find_supervisor(options.name) is None and rescue.attempt(cluster, reports):
-            reports = answered(cluster.reports())
-        cluster.found = Found(Origin.RUNNING, places_of(reports.values()), {}, stuck=str(stuck or ""))
+            reports = received_reports(cluster.reports())
+        cluster.found = Found(Origin.RUNNING, node_locations(reports.values()), {}, stuck=str(stuck or ""))
         return cluster
 
 
-class Rescue:
+class NodeRescuer:
     """Relocates the nodes of a group whose machines were replaced, because the group may have no supervisor to
     do so.
     """
@@ -82,13 +89,15 @@ class Rescue:
         record = current_record(cluster.name, reports)
         if record is None:
             return False
-        rules, homes = record.template.placement, places_of(answered(reports).values(), record)
+        rules, homes = record.template.placement, node_locations(received_reports(reports).values(), record)
         record, up = replace(record, places={node: homes[node] for node in record.places}), alive_machines(rules.label)
-        serving = running(reports)  # only the supervisor moves nodes off draining machines
+        serving = running_replicas(reports)  # only the supervisor moves nodes off draining machines
         stranded = [
-            node for node in stranded_nodes(record.places, answered(reports), cluster.nodes, up) if node not in serving
+            node
+            for node in stranded_nodes(record.places, received_reports(reports), cluster.nodes, up)
+            if node not in serving
         ]
-        moves = self._finder.moves(record, stranded, up)
+        moves = self._finder.find_moves(record, stranded, up)
         for spec in moves.values():
             relocate(cluster, record, spec)
         down = [
@@ -101,9 +110,9 @@ class Rescue:
         return bool(moves)
 
 
-def _check_same(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options: StartOptions) -> None:
-    newest, first = newest_of(reports), founders(reports)
-    if options.nodes not in (len(cluster.nodes), len(first)):
+def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options: StartOptions) -> None:
+    newest, initial_voters = newest_class_report(reports), initial_voters(reports)
+    if options.nodes not in (len(cluster.nodes), len(initial_voters)):
         raise GroupExists(
             f"group {cluster.name!r} is already running with {len(cluster.nodes)} nodes, not {options.nodes}: resize "
             f"it with rayraft.connect({cluster.name!r}).cluster.scale({options.nodes}), or choose another name for a "
@@ -119,7 +128,10 @@ def _check_same(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options:
             f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
         )
     for report in reports.values():
-        if report.node_id in first and machine_name_in(options.data_dir, Path(report.directory).parent) is None:
+        if (
+            report.node_id in initial_voters
+            and machine_name_in(options.data_dir, Path(report.directory).parent) is None
+        ):
             raise GroupExists(
                 f"group {cluster.name!r} is already running in another data directory: {report.directory}"
             )
@@ -134,23 +146,27 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
     """
     name, upgrade = options.cls.__name__, options.upgrade
     resumed, stuck = before.origin is not Origin.RUNNING, before.stuck
-    found = newest_of(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left())[0]
+    report = newest_class_report(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left())[0]
     may_upgrade = upgrade or (upgrade is None and (resumed or bool(stuck)))
-    is_other = found.machine != name and not upgrade
-    changed = [] if is_other else differences(cluster, found.node_id, options.cls, options.template.machine)
+    is_other = report.machine != name and not upgrade
+    changed = [] if is_other else code_differences(cluster, report.node_id, options.cls, options.template.machine)
     if stuck and not (may_upgrade and changed):
         log.error(f"{cluster.name!r} is running but unavailable: {stuck}")
-    parts = ", ".join(changed[:SHOWN]) + (f" and {len(changed) - SHOWN} more" if len(changed) > SHOWN else "")
+    parts = ", ".join(changed[:MAX_NAMES_SHOWN]) + (
+        f" and {len(changed) - MAX_NAMES_SHOWN} more" if len(changed) > MAX_NAMES_SHOWN else ""
+    )
     if is_other:
         log.warning(
-            f"{cluster.name!r} keeps running its class {found.machine} (version {found.version}), not {name}: to "
+            f"{cluster.name!r} keeps running its class {report.machine} (version {report.version}), not {name}: to "
             f"switch, call handle.cluster.upgrade({name})"
         )
     elif changed and may_upgrade:
         try:
             version = cluster.upgrade(options.cls, without_absent=resumed and not stuck, timeout_s=seconds_left())
         except UpgradeFailed as error:
-            if not resumed or newest_of(cluster.reports()).version != found.version:  # another client upgraded it first
+            if (
+                not resumed or newest_class_report(cluster.reports()).version != report.version
+            ):  # another client upgraded it first
                 raise
             cluster.shutdown()
             end = "\n" if "\n" in str(error) else ". "  # the message may end with code to paste
@@ -163,7 +179,7 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
         )
     elif changed:
         log.warning(
-            f"{cluster.name!r} keeps running its stored code for {name} (version {found.version}), which differs "
+            f"{cluster.name!r} keeps running its stored code for {name} (version {report.version}), which differs "
             f"from yours (edited: {parts}): to use yours, call handle.cluster.upgrade({name}) or start(..., "
             "upgrade=True)"
         )

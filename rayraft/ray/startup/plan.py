@@ -25,23 +25,23 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.founding import check_initial_class, founding_machine
 from rayraft.ray.ground import is_in_working_dir
 from rayraft.ray.names import is_shard, object_name_of
-from rayraft.ray.operate.actors import listed, spec_like
+from rayraft.ray.operate.actors import format_node_reasons, spec_from_template
 from rayraft.ray.operate.deadlines import poll, seconds_left
-from rayraft.ray.operate.earlier_data import earlier_data
-from rayraft.ray.operate.provisioning import Shortfall, naming_unusable, wait_for_machines
-from rayraft.ray.operate.start_options import StartOptions
-from rayraft.ray.operate.start_warnings import warn_about_machines
+from rayraft.ray.operate.provisioning import Shortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.placement import Machine, Place, eligible_machines, plan
 from rayraft.ray.registry import find_record
 from rayraft.ray.session import session_name
 from rayraft.ray.settings import bad_size_error
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup.earlier_data import describe_earlier_data
+from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.startup.start_warnings import warn_about_machines
 from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
 from rayraft.ray.survey_tasks import survey
 from rayraft.storage.identity import Identity, founded_at
 
 RELEASE_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
-OUTSIDE_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
+OUTSIDE_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,15 +82,17 @@ def survey_disks(options: StartOptions) -> Survey:
     for _ in poll(RELEASE_SECONDS, pause=0.5):
         machines = alive_machines(rules.label)
         inside = eligible_machines(machines, rules)
-        found = survey(options.data_dir, inside, seconds_left(), group=name)
-        if (outside := [machine for machine in machines if machine not in inside]) and not _is_complete(options, found):
-            found |= survey(
-                options.data_dir, outside, min(OUTSIDE_SECONDS, seconds_left() / 2), strict=False, group=name
+        disk_survey = survey(options.data_dir, inside, seconds_left(), group=name)
+        if (outside := [machine for machine in machines if machine not in inside]) and not _is_complete(
+            options, disk_survey
+        ):
+            disk_survey |= survey(
+                options.data_dir, outside, min(OUTSIDE_SURVEY_SECONDS, seconds_left() / 2), strict=False, group=name
             )
-        own = [disk for disk in found.all_of(DiskKind.MEMBER) if disk.identity and disk.identity.group == name]
+        own = [disk for disk in disk_survey.all_of(DiskKind.MEMBER) if disk.identity and disk.identity.group == name]
         held = [(disk.directory, disk.holder.address) for disk in own if disk.holder and disk.holder.session != session]
         if not session or not held:
-            return found
+            return disk_survey
     directory, address = held[0]
     raise DirectoryInUse(
         f"{name!r} is already running in another Ray cluster at {address}, which uses {directory}: connect to it "
@@ -99,71 +101,73 @@ def survey_disks(options: StartOptions) -> Survey:
     )
 
 
-def _is_complete(options: StartOptions, found: Survey) -> bool:
+def _is_complete(options: StartOptions, disk_survey: Survey) -> bool:
     """Return whether every node listed on the disks has been found and has a machine."""
-    if not found.best_of(DiskKind.MEMBER):
+    if not disk_survey.best_of(DiskKind.MEMBER):
         return False
-    nodes = _nodes_to_resume(found)
-    places = settle(options.template, nodes, found, found.recorded_locations())
-    return {*nodes} <= {disk.node for disk in found.best} & places.keys() and not _down(places.values(), found)
+    nodes = _nodes_to_resume(disk_survey)
+    places = assign_machines(options.template, nodes, disk_survey, disk_survey.recorded_locations())
+    return {*nodes} <= {disk.node for disk in disk_survey.best} & places.keys() and not _down_machines(
+        places.values(), disk_survey
+    )
 
 
-def _shortfall(options: StartOptions, found: Survey) -> Shortfall:
+def _shortfall(options: StartOptions, disk_survey: Survey) -> Shortfall:
     """Return the machines that the group still needs in order to bootstrap, or to resume with a majority."""
     rules, record = options.template.placement, find_record(options.name, options.data_dir)
-    if found.shards and not is_shard(options.name):
+    if disk_survey.shards and not is_shard(options.name):
         return Shortfall()  # each shard waits for its own machines
-    if not found.best_of(DiskKind.MEMBER):
-        lack = Shortfall.of(options.nodes, found.machines, rules)
-        if _earlier_data(options, found) or not options.create:
+    if not disk_survey.best_of(DiskKind.MEMBER):
+        lack = Shortfall.for_new_nodes(options.nodes, disk_survey.machines, rules)
+        if _earlier_data(options, disk_survey) or not options.create:
             return lack._replace(
-                expected=options.data_dir, homes=_down(record.places.values() if record else (), found)
+                expected=options.data_dir, homes=_down_machines(record.places.values() if record else (), disk_survey)
             )
         return lack
-    nodes = _nodes_to_resume(found)
-    places = settle(options.template, nodes, found, found.recorded_locations())
-    down = _down(places.values(), found)
+    nodes = _nodes_to_resume(disk_survey)
+    places = assign_machines(options.template, nodes, disk_survey, disk_survey.recorded_locations())
+    down = _down_machines(places.values(), disk_survey)
     present = len(places) - len(down)
     size = len(record.places) if record is not None else options.nodes
     wanted = min(len(nodes) - present, max(0, size - present))
     return Shortfall(min(wanted, max(0, majority(size) - present)), wanted, options.data_dir, down[::-1])
 
 
-def _down(places: Iterable[Place], found: Survey) -> list[Place]:
-    return [place for place in places if not any(machine.is_at(place) for machine in found.machines)]
+def _down_machines(places: Iterable[Place], disk_survey: Survey) -> list[Place]:
+    return [place for place in places if not any(machine.is_at(place) for machine in disk_survey.machines)]
 
 
-def plan_start(options: StartOptions, found: Survey) -> StartPlan:
+def plan_start(options: StartOptions, disk_survey: Survey) -> StartPlan:
     """Decide from the disks whether to bootstrap or resume the group, and where its nodes start.
 
     Raises WrongDirectory, BadConfiguration, NotEnoughMachines, LostDisk, NoSuchGroup or NoQuorum.
     """
-    if is_shard(options.name) and found.in_whole:
-        raise is_whole(object_name_of(options.name))
-    _check_owner(options, found)
-    with naming_unusable(found.unusable):
-        planned = (_plan_resuming if found.best_of(DiskKind.MEMBER) else _plan_founding)(options, found)
-    warn_about_machines(options, found, planned.places.values())
+    if is_shard(options.name) and disk_survey.in_whole:
+        raise not_sharded_error(object_name_of(options.name))
+    _check_owner(options, disk_survey)
+    with explain_unusable_machines(disk_survey.unusable):
+        planned = (_plan_resume if disk_survey.best_of(DiskKind.MEMBER) else _plan_bootstrap)(options, disk_survey)
+    warn_about_machines(options, disk_survey, planned.places.values())
     return planned
 
 
-def is_whole(name: str) -> BadConfiguration:
+def not_sharded_error(name: str) -> BadConfiguration:
     return BadConfiguration(
         f"{name!r} is not sharded: start it without shards=. To shard it, take a backup and restore it with shards= "
         "under another name and data_dir"
     )
 
 
-def in_use(directories: str) -> WrongDirectory:
+def directory_in_use_error(directories: str) -> WrongDirectory:
     return WrongDirectory(
         f"a backup can only be restored to empty directories, and these are in use: {directories}. Choose another "
         "data_dir, or empty them on every machine if they are left over from an interrupted restore"
     )
 
 
-def _check_owner(options: StartOptions, found: Survey) -> None:
+def _check_owner(options: StartOptions, disk_survey: Survey) -> None:
     """Raise WrongDirectory if a directory belongs to a group with a different name."""
-    for disk in found.all_of(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
+    for disk in disk_survey.all_of(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
         identity = disk.identity
         if identity is not None and identity.group != options.name:
             owner, name = object_name_of(identity.group), object_name_of(options.name)
@@ -176,15 +180,15 @@ def _check_owner(options: StartOptions, found: Survey) -> None:
             )
 
 
-def _founding_class(options: StartOptions, found: Survey) -> bytes:
+def _initial_class(options: StartOptions, disk_survey: Survey) -> bytes:
     """Return the pickled initial class, after validating the class passed to `start`.
 
     Validation is skipped if the group may have been upgraded. If the initial class differs and only some nodes have
     stored it, return the stored class. Raises BadConfiguration.
     """
-    disks = found.all_of(DiskKind.MEMBER)
+    disks = disk_survey.all_of(DiskKind.MEMBER)
     founded = [disk.identity.founding for disk in disks if disk.identity and disk.identity.founding]
-    is_upgraded = any(disk.keeps_class for disk in found.all_of(DiskKind.MEMBER, DiskKind.REMOVED))
+    is_upgraded = any(disk.keeps_class for disk in disk_survey.all_of(DiskKind.MEMBER, DiskKind.REMOVED))
     if is_upgraded or check_initial_class(options.name, options.founding, founded):
         return options.template.machine
     for disk in disks:
@@ -198,19 +202,19 @@ def _founding_class(options: StartOptions, found: Survey) -> bytes:
     )
 
 
-def _earlier_data(options: StartOptions, found: Survey) -> str:
+def _earlier_data(options: StartOptions, disk_survey: Survey) -> str:
     """Return evidence that the group existed although none of its disks was found, or an empty string."""
-    return "" if options.plant is not None else earlier_data(options.name, options.data_dir, found)
+    return "" if options.plant is not None else describe_earlier_data(options.name, options.data_dir, disk_survey)
 
 
-def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
+def _plan_bootstrap(options: StartOptions, disk_survey: Survey) -> StartPlan:
     """Place the nodes of a group to be bootstrapped. An earlier attempt may have been interrupted."""
-    if evidence := _earlier_data(options, found):
+    if evidence := _earlier_data(options, disk_survey):
         raise LostDisk(f"{options.name!r} existed before, so it will not be started empty: {evidence}")
     if not options.create:
         raise NoSuchGroup(
             f"no machine has data for {options.name!r} in {options.data_dir} (checked: "
-            f"{', '.join(machine.name for machine in found.machines) or 'none'}), and create=False forbids a new "
+            f"{', '.join(machine.name for machine in disk_survey.machines) or 'none'}), and create=False forbids a new "
             "group: check data_dir and its volumes, or bootstrap the group once with create=True"
         )
     if is_in_working_dir(options.data_dir):
@@ -221,7 +225,7 @@ def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
         )
     if options.nodes % 2 == 0:
         raise bad_size_error(options.nodes)
-    begun = _identities(found)
+    begun = _identities(disk_survey)
     for identity in begun.values():
         if len(identity.voters) != options.nodes:
             raise BadConfiguration(
@@ -232,68 +236,74 @@ def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
     founders = range(1, options.nodes + 1)
     leftovers = {
         disk.node: f"its directory {disk.directory} is a leftover, so move it out of data_dir"
-        for disk in found.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)
+        for disk in disk_survey.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)
         if disk.node in founders
     }
     if leftovers:
-        raise NoQuorum(f"cannot bootstrap {options.name!r}: {listed(leftovers)}")
-    places = settle(options.template, sorted(begun), found, {})
+        raise NoQuorum(f"cannot bootstrap {options.name!r}: {format_node_reasons(leftovers)}")
+    places = assign_machines(options.template, sorted(begun), disk_survey, {})
     if homeless := sorted(begun.keys() - places.keys()):
-        raise _no_machine_for(options, homeless, found)
+        raise _no_machine_error(options, homeless, disk_survey)
     rest = [node for node in founders if node not in places]
-    places |= plan(options.name, rest, found.machines, options.template.placement, places)
-    specs = [_spec(options.template, node, places[node], found) for node in founders]
-    return StartPlan(options, True, specs, {}, _unfinished(found, founders), {})
+    places |= plan(options.name, rest, disk_survey.machines, options.template.placement, places)
+    specs = [_node_spec(options.template, node, places[node], disk_survey) for node in founders]
+    return StartPlan(options, True, specs, {}, _unfinished_joins(disk_survey, founders), {})
 
 
-def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
+def _plan_resume(options: StartOptions, disk_survey: Survey) -> StartPlan:
     """Place each node of an existing group on the machine that has its disk."""
     if options.plant is not None:
-        raise in_use(options.data_dir)
-    template = replace(options.template, machine=_founding_class(options, found))
-    nodes = _nodes_to_resume(found)
-    places = settle(template, nodes, found, found.recorded_locations())
-    present = [node for node, place in places.items() if not _down([place], found)]
-    homeless = [node for node in nodes if node not in present and any(disk.node == node for disk in found.best)]
+        raise directory_in_use_error(options.data_dir)
+    template = replace(options.template, machine=_initial_class(options, disk_survey))
+    nodes = _nodes_to_resume(disk_survey)
+    places = assign_machines(template, nodes, disk_survey, disk_survey.recorded_locations())
+    present = [node for node, place in places.items() if not _down_machines([place], disk_survey)]
+    homeless = [node for node in nodes if node not in present and any(disk.node == node for disk in disk_survey.best)]
     if homeless and len(present) < majority(min(options.nodes, len(nodes))):
-        raise _no_machine_for(options, homeless, found)
+        raise _no_machine_error(options, homeless, disk_survey)
     absent = {node: "its disk was not found, and no machine is free" for node in nodes if node not in places}
     absent |= dict.fromkeys(homeless, "no free machine allowed by the placement has its disk")
     specs = []
     for node, place in places.items():
-        spec = _spec(template, node, place, found)
-        if not any(machine.is_at(place) for machine in found.machines):
+        spec = _node_spec(template, node, place, disk_survey)
+        if not any(machine.is_at(place) for machine in disk_survey.machines):
             absent[node] = f"its machine {place} is down"
-        elif (tenant := _tenant(found, spec)) != node:
+        elif (tenant := _directory_owner(disk_survey, spec)) != node:
             absent[node] = f"its disk is missing: {spec.directory} contains the data of node {tenant}"
             continue
         specs.append(spec)
-    cluster_id = next(iter(_identities(found).values())).cluster_id
+    cluster_id = next(iter(_identities(disk_survey).values())).cluster_id
     return StartPlan(
-        options, False, specs, absent, _unfinished(found, nodes), found.nonstandard_directories, cluster_id
+        options,
+        False,
+        specs,
+        absent,
+        _unfinished_joins(disk_survey, nodes),
+        disk_survey.nonstandard_directories,
+        cluster_id,
     )
 
 
-def _nodes_to_resume(found: Survey) -> list[NodeId]:
+def _nodes_to_resume(disk_survey: Survey) -> list[NodeId]:
     """Return the nodes that may be members. The actual membership is recorded only in their logs."""
-    identities, seen = _identities(found), {(disk.node, disk.place) for disk in found.best}
+    identities, seen = _identities(disk_survey), {(disk.node, disk.place) for disk in disk_survey.best}
     founders = {voter for identity in identities.values() for voter in identity.voters}
-    out = {disk.node for disk in found.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)}
+    out = {disk.node for disk in disk_survey.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)}
     # No directory was found for these nodes on their recorded machines. Another machine may have a leftover.
-    unseen = {node for node, place in found.recorded_locations().items() if (node, place) not in seen}
+    unseen = {node for node, place in disk_survey.recorded_locations().items() if (node, place) not in seen}
     return sorted((founders | identities.keys()) - out | unseen)
 
 
-def _spec(template: NodeSpec, node: NodeId, place: Place, found: Survey) -> NodeSpec:
+def _node_spec(template: NodeSpec, node: NodeId, place: Place, disk_survey: Survey) -> NodeSpec:
     """Return a node's spec. Its directory may be named after another node or another machine."""
-    spec = spec_like(template, node, place)
-    directories = (disk.directory for disk in found.best if (disk.node, disk.place) == (node, place))
+    spec = spec_from_template(template, node, place)
+    directories = (disk.directory for disk in disk_survey.best if (disk.node, disk.place) == (node, place))
     return replace(spec, directory=next(directories, spec.directory))
 
 
-def _no_machine_for(options: StartOptions, nodes: Collection[NodeId], found: Survey) -> NotEnoughMachines:
-    seen_by = sorted({str(disk.place) for disk in found.best if disk.node in nodes})
-    allowed = [machine.name for machine in eligible_machines(found.machines, options.template.placement)]
+def _no_machine_error(options: StartOptions, nodes: Collection[NodeId], disk_survey: Survey) -> NotEnoughMachines:
+    seen_by = sorted({str(disk.place) for disk in disk_survey.best if disk.node in nodes})
+    allowed = [machine.name for machine in eligible_machines(disk_survey.machines, options.template.placement)]
     return NotEnoughMachines(
         f"{options.name!r} has no machine for node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}: the data is "
         f"visible on {', '.join(seen_by)}, and placement allows {', '.join(allowed) or 'no machine that is up'}. Add "
@@ -302,20 +312,20 @@ def _no_machine_for(options: StartOptions, nodes: Collection[NodeId], found: Sur
     )
 
 
-def _tenant(found: Survey, spec: NodeSpec) -> NodeId:
+def _directory_owner(disk_survey: Survey, spec: NodeSpec) -> NodeId:
     """Return the node whose data is in ``spec``'s directory, or ``spec``'s own node if the directory has none."""
-    there = [disk for disk in found.disks if disk.place == spec.home and disk.identity is not None]
+    there = [disk for disk in disk_survey.disks if disk.place == spec.home and disk.identity is not None]
     return next((disk.node for disk in there if spec.directory in (disk.directory, *disk.also)), spec.node_id)
 
 
-def _unfinished(found: Survey, nodes: Collection[NodeId]) -> dict[NodeId, str]:
+def _unfinished_joins(disk_survey: Survey, nodes: Collection[NodeId]) -> dict[NodeId, str]:
     """Return the directories of nodes that never finished joining, excluding ``nodes``, which are started."""
-    return {disk.node: disk.directory for disk in found.best_of(DiskKind.UNFINISHED) if disk.node not in nodes}
+    return {disk.node: disk.directory for disk in disk_survey.best_of(DiskKind.UNFINISHED) if disk.node not in nodes}
 
 
-def _identities(found: Survey) -> dict[NodeId, Identity]:
+def _identities(disk_survey: Survey) -> dict[NodeId, Identity]:
     """Return the identities of the nodes that may start. Raises WrongDirectory if they belong to different groups."""
-    disks = found.best_of(DiskKind.FOUNDING, DiskKind.MEMBER)
+    disks = disk_survey.best_of(DiskKind.FOUNDING, DiskKind.MEMBER)
     identities = {disk.node: disk.identity for disk in disks if disk.identity is not None}
     clusters = {disk.identity.cluster_id for disk in disks if disk.identity is not None}
     if len(clusters) > 1:
@@ -337,8 +347,8 @@ def _directories_of(cluster_id: str, disks: Iterable[Disk]) -> str:
     return f"cluster {cluster_id}{created}: {where}"
 
 
-def settle(
-    template: NodeSpec, nodes: Sequence[NodeId], found: Survey, recorded: Mapping[NodeId, Place]
+def assign_machines(
+    template: NodeSpec, nodes: Sequence[NodeId], disk_survey: Survey, recorded: Mapping[NodeId, Place]
 ) -> dict[NodeId, Place]:
     """Assign each previously started node to a machine that has its disk.
 
@@ -351,38 +361,40 @@ def settle(
     Raises WrongDirectory if a node has two different disks, or has several copies of one disk and no recorded machine
     to decide between them. An old copy lacks the votes and entries that the node has acknowledged since.
     """
-    usable = found.best_of(DiskKind.UNREADABLE, DiskKind.FOUNDING, DiskKind.MEMBER)
+    usable = disk_survey.best_of(DiskKind.UNREADABLE, DiskKind.FOUNDING, DiskKind.MEMBER)
     homes: dict[NodeId, Place] = {}
     choices: dict[NodeId, list[Machine]] = {}
     fallbacks: dict[NodeId, Place] = {}
-    allowed = {machine.place for machine in eligible_machines(found.machines, template.placement)}
+    allowed = {machine.place for machine in eligible_machines(disk_survey.machines, template.placement)}
     for node in nodes:
         disks, home = [disk for disk in usable if disk.node == node], recorded.get(node)
         if len({disk.identity.disk_id for disk in disks if disk.identity is not None}) > 1:
-            raise _differ(template.group, node, disks, home)
-        seen_by = [machine for machine in found.machines if any(disk.place == machine.place for disk in disks)]
+            raise _conflicting_disks_error(template.group, node, disks, home)
+        seen_by = [machine for machine in disk_survey.machines if any(disk.place == machine.place for disk in disks)]
         at_home = {machine.place for machine in seen_by if home is not None and machine.is_at(home)}
         right = [disk for disk in disks if disk.place in at_home or not at_home]
         files = {disk.file for disk in right}
         if len(files - {0}) > 1:
-            raise _differ(template.group, node, right, home)
+            raise _conflicting_disks_error(template.group, node, right, home)
         same_file = {disk.place for disk in disks if disk.file in files}
         if home is not None and (not seen_by or at_home & allowed):
             homes[node] = home
             continue
-        choices[node] = [machine for machine in seen_by if machine.place in same_file] if seen_by else found.machines
-        if home is not None and (at_home or _down([home], found)):
+        choices[node] = (
+            [machine for machine in seen_by if machine.place in same_file] if seen_by else disk_survey.machines
+        )
+        if home is not None and (at_home or _down_machines([home], disk_survey)):
             fallbacks[node] = home
     for node in sorted(choices, key=lambda node: (len(choices[node]), node)):
         try:
-            homes |= plan(template.group, [node], choices[node], template.placement, homes, found.machines)
+            homes |= plan(template.group, [node], choices[node], template.placement, homes, disk_survey.machines)
         except NotEnoughMachines:
             if node in fallbacks:
                 homes[node] = fallbacks[node]
     return dict(sorted(homes.items()))
 
 
-def _differ(group: str, node: NodeId, disks: Iterable[Disk], home: Place | None) -> WrongDirectory:
+def _conflicting_disks_error(group: str, node: NodeId, disks: Iterable[Disk], home: Place | None) -> WrongDirectory:
     disks = sorted(disks, key=lambda disk: (disk.place.value, disk.directory))
     machines = list(dict.fromkeys(str(disk.place) for disk in disks))
     several = f"a directory on several machines ({', '.join(machines)})"

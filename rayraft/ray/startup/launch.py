@@ -21,29 +21,29 @@ from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import (
     NameTaken,
     create_nodes,
-    end_actor,
     failures,
+    format_node_reasons,
     gather,
-    listed,
+    map_concurrently,
     process_of,
-    side_by_side,
+    terminate_actor,
 )
-from rayraft.ray.operate.deadlines import own_deadline
-from rayraft.ray.operate.group import founders, newest_log, running
+from rayraft.ray.operate.deadlines import independent_deadline
+from rayraft.ray.operate.group import initial_voters, newest_log, running_replicas
 from rayraft.ray.operate.installed import check_installed
+from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.notices import announce
-from rayraft.ray.operate.places import record_members
 from rayraft.ray.operate.repairing import wait_for_leader
-from rayraft.ray.operate.start_options import StartOptions
-from rayraft.ray.operate.start_plan import StartPlan, in_use, plan_start, survey_when_ready
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
+from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
 from rayraft.ray.survey import Survey
 from rayraft.storage.identity import new_cluster_id
 
-MOST_NODES = 64  # per host, because the host's actor name lists all its nodes
-_BLANK = (NodeState.BLANK, NodeState.FORMATTED)
+MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
+_BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,17 +65,17 @@ def launch(
     `plan_start`.
     """
     # Only the first shard waits for machines, because the other shards use the same ones.
-    disks = disks or [survey_when_ready(groups[0]), *side_by_side(survey_when_ready, groups[1:])]
+    disks = disks or [survey_when_ready(groups[0]), *map_concurrently(survey_when_ready, groups[1:])]
     if (
         not list_groups().keys().isdisjoint(options.name for options in groups)
     ):  # started while this driver waited for machines
         return {}
-    plans = {options.name: plan_start(options, found) for options, found in zip(groups, disks, strict=True)}
+    plans = {options.name: plan_start(options, disk_survey) for options, disk_survey in zip(groups, disks, strict=True)}
     actors: dict[NodeKey, Any] = {}
     names: list[str] = []
     is_first = False
     try:
-        for together in hosts_for(spec for plan in plans.values() for spec in plan.specs):
+        for together in partition_into_hosts(spec for plan in plans.values() for spec in plan.specs):
             keys = [(spec.group, spec.node_id) for spec in together]
             actors |= create(together)
             names.append(host_name(keys) if len(keys) > 1 else actor_name(*keys[0]))
@@ -87,16 +87,16 @@ def launch(
             ray.kill(actor, no_restart=True)
     if not is_first:
         return {}
-    for plan, found in zip(plans.values(), disks, strict=True):
+    for plan, disk_survey in zip(plans.values(), disks, strict=True):
         if plan.cluster_id:  # save now: with an older record, another driver would consider these actors stranded
-            save_record(make_record(plan.options.template, plan.cluster_id, plan.places, found.machines))
+            save_record(make_record(plan.options.template, plan.cluster_id, plan.places, disk_survey.machines))
     return {
         name: Launch(plan, Cluster(name, {node: actors[name, node] for node in plan.places}))
         for name, plan in plans.items()
     }
 
 
-def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
+def partition_into_hosts(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
     """Partition nodes into actors: nodes on one machine share a host, unless they belong to the same group.
 
     Nodes without links get their own actors.
@@ -112,34 +112,34 @@ def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
         else:
             hosts.append([spec])
     for row in rows.values():
-        hosts += [row[first : first + MOST_NODES] for first in range(0, len(row), MOST_NODES)]
+        hosts += [row[first : first + MAX_NODES_PER_HOST] for first in range(0, len(row), MAX_NODES_PER_HOST)]
     return hosts
 
 
-def abort(launches: Iterable[Launch]) -> None:
+def abort_launches(launches: Iterable[Launch]) -> None:
     """Terminate the nodes of groups whose launch was abandoned."""
-    side_by_side(end_actor, [each.cluster.actor(node) for each in launches for node in each.cluster.nodes])
+    map_concurrently(terminate_actor, [each.cluster.actor(node) for each in launches for node in each.cluster.nodes])
 
 
-def finish(launched: Launch) -> Cluster:
+def finish_launch(launched: Launch) -> Cluster:
     """Bootstrap the group, or resume it if it already has data. On failure, terminate its actors."""
     cluster, plan, options = launched.cluster, launched.plan, launched.plan.options
     try:
         reports = _first_reports(cluster, plan)
         used = [report.directory for report in reports.values() if report.identity is not None]
         if options.plant is not None and used:
-            raise in_use(", ".join(used))
+            raise directory_in_use_error(", ".join(used))
         is_new, lost = plan.is_new and not any(map(_is_sealed, reports.values())), {}
         if is_new:
-            _found(cluster, options, reports)
+            _bootstrap(cluster, options, reports)
         else:
             lost = _resume(cluster, plan, reports)
         here = [cluster.actor(node) for node in reports]
-        told = [here[0].campaign.remote(), *(actor.note_places.remote(plan.places) for actor in here)]
-        gather(dict(enumerate(told)), 5.0)  # best effort
+        calls = [here[0].campaign.remote(), *(actor.note_places.remote(plan.places) for actor in here)]
+        gather(dict(enumerate(calls)), 5.0)  # best effort
         stuck = wait_for_leader(cluster)
         if not is_new and stuck is None:
-            _retire_strangers(cluster, plan.absent)
+            _retire_non_members(cluster, plan.absent)
         record_members(cluster, plan.places)
     except BaseException:
         with contextlib.suppress(Exception):
@@ -157,13 +157,15 @@ def _is_sealed(report: NodeReport) -> bool:
     return report.identity is not None and report.identity.sealed
 
 
-def _found(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, NodeReport]) -> None:
+def _bootstrap(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, NodeReport]) -> None:
     """Bootstrap the group. No node is sealed until all nodes have an identity and identical initial state."""
     voters = tuple(range(1, options.nodes + 1))
     witnesses = voters[options.nodes - options.witnesses :]
     begun = (report.identity.cluster_id for report in reports.values() if report.identity is not None)
     cluster_id = next(begun, None) or new_cluster_id()
-    formatted = _on_every_node(cluster, voters, "format", cluster_id, voters, witnesses, options.plant is not None)
+    formatted = _run_bootstrap_phase(
+        cluster, voters, "format", cluster_id, voters, witnesses, options.plant is not None
+    )
     for report in formatted.values():
         if report.error is not None:
             raise report.error
@@ -175,7 +177,7 @@ def _found(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, Nod
             "group was not bootstrapped. Make __init__ depend only on its arguments, and pass timestamps, random "
             "numbers and IDs in args or kwargs"
         )
-    _on_every_node(cluster, voters, "seal")
+    _run_bootstrap_phase(cluster, voters, "seal")
 
 
 def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeReport]) -> dict[NodeId, str]:
@@ -191,32 +193,34 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
             for node, report in reports.items()
         }
         raise LostDisk(
-            f"{cluster.name!r} existed before, but its nodes can no longer find their data: {listed(reasons)}. Check "
+            f"{cluster.name!r} existed before, but its nodes can no longer find their data: {format_node_reasons(reasons)}. Check "
             "that the disks are mounted where Ray runs, then start the group again"
         )
     formatted = [node for node, report in reports.items() if report.state is NodeState.FORMATTED]
     # Seal the initial voters if bootstrap was interrupted midway. Other formatted nodes never finished joining and are
     # left alone.
     unsealed = [node for node in formatted if (identity := reports[node].identity) and identity.voters]
-    reports = {**reports, **_on_every_node(cluster, unsealed, "seal")}
+    reports = {**reports, **_run_bootstrap_phase(cluster, unsealed, "seal")}
     return _check_disks(cluster.name, plan.options.nodes, reports, plan.absent, plan.aside)
 
 
-@own_deadline()
-def _retire_strangers(cluster: Cluster, absent: Collection[NodeId]) -> None:
+@independent_deadline()
+def _retire_non_members(cluster: Cluster, absent: Collection[NodeId]) -> None:
     """Terminate the actors of nodes that were removed while down or that never finished joining."""
     configuration = cluster.configuration()
     for node in cluster.nodes:
         if not configuration.has_member(node):
-            members.retire(cluster, node, ask=node not in absent)
+            members.retire(cluster, node, graceful=node not in absent)
 
 
-def _on_every_node(cluster: Cluster, nodes: Sequence[NodeId], step: str, *arguments: Any) -> dict[NodeId, NodeReport]:
+def _run_bootstrap_phase(
+    cluster: Cluster, nodes: Sequence[NodeId], phase: str, *arguments: Any
+) -> dict[NodeId, NodeReport]:
     """Run one bootstrap phase on all ``nodes``. Each phase is idempotent."""
-    answers = gather({node: getattr(cluster.actor(node), step).remote(*arguments) for node in nodes})
+    answers = gather({node: getattr(cluster.actor(node), phase).remote(*arguments) for node in nodes})
     if failed := failures(answers):
         raise NoQuorum(
-            f"could not bootstrap {cluster.name!r} because some nodes are unreachable: {listed(failed)}. Start it "
+            f"could not bootstrap {cluster.name!r} because some nodes are unreachable: {format_node_reasons(failed)}. Start it "
             "again to continue"
         )
     _raise_fatal(cluster.name, answers.values())
@@ -234,17 +238,17 @@ def _check_disks(
 
     Raises LostDisk or NoQuorum if they cannot.
     """
-    up, newest, first = running(reports), newest_log(reports), founders(reports)
+    up, newest, first = running_replicas(reports), newest_log(reports), initial_voters(reports)
     configuration = newest.configuration if newest is not None else Configuration(voters=tuple(sorted(first)))
     voters = configuration.all_voters()
     if nodes not in (len(first), len(voters)):
-        raise _other_size(group, len(voters), nodes)
+        raise _size_mismatch_error(group, len(voters), nodes)
     lost = {node: absent.get(node) or _why_down(reports.get(node)) for node in sorted(voters - up.keys())}
-    blank = any(reports[node].state in _BLANK for node in lost.keys() & reports.keys())
+    blank = any(reports[node].state in _BLANK_STATES for node in lost.keys() & reports.keys())
     for node in lost.keys() & aside.keys():
         lost[node] += f" (if {aside[node]} is its renamed disk and not a copy, rename it back to node-{node})"
     if vote_result(configuration, {voter: voter in up for voter in voters}) is not VoteResult.WON:
-        reasons = listed(lost)
+        reasons = format_node_reasons(lost)
         if blank:
             reasons += ". If such a node was started with a custom directory=, create a symlink to that directory here"
         error = LostDisk if blank else NoQuorum
@@ -258,20 +262,20 @@ def _check_disks(
 def _why_down(report: NodeReport | None) -> str:
     if report is None:
         return "it has no directory under data_dir; if its directory is elsewhere, add a symlink to it"
-    if report.state in _BLANK:
+    if report.state in _BLANK_STATES:
         return f"its directory {report.directory} is missing or empty"
     return str(report.error or report.state.value)
 
 
-def _other_size(group: str, has: int, wanted: int) -> BadConfiguration:
+def _size_mismatch_error(group: str, actual: int, requested: int) -> BadConfiguration:
     """Return the error for a ``nodes`` argument that does not match the group's size.
 
     `start` never scales a group: the number may be a mistake, and shrinking the group would discard replicas.
     """
-    change = f", then call handle.cluster.scale({wanted}), and use nodes={wanted} from then on"
+    change = f", then call handle.cluster.scale({requested}), and use nodes={requested} from then on"
     return BadConfiguration(
-        f"{group!r} has {has} node{'s' if has > 1 else ''}, not {wanted}: start it with nodes={has}"
-        + (change if wanted % 2 else "")
+        f"{group!r} has {actual} node{'s' if actual > 1 else ''}, not {requested}: start it with nodes={actual}"
+        + (change if requested % 2 else "")
     )
 
 
@@ -302,7 +306,7 @@ def _first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport
     if failed := failures(answers):
         check_installed(home for node, home in plan.places.items() if isinstance(answers.get(node), ActorDiedError))
         raise NoQuorum(
-            f"some nodes of {cluster.name!r} did not start in time: {listed(failed)}. If their machines are slow or "
+            f"some nodes of {cluster.name!r} did not start in time: {format_node_reasons(failed)}. If their machines are slow or "
             "overloaded, pass a larger start_timeout_s"
         )
     _raise_fatal(cluster.name, answers.values())

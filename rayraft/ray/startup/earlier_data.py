@@ -10,28 +10,28 @@ from rayraft.ray.registry import GroupRecord, find_record
 from rayraft.ray.survey import DiskKind, Survey, directory_of
 
 
-def earlier_data(group: str, data_dir: str, found: Survey) -> str:
+def describe_earlier_data(group: str, data_dir: str, survey: Survey) -> str:
     """Describe where the group's data was and how to proceed. Return an empty string if there is no evidence of
     data.
     """
-    return next(_evidence(group, data_dir, found), "")
+    return next(_evidence(group, data_dir, survey), "")
 
 
-def _evidence(group: str, data_dir: str, found: Survey) -> Iterator[str]:
-    if found.copies:
+def _evidence(group: str, data_dir: str, survey: Survey) -> Iterator[str]:
+    if survey.copies:
         yield (
-            f"its data is in {', '.join(found.copies)}, which was copied or renamed and may be stale. To use it, "
+            f"its data is in {', '.join(survey.copies)}, which was copied or renamed and may be stale. To use it, "
             f"move it to {data_dir} under the name of a machine that is up; to start fresh, move it elsewhere"
         )
-    if names := sorted(str(place) for place, has_data in found.unusable.items() if has_data):
+    if names := sorted(str(place) for place, has_data in survey.unusable.items() if has_data):
         yield f"there is data in {data_dir} on {', '.join(names)}, where rayraft cannot be imported: install it there"
     is_first_shard = (
         is_shard(group) and shard_number_of(group) == 0
     )  # the first shard is bootstrapped before the others
-    if is_first_shard and any(answer.other_shards for answer in found.answers.values()):
+    if is_first_shard and any(answer.other_shards for answer in survey.answers.values()):
         yield f"other shards have data next to {data_dir}. Bring back this shard's machines or volumes"
     for record in _records(group, data_dir):
-        if not _was_deleted(record, found):
+        if not _was_deleted(record, survey):
             where = ", ".join(
                 f"{directory_of(record.template.data_dir, place, node)} on {place}"
                 for node, place in sorted(record.places.items())
@@ -41,8 +41,8 @@ def _evidence(group: str, data_dir: str, found: Survey) -> Iterator[str]:
                 f"their volumes back, or restore a backup. To start fresh, run `rayraft forget {object_name_of(group)}` "
                 "first"
             )
-    for disk in found.all_of(DiskKind.REMOVED):
-        down = {str(place) for place in disk.places.values() if not any(each.is_at(place) for each in found.machines)}
+    for disk in survey.all_of(DiskKind.REMOVED):
+        down = {str(place) for place in disk.places.values() if not any(each.is_at(place) for each in survey.machines)}
         if down:
             yield (
                 f"{disk.directory} on {disk.place} is left over from a former member whose peers were on "
@@ -61,7 +61,7 @@ def _records(group: str, data_dir: str) -> list[GroupRecord]:
     return [record for key in keys if (record := find_record(*key)) is not None]
 
 
-def _was_deleted(record: GroupRecord, found: Survey) -> bool:
+def _was_deleted(record: GroupRecord, survey: Survey) -> bool:
     """Return whether the data was deleted deliberately: all its machines stayed up, yet none has the data."""
-    up = {ray_node for machine in found.machines for ray_node in machine.ray_nodes}
+    up = {ray_node for machine in survey.machines for ray_node in machine.ray_nodes}
     return all(not up.isdisjoint(ray_nodes) for ray_nodes in record.ray_nodes.values())

@@ -78,7 +78,7 @@ def check_arguments(
         raise BadConfiguration(f"settings must be a rayraft.Settings instance, not {settings!r}")
     marked_methods(cls := plain_class(cls))
     check_group_name(name)
-    directory = _directory(data_dir)
+    directory = _resolve_data_dir(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
         raise bad_size_error(nodes)
     check_timeout(timeout_s)
@@ -97,7 +97,7 @@ def check_arguments(
         directory="",
         config=settings.replica_config(1),
         # Include the source of the user's modules: the group stores it and uses it to apply its log.
-        machine=attach_sources(pickled_founding(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
+        machine=attach_sources(pickle_initial_class(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
         fsync=settings.fsync,
         niceness=settings.niceness,
         links=settings.links and settings.channels,
@@ -108,7 +108,7 @@ def check_arguments(
     return StartOptions(template, cls, describe_class(cls), nodes, witnesses, settings, timeout_s=timeout_s)
 
 
-def _directory(data_dir: object) -> Path:
+def _resolve_data_dir(data_dir: object) -> Path:
     if not isinstance(data_dir, (str, Path)) or re.match(r"\w+:/", str(data_dir)):  # Path collapses "://" to ":/"
         raise BadConfiguration(
             f"data_dir must be a directory on the disks of the machines that run the nodes, not {data_dir!r}: pass a "
@@ -118,7 +118,7 @@ def _directory(data_dir: object) -> Path:
     return Path(data_dir).expanduser().resolve()
 
 
-def pickled_founding(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+def pickle_initial_class(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Return the pickled (class, args, kwargs) for the nodes. Raises BadConfiguration."""
     if not isinstance(args, Sequence) or isinstance(args, (str, bytes)) or not isinstance(kwargs, Mapping):
         raise BadConfiguration(
