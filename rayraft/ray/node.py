@@ -30,7 +30,7 @@ from rayraft.ray.founding import (
 from rayraft.ray.offers import Offer
 from rayraft.ray.process.backup_source import BackupSource
 from rayraft.ray.process.lifecycle import Lifecycle
-from rayraft.ray.process.runtime import InRay, Runtime
+from rayraft.ray.process.runtime import RayRuntime, Runtime
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
@@ -78,7 +78,7 @@ class Node(Lifecycle):
         # Beyond this many watches, new ones return immediately so that the slots never run out.
         self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
         self._watch_lock = threading.Lock()
-        super().__init__(replace(spec, machine=join(machine)) if machine else spec, runtime or InRay())
+        super().__init__(replace(spec, machine=join(machine)) if machine else spec, runtime or RayRuntime())
 
     # --- calls from peers ---------------------------------------------------------------------------------------------
 
@@ -94,7 +94,7 @@ class Node(Lifecycle):
     @in_concurrency_group("peer")
     def greet(self, node: NodeId, offer: Offer | None) -> Offer | None:
         """Exchange offers with a peer that has restarted or has lost its link to this node."""
-        return self._loop.greeted(node, offer) if self._loop is not None else None
+        return self._loop.on_greeting(node, offer) if self._loop is not None else None
 
     @in_concurrency_group("presence")
     def presence(self) -> None:
@@ -129,7 +129,7 @@ class Node(Lifecycle):
     def _ask(self, kind: str, data: bytes) -> bytes:
         if self._loop is None or self._state is not NodeState.RUNNING:
             return reply(Status.FAILED, str(self._error or self._state.value).encode())
-        return self._loop.ask(kind, data)
+        return self._loop.request(kind, data)
 
     @in_concurrency_group("watch")
     def watch(self, term: int, leader: NodeId) -> bytes:
@@ -315,7 +315,7 @@ def _check_upgrade_fits(node: Node, pickled: int) -> None:
     if size < SMALL_STATE_BYTES:
         return
     witnesses = node._identity.witnesses if node._identity is not None else ()
-    here = sum(place == node._spec.home and other not in witnesses for other, place in node._places.items())
+    here = sum(place == node._spec.home and other not in witnesses for other, place in node._locations.items())
     # Until the pickle exists, use the object's size as an estimate for both pickles.
     needed, free = max(1, here) * (size + (2 * pickled or size) + 2 * memo_bytes()), headroom() + pickled
     if needed > free:

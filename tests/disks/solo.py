@@ -18,7 +18,7 @@ from rayraft.lab.chaos.sync_errors import fail_next_sync
 from rayraft.machine.calls import encode_call
 from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.ray.node import Node
-from rayraft.ray.process import diskwatch, lifecycle, loop
+from rayraft.ray.process import disk_monitor, lifecycle, loop
 from rayraft.ray.spec import NodeSpec, NodeState
 from tests.disks.support import Order, solo_spec
 
@@ -67,7 +67,7 @@ def write(solo: Node, order: Order) -> None:
 def main() -> None:
     order = msgspec.json.decode(sys.argv[1], type=Order)
     lifecycle.RESTART_DELAY = loop.RESTART_DELAY = 0.3
-    diskwatch.POLL_SECONDS = 0.1
+    disk_monitor.POLL_SECONDS = 0.1
     write(come_up(solo_spec(order)), order)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from rayraft.errors import DamagedLog, LostDisk
 from rayraft.raft.types import HardState, RequestVote
-from rayraft.ray.process import diskwatch
+from rayraft.ray.process import disk_monitor
 from rayraft.ray.spec import NodeState
 from rayraft.ray.wire import encode_messages
 from rayraft.storage.identity import IDENTITY_FILE
@@ -105,7 +105,7 @@ def test_damage_that_nobody_reads_is_found_under_a_running_node(disk: Path, tmp_
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
-        watch, loop = node._watch, node._running()
+        watch, loop = node._disk_monitor, node._running()
         assert watch is not None
         watch.check_disk()
         watch.check_snapshot()  # all is well
@@ -156,15 +156,15 @@ def test_a_scrub_reads_every_entry(disk: Path, tmp_path: Path, monkeypatch: pyte
 
 @pytest.mark.parametrize("gone", ["", "log", "log/rocksdb", "log/acknowledged", "snapshots", IDENTITY_FILE])
 def test_a_deleted_directory_is_found(disk: Path, tmp_path: Path, gone: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(diskwatch, "POLL_SECONDS", 1_000.0)
+    monkeypatch.setattr(disk_monitor, "POLL_SECONDS", 1_000.0)
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
-        assert node._watch is not None
-        node._watch.check_disk()
+        assert node._disk_monitor is not None
+        node._disk_monitor.check_disk()
         os.rename(copy / gone, tmp_path / "away")
         with pytest.raises(LostDisk, match="deleted or replaced"):
-            node._watch.check_disk()
+            node._disk_monitor.check_disk()
 
 
 def test_a_node_whose_directory_was_deleted_stops_and_never_votes_again(tmp_path: Path) -> None:

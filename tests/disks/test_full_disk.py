@@ -67,8 +67,8 @@ def test_a_snapshot_leaves_room_for_the_log(tmp_path: Path) -> None:
             node.take_snapshot()
             wait_for(lambda: "is full" in status(node).snapshot_error, "the snapshot's error")
             assert not list((mount / "node-1" / "snapshots").iterdir()), "nothing is left of the attempt"
-            assert node._watch is not None
-            node._watch.check_disk()
+            assert node._disk_monitor is not None
+            node._disk_monitor.check_disk()
             report = node.report()
             assert report.state is NodeState.RUNNING, "a snapshot that finds no room ends nothing"
             assert isinstance(report.error, DiskFull), "its operator is warned"
@@ -77,7 +77,7 @@ def test_a_snapshot_leaves_room_for_the_log(tmp_path: Path) -> None:
             wait_for(lambda: status(node).applied > 0, "the next entry")
             node.take_snapshot()
             wait_for(lambda: status(node).snapshot > 0, "the next snapshot")
-            node._watch.check_disk()
+            node._disk_monitor.check_disk()
             assert node.report().error is None
 
 
@@ -105,13 +105,13 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypat
         node._running().run(
             lambda replica: monkeypatch.setattr(replica.raft, "hand_over", lambda: handed.append(1) or 2)
         )
-        assert node._watch is not None
-        node._watch.check_disk()
+        assert node._disk_monitor is not None
+        node._disk_monitor.check_disk()
         assert not handed
         monkeypatch.setattr("rayraft.storage.space.MAX_RESERVE", 1 << 62)
         monkeypatch.setattr("rayraft.storage.space.RESERVE_PART", 1)
-        node._watch.check_disk()
-        node._watch.check_disk()
+        node._disk_monitor.check_disk()
+        node._disk_monitor.check_disk()
         assert len(handed) == 1, "and not again at every look"
 
 

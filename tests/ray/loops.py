@@ -56,7 +56,7 @@ class Actor:
 
     def __init__(self, loop: RaftLoop) -> None:
         self._loop = loop
-        self.greet = Method(loop.greeted)
+        self.greet = Method(loop.on_greeting)
         self.deliver = Method(lambda *parts: loop.deliver(b"".join(parts)))
         self.presence = Method(loop.stopped.wait)
         self.__ray_ready__ = Method(lambda: None)
@@ -114,7 +114,7 @@ class Loops:
             create=create,
             on_failure=self.failures.put,
             on_removed=lambda: None,
-            runtime=runtime.InRay(),
+            runtime=runtime.RayRuntime(),
         )
 
     def leader(self) -> RaftLoop:

@@ -41,7 +41,7 @@ class BackupSource:
         self._directory = Path(spec.directory) / BACKUP_DIRECTORY
         self._lock = threading.Lock()  # remote calls arrive on several threads
         self._ticket = ""
-        self._used = 0.0
+        self._last_used = 0.0
         self._meta = SnapshotMeta()
         self._taken_at = 0.0
         self._class_name = ""
@@ -53,26 +53,26 @@ class BackupSource:
         The state includes every command that was acknowledged before this call.
         """
         with self._lock:
-            if self._ticket and not self._idle():
+            if self._ticket and not self._is_idle():
                 raise StorageError(f"node {self._spec.node_id} is already serving a backup to another caller")
             self._clear()
-            self._confirm()
+            self._wait_for_commits()
             self._store = FileSnapshotStore(self._directory)
             self._snapshotter = ForkSnapshotter(self._store, timeout=SAVE_SECONDS)
             self._taken_at = time.time()
-            self._meta = self._loop.run(self._save)
-            self._ticket, self._used = secrets.token_hex(8), time.monotonic()
+            self._meta = self._loop.run(self._begin_snapshot)
+            self._ticket, self._last_used = secrets.token_hex(8), time.monotonic()
             return self._ticket
 
-    def _confirm(self) -> None:
+    def _wait_for_commits(self) -> None:
         """Run an empty linearizable query, which waits until all earlier commits are applied."""
-        answer = self._loop.ask("query", encode_queries(pack([]), Consistency.FOLLOWER))
+        answer = self._loop.request("query", encode_queries(pack([]), Consistency.FOLLOWER))
         if answer[0] != Status.OK:
             raise StorageError(
                 f"node {self._spec.node_id} cannot determine the commit index: {Status(answer[0]).name} {answer[1:]!r}"
             )
 
-    def _save(self, replica: Replica) -> SnapshotMeta:
+    def _begin_snapshot(self, replica: Replica) -> SnapshotMeta:
         """Start the snapshot. This runs on the node thread, so the state is consistent."""
         index = replica.raft.log.applied
         term = replica.raft.log.term(index)
@@ -90,7 +90,7 @@ class BackupSource:
         """Return the file's header, or None if the file is still incomplete after `WAIT_SECONDS`."""
         deadline = time.monotonic() + WAIT_SECONDS
         with self._lock:
-            self._check(ticket)
+            self._validate_ticket(ticket)
             while self._snapshotter.busy and self._poll() is None:
                 if time.monotonic() > deadline:
                     return None
@@ -111,7 +111,7 @@ class BackupSource:
         try:
             return self._snapshotter.poll()
         except RetryWithoutFork:
-            self._meta = self._loop.run(self._save)
+            self._meta = self._loop.run(self._begin_snapshot)
             return None
         except SnapshotNotSaved as error:
             self._clear()
@@ -120,7 +120,7 @@ class BackupSource:
     def read(self, ticket: str, offset: int) -> bytes:
         """Return the chunk at ``offset``, or empty bytes at the end of the file."""
         with self._lock:
-            self._check(ticket)
+            self._validate_ticket(ticket)
             return self._store.read(self._meta, offset, CHUNK_BYTES)
 
     def end(self, ticket: str) -> None:
@@ -132,18 +132,18 @@ class BackupSource:
         """Abandon the backup if it has been idle for `IDLE_SECONDS`. Call this periodically."""
         if self._lock.acquire(blocking=False):  # a held lock means that the backup is in use
             try:
-                if self._ticket and self._idle():
+                if self._ticket and self._is_idle():
                     self._clear()
             finally:
                 self._lock.release()
 
-    def _idle(self) -> bool:
-        return time.monotonic() - self._used >= IDLE_SECONDS
+    def _is_idle(self) -> bool:
+        return time.monotonic() - self._last_used >= IDLE_SECONDS
 
-    def _check(self, ticket: str) -> None:
+    def _validate_ticket(self, ticket: str) -> None:
         if not ticket or ticket != self._ticket:
             raise StorageError(f"node {self._spec.node_id} no longer has this backup. Start a new one")
-        self._used = time.monotonic()
+        self._last_used = time.monotonic()
 
     def _clear(self) -> None:
         if self._ticket:

@@ -15,21 +15,21 @@ from rayraft.links.hub import Connection
 from rayraft.replica import Replica
 
 # Seconds between probes of a disconnected process, which may still be exiting at the first probe.
-FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 1.0
+INITIAL_BACKOFF, MAX_BACKOFF = 0.001, 1.0
 # Seconds between queries to another machine: after a connection closes, and while a process stays silent.
-ASK_AFTER, ASK_SECONDS = (0.0, 0.05, 0.5, 2.0), 10.0
-KNOWN_SECONDS = 3 * ASK_SECONDS  # how long a machine's report that a process is alive stays valid
-BACKOFF = 50  # the pause after a probe is at least this multiple of the probe's duration
+QUERY_DELAYS, QUERY_INTERVAL_SECONDS = (0.0, 0.05, 0.5, 2.0), 10.0
+ALIVE_TTL_SECONDS = 3 * QUERY_INTERVAL_SECONDS  # how long a machine's report that a process is alive stays valid
+PROBE_COST_FACTOR = 50  # the pause after a probe is at least this multiple of the probe's duration
 
 
 @dataclass(slots=True)
 class Suspect:
     """A disconnected process that may have exited."""
 
-    backoff: float = FIRST_BACKOFF
-    asks: int = 0  # queries sent to other machines since it disconnected
-    asked: float = float("-inf")
-    alive: float = float("-inf")  # when its machine last reported it alive
+    backoff: float = INITIAL_BACKOFF
+    query_count: int = 0  # queries sent to other machines since it disconnected
+    queried_at: float = float("-inf")
+    alive_at: float = float("-inf")  # when its machine last reported it alive
 
 
 class FailureDetector:
@@ -39,11 +39,11 @@ class FailureDetector:
     2. If no machine can report on a process, it is declared dead after a long enough silence (`Liveness`).
     """
 
-    def __init__(self, replica: Replica, ask: Callable[[Collection[str]], None]) -> None:
+    def __init__(self, replica: Replica, query: Callable[[Collection[str]], None]) -> None:
         """``query`` contacts the processes' machines on another thread and passes the replies to `on_replies`."""
-        self._replica, self._ask = replica, ask
+        self._replica, self._query = replica, query
         self._names: dict[Connection, str] = {}
-        self.missed: dict[str, Suspect] = {}  # empty unless this node is the leader
+        self.suspects: dict[str, Suspect] = {}  # empty unless this node is the leader
         self.next_probe = 0.0  # when the leader should next call `probe_missing`
 
     def connected(self, link: Connection, name: str) -> None:
@@ -53,7 +53,7 @@ class FailureDetector:
     def disconnected(self, link: Connection) -> None:
         if name := self._names.pop(link, ""):
             self._replica.process_shows(name)
-            self.missed.pop(name, None)
+            self.suspects.pop(name, None)
             self.next_probe = 0.0
 
     def probe_missing(self, now: float) -> None:
@@ -62,38 +62,41 @@ class FailureDetector:
         connected = set(self._names.values())
         liveness = self._replica.liveness
         names = [name for name in self._replica.awaited_processes if name not in connected or liveness.is_overdue(name)]
-        self.missed = {name: self.missed.get(name) or Suspect() for name in names}
-        found = {name: has_exited(name) for name in names}
-        self._replica.processes_ended([name for name, ended in found.items() if ended])
-        self._probe_other_machines([name for name, ended in found.items() if ended is None], now)
-        self.next_probe = now + max(self._backoff(), BACKOFF * (time.monotonic() - begun))
+        self.suspects = {name: self.suspects.get(name) or Suspect() for name in names}
+        exited = {name: has_exited(name) for name in names}
+        self._replica.processes_ended([name for name, ended in exited.items() if ended])
+        self._probe_other_machines([name for name, ended in exited.items() if ended is None], now)
+        self.next_probe = now + max(self._backoff(), PROBE_COST_FACTOR * (time.monotonic() - begun))
 
     def _backoff(self) -> float:
-        backoff = LONGEST_BACKOFF
-        for missed in self.missed.values():
-            backoff = min(backoff, missed.backoff)
-            missed.backoff = min(2 * missed.backoff, LONGEST_BACKOFF)
+        backoff = MAX_BACKOFF
+        for suspect in self.suspects.values():
+            backoff = min(backoff, suspect.backoff)
+            suspect.backoff = min(2 * suspect.backoff, MAX_BACKOFF)
         return backoff
 
     def _probe_other_machines(self, names: Collection[str], now: float) -> None:
         liveness = self._replica.liveness
         asked = []
         for name in names:
-            missed = self.missed[name]
-            if missed.asks < len(ASK_AFTER):
-                is_due = now >= missed.asked + ASK_AFTER[missed.asks]
+            suspect = self.suspects[name]
+            if suspect.query_count < len(QUERY_DELAYS):
+                is_due = now >= suspect.queried_at + QUERY_DELAYS[suspect.query_count]
             else:
-                is_due = now >= missed.asked + ASK_SECONDS and liveness.silent_for(name) > 1.5 * liveness.sign_every
+                is_due = (
+                    now >= suspect.queried_at + QUERY_INTERVAL_SECONDS
+                    and liveness.silent_for(name) > 1.5 * liveness.sign_every
+                )
             if is_due:
-                missed.asks, missed.asked = missed.asks + 1, now
+                suspect.query_count, suspect.queried_at = suspect.query_count + 1, now
                 asked.append(name)
         if asked:
-            self._ask(asked)
-        liveness.give_up([name for name in names if now > self.missed[name].alive + KNOWN_SECONDS])
+            self._query(asked)
+        liveness.give_up([name for name in names if now > self.suspects[name].alive_at + ALIVE_TTL_SECONDS])
 
-    def answered(self, answers: Mapping[str, bool], now: float) -> None:
+    def on_replies(self, answers: Mapping[str, bool], now: float) -> None:
         """Record the replies from other machines, which map each process to whether it has exited."""
         self._replica.processes_ended([name for name, ended in answers.items() if ended])
         for name, ended in answers.items():
-            if not ended and (missed := self.missed.get(name)) is not None:
-                missed.alive = now
+            if not ended and (missed := self.suspects.get(name)) is not None:
+                missed.alive_at = now

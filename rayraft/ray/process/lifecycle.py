@@ -49,12 +49,12 @@ from rayraft.ray.founding import (
 from rayraft.ray.leases import acquire_lease
 from rayraft.ray.placement import Place
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
-from rayraft.ray.process.diskwatch import DiskWatch, snapshot_damaged
+from rayraft.ray.process.disk_monitor import DiskMonitor, snapshot_damaged
 from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
-from rayraft.ray.process.metrics import Metrics, WaitingMetrics, resident_bytes
+from rayraft.ray.process.metrics import DiskWaitMetrics, Metrics, resident_bytes
 from rayraft.ray.process.observer import Observer
-from rayraft.ray.process.oom import PressureWatch, note_clean_exit, note_oom_kill
-from rayraft.ray.process.priority import lower_oom_score, set_niceness, use_few_heaps
+from rayraft.ray.process.oom import MemoryPressureMonitor, record_clean_exit, record_oom_kill
+from rayraft.ray.process.priority import limit_malloc_arenas, lower_oom_score, set_niceness
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import create_symlink, read_locations, write_locations
@@ -78,7 +78,7 @@ from rayraft.storage.planting import finish_planting, plant_chunk
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
 from rayraft.storage.space import check_room
 
-COLLECT_AFTER = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
+GC_THRESHOLD = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
 PRIVATE_UMASK = 0o077  # RocksDB's files inherit this, and they contain user data
 MAX_OPEN_DELAY = 60.0  # between attempts to reopen a failed disk; free space is checked more often
 
@@ -95,21 +95,21 @@ class Lifecycle:
         self._spec = spec
         self._runtime = runtime
         self._machine: NodeMachine | None = None
-        self._fresh: NodeMachine | None = None  # the initial object, during bootstrap
-        self._needs = ""  # why the initial class cannot run here
+        self._initial_machine: NodeMachine | None = None  # the initial object, during bootstrap
+        self._unloadable_reason = ""  # why the initial class cannot run here
         self._state = NodeState.BLANK
         self._error: RayraftError | None = None
         self._identity: Identity | None = None
         self._loop: RaftLoop | None = None
         self._lease: DirectoryLease | None = None  # held while the log is open
-        self._places = read_locations(spec.directory)
+        self._locations = read_locations(spec.directory)
         self._backups: BackupSource | None = None
-        self._watch: DiskWatch | None = None
-        self._journal: Journal | None = None
-        self._changing = threading.Lock()  # held while joining, reopening the disk, stopping or retiring
-        _collect_seldom()
+        self._disk_monitor: DiskMonitor | None = None
+        self._event_log: Journal | None = None
+        self._transition_lock = threading.Lock()  # held while joining, reopening the disk, stopping or retiring
+        _tune_gc()
         os.umask(PRIVATE_UMASK)
-        use_few_heaps()
+        limit_malloc_arenas()
         lower_oom_score()
         if spec.niceness is not None:
             set_niceness(spec.niceness)
@@ -143,7 +143,7 @@ class Lifecycle:
             self._state = NodeState.FORMATTED
             if identity.sealed:
                 self._make_room()
-                with _leasing(self):
+                with _holding_lease(self):
                     self._use_founding_class(identity)
                     loop = self._open_log(identity, create=False)
                 self._serve(loop, identity)
@@ -155,7 +155,7 @@ class Lifecycle:
         directory = self._spec.directory
         founding = founding_machine(directory)
         if founding is not None and not is_python_compatible(founding):
-            founding, self._needs = substitute_class(founding, self._spec.machine)
+            founding, self._unloadable_reason = substitute_class(founding, self._spec.machine)
         elif founding is None:
             founding, same = guess_initial_class(self._spec.machine, identity)
             if same and identity.founding is not None:
@@ -165,9 +165,9 @@ class Lifecycle:
         self._spec = replace(self._spec, machine=founding, keep_class=upgraded)
 
     def _open_log(self, identity: Identity, *, create: bool) -> RaftLoop:
-        machine, self._fresh = self._fresh or make_initial_machine(self._spec.machine), None
-        if self._needs:
-            machine.serve_only_upgraded(self._needs)
+        machine, self._initial_machine = self._initial_machine or make_initial_machine(self._spec.machine), None
+        if self._unloadable_reason:
+            machine.serve_only_upgraded(self._unloadable_reason)
         try:
             loop = RaftLoop(
                 self._spec,
@@ -192,13 +192,13 @@ class Lifecycle:
         if self._spec.data_dir:
             create_symlink(self._spec.data_dir, self._spec.home, self._spec.node_id, self._spec.directory)
         loop.start()
-        self._watch = DiskWatch(self._spec.directory, loop, self._backups)
-        self._watch.start()
+        self._disk_monitor = DiskMonitor(self._spec.directory, loop, self._backups)
+        self._disk_monitor.start()
         Metrics(self._spec, loop, self._runtime).start()
-        self._journal = Journal(self._spec.directory)
-        self._journal.note(f"started on {os.uname().nodename} as process {os.getpid()}")
-        PressureWatch(self._journal).start(loop.stopped)
-        Observer(loop, self._journal, self._warning, self._runtime.report_vitals).start()
+        self._event_log = Journal(self._spec.directory)
+        self._event_log.note(f"started on {os.uname().nodename} as process {os.getpid()}")
+        MemoryPressureMonitor(self._event_log).start(loop.stopped)
+        Observer(loop, self._event_log, self._warning, self._runtime.report_vitals).start()
 
     def _may_recover(self) -> bool:
         """Return whether reopening the disk may help: it was full, had failed, or was held by another process."""
@@ -206,10 +206,10 @@ class Lifecycle:
 
     def _open_again(self) -> None:
         delay = RESTART_DELAY
-        with WaitingMetrics(self._spec, self._runtime):
+        with DiskWaitMetrics(self._spec, self._runtime):
             while self._may_recover():
                 time.sleep(delay)
-                with self._changing, contextlib.suppress(DiskFailed):
+                with self._transition_lock, contextlib.suppress(DiskFailed):
                     if self._may_recover():  # it may have been stopped or removed meanwhile
                         self._make_room()
                         self._open()
@@ -233,8 +233,8 @@ class Lifecycle:
             error = StorageError("".join(traceback.format_exception(error)))
         self._error, self._state = error, NodeState.FAILED
         self._runtime.report_vitals(None)
-        if self._journal is not None and not isinstance(error, LostDisk):
-            self._journal.note(f"failed: {error}")
+        if self._event_log is not None and not isinstance(error, LostDisk):
+            self._event_log.note(f"failed: {error}")
         print(
             f"rayraft: node {self._spec.node_id} of {self._spec.group!r} failed: {error}", file=sys.stderr, flush=True
         )
@@ -251,8 +251,8 @@ class Lifecycle:
 
     def _on_removed(self) -> None:
         """Mark the disk as removed so that this node never rejoins the group."""
-        found, own = read_identity(self._spec.directory), self._identity
-        if found is not None and own is not None and found.disk_id == own.disk_id:  # not emptied or reused
+        on_disk, own = read_identity(self._spec.directory), self._identity
+        if on_disk is not None and own is not None and on_disk.disk_id == own.disk_id:  # not emptied or reused
             self._identity = retire(self._spec.directory)
         _release_lease(self)
         self._state, self._loop = NodeState.REMOVED, None
@@ -272,9 +272,9 @@ class Lifecycle:
         try:
             if self._state in (NodeState.BLANK, NodeState.FORMATTED):
                 delete_initial_class(self._spec.directory)
-                self._fresh = make_initial_machine(self._spec.machine)
-                self._fresh.check_picklable()
-                initial = self._fresh.digest()
+                self._initial_machine = make_initial_machine(self._spec.machine)
+                self._initial_machine.check_picklable()
+                initial = self._initial_machine.digest()
             if self._state is NodeState.BLANK:
                 self._identity = create_identity(
                     self._spec.directory,
@@ -299,7 +299,7 @@ class Lifecycle:
                 # Store the class and log first: a sealed disk without a log counts as lost, and one without its class
                 # could run a different class.
                 self._spec = replace(self._spec, machine=store_initial_class(self._spec.directory, self._spec.machine))
-                with _leasing(self):
+                with _holding_lease(self):
                     loop = self._open_log(self._identity, create=True)
                     self._identity = seal(self._spec.directory, self._describe())
                 self._serve(loop, self._identity)
@@ -320,7 +320,7 @@ class Lifecycle:
         """Finish seeding: make the stored backup the snapshot that the log starts from."""
         if self._state is NodeState.FORMATTED and self._identity is not None:
             try:
-                machine = ReplicatedMachine(self._fresh or make_initial_machine(self._spec.machine))
+                machine = ReplicatedMachine(self._initial_machine or make_initial_machine(self._spec.machine))
                 bare = machine.save if self._spec.node_id in meta.configuration.witnesses else None
                 self._identity = finish_planting(Path(self._spec.directory), self._identity, meta, bare)
             except Exception as error:
@@ -332,7 +332,7 @@ class Lifecycle:
 
         A used disk is refused because its contents may belong to another node or group.
         """
-        with self._changing:
+        with self._transition_lock:
             if self._state is not NodeState.BLANK:
                 used = WrongDirectory(f"{self._spec.directory} was already used by a node. Choose an empty directory")
                 self._fail(self._error or used)
@@ -353,7 +353,7 @@ class Lifecycle:
         return NodeReport(
             node_id=self._spec.node_id,
             state=NodeState.DIVERGED if diverged else self._state,
-            error=self._error or _divergence(self._spec.node_id, replica) or self._warning(),
+            error=self._error or _divergence_error(self._spec.node_id, replica) or self._warning(),
             identity=self._identity,
             pid=os.getpid(),
             directory=self._spec.directory,
@@ -364,24 +364,26 @@ class Lifecycle:
             disk_bytes=_directory_bytes(self._spec.directory),
             replica=replica,
             home=self._spec.home,
-            places=dict(self._places),
+            places=dict(self._locations),
             replaces=self._spec.replaces,
             machine=self._machine.cls.__name__ if self._machine is not None else "",
             version=self._machine.version if self._machine is not None else 0,
-            recovery=self._loop.recovery if self._loop is not None else None,
+            recovery=self._loop.recovery_seconds if self._loop is not None else None,
             niceness=os.getpriority(os.PRIO_PROCESS, 0),
-            callers=self._loop.links if self._loop is not None else 0,
+            callers=self._loop.link_count if self._loop is not None else 0,
         )
 
     def note_places(self, places: Mapping[NodeId, Place]) -> None:
         """Persist the locations of the group's nodes. A cold start needs them if a machine is down."""
-        known = {**self._places, **places}
-        if self._state is NodeState.RUNNING and known != self._places:
+        known = {**self._locations, **places}
+        if self._state is NodeState.RUNNING and known != self._locations:
             write_locations(self._spec.directory, known)
-            self._places = known
+            self._locations = known
 
     def _warning(self) -> RayraftError | None:
-        return self._watch.warning if self._watch is not None and self._state is NodeState.RUNNING else None
+        return (
+            self._disk_monitor.warning if self._disk_monitor is not None and self._state is NodeState.RUNNING else None
+        )
 
     def _methods(self) -> dict[str, bool]:
         if self._machine is not None:
@@ -396,7 +398,9 @@ class Lifecycle:
 
     def retire(self, cluster_id: str | None = None) -> None:
         """Stop this non-member, which may be unaware of its removal. Mark its disk if ``cluster_id`` matches."""
-        with self._changing:  # a join in progress finishes and is then marked; a later join finds the node stopped
+        with (
+            self._transition_lock
+        ):  # a join in progress finishes and is then marked; a later join finds the node stopped
             if self._state is NodeState.BLANK:
                 self._state = NodeState.STOPPED
             if self._identity is None or self._state is NodeState.REMOVED:
@@ -408,10 +412,10 @@ class Lifecycle:
 
     def stop(self) -> None:
         """Close the disk cleanly so that the process can exit."""
-        with self._changing:
+        with self._transition_lock:
             if self._loop is not None:
                 self._loop.stop()
-                note_clean_exit(self._spec.directory)
+                record_clean_exit(self._spec.directory)
             _release_lease(self)
             self._state = NodeState.STOPPED
 
@@ -427,12 +431,12 @@ class Lifecycle:
 
 
 @contextlib.contextmanager
-def _leasing(node: Lifecycle) -> Iterator[None]:
+def _holding_lease(node: Lifecycle) -> Iterator[None]:
     """Acquire the directory's lease, and keep it unless the block fails."""
     lease = node._lease = acquire_lease(node._spec.directory)
     lease.keep_alive(lambda error: node._loop.fail(error) if node._loop is not None else None)
     try:
-        note_oom_kill(node._spec.directory)  # first, because loading the state may exhaust the memory
+        record_oom_kill(node._spec.directory)  # first, because loading the state may exhaust the memory
         yield
         lease.renew()  # the lease may have expired during a long log replay
     except BaseException:
@@ -446,7 +450,7 @@ def _release_lease(node: Lifecycle) -> None:
         node._lease.release()
 
 
-def _collect_seldom() -> None:
+def _tune_gc() -> None:
     """Make garbage collections rare.
 
     A full collection pauses a node for 0.1 s, and all nodes pause at about the same command because they do the same
@@ -455,16 +459,21 @@ def _collect_seldom() -> None:
     """
     gc.freeze()
     _, *older = gc.get_threshold()
-    gc.set_threshold(COLLECT_AFTER, *older)
+    gc.set_threshold(GC_THRESHOLD, *older)
 
 
-def _divergence(node: NodeId, replica: ReplicaStatus | None) -> StateDiverged | None:
+def _divergence_error(node: NodeId, replica: ReplicaStatus | None) -> StateDiverged | None:
     """Return the error to report if the replicas diverged and this node may be wrong, or else None."""
-    found: Divergence | None = replica.divergence if replica is not None else None
-    if replica is None or found is None or (found.over and not replica.diverged) or node not in found.nodes:
+    divergence: Divergence | None = replica.divergence if replica is not None else None
+    if (
+        replica is None
+        or divergence is None
+        or (divergence.over and not replica.diverged)
+        or node not in divergence.nodes
+    ):
         return None
     now = "not serving, and being rebuilt from another node's snapshot" if replica.diverged else ("still serving")
-    return StateDiverged(f"{found}; node {node}: {now}")
+    return StateDiverged(f"{divergence}; node {node}: {now}")
 
 
 def _directory_bytes(directory: str) -> int:
@@ -472,6 +481,6 @@ def _directory_bytes(directory: str) -> int:
     for folder, _, names in os.walk(directory):
         for name in names:
             with contextlib.suppress(OSError):  # a running database creates and deletes files
-                found = os.stat(os.path.join(folder, name))
-                total += min(found.st_size, 512 * found.st_blocks)  # the tail of a write-ahead log is sparse
+                info = os.stat(os.path.join(folder, name))
+                total += min(info.st_size, 512 * info.st_blocks)  # the tail of a write-ahead log is sparse
     return total

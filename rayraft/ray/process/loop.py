@@ -29,12 +29,12 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.offers import Offer, make_offer, speaker
-from rayraft.ray.process.culprit import find_culprit
+from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
-from rayraft.ray.process.priority import use_short_slices
+from rayraft.ray.process.leader_watch import LeaderWatchers
+from rayraft.ray.process.priority import request_short_time_slices
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.transport import FOREVER, RayTransport, receive_all
-from rayraft.ray.process.watchers import Watchers
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
@@ -48,9 +48,9 @@ from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.scrub import Scrub
 from rayraft.storage.snapshots import FileSnapshotStore
 
-REPLY_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
+REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
 RESTART_DELAY = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
-IDLE = 3  # multiplies the interval of periodic checks while the group is quiesced
+IDLE_FACTOR = 3  # multiplies the interval of periodic checks while the group is quiesced
 SAMPLE_SECONDS = 0.1  # interval between requests whose latency spans are sampled for the status
 
 
@@ -59,13 +59,13 @@ def _as_exception(error: BaseException) -> Exception:
     return error if isinstance(error, Exception) else StorageError("".join(traceback.format_exception(error)))
 
 
-class Leadership(NamedTuple):
+class LeaderChange(NamedTuple):
     """A leader change, as observed by one node."""
 
     at: float  # wall-clock time
     term: int
     leader: int
-    why: str  # why the previous leader was lost, if this node knows
+    reason: str  # why the previous leader was lost, if this node knows
 
     def __str__(self) -> str:
         return f"node {self.leader} leads, in term {self.term}"
@@ -97,21 +97,21 @@ class RaftLoop:
         self._runtime = runtime
         self._spec, self._group, self._node = spec, spec.group, spec.node_id
         self._inbox: deque[tuple[Callable[[Replica], object], Callable[[Exception], object]]] = deque()
-        self._stopped_by: Exception = RayraftError("")  # the reason, once the loop has stopped
+        self._stop_reason: Exception = RayraftError("")  # the reason, once the loop has stopped
         self._on_failure = on_failure
         self.view = View()
         self._configuration: Configuration | None = None  # the configuration reflected in ``view``
-        self._watchers = Watchers()
+        self._watchers = LeaderWatchers()
         self.stopped = threading.Event()
-        self._ends = False  # mirrors ``stopped``, for the node thread
-        self._hub = Hub(self._on_frames, self._on_link_end, self._on_link)
+        self._stopping = False  # mirrors ``stopped``, for the node thread
+        self._hub = Hub(self._on_frames, self._on_link_closed, self._on_link)
         self.offer = self._listen(spec)
         self._transport = RayTransport(spec.group, spec.node_id, self.offer, runtime, self)
-        self._watched: NodeId = NO_NODE  # the leader with a pending presence call
+        self._watched_leader: NodeId = NO_NODE  # the leader with a pending presence call
         self._presence_epoch = 0
         directory = Path(spec.directory)
-        self.recovery: float | None = None  # seconds taken to reapply the committed entries on disk
-        self._opening = time.monotonic()
+        self.recovery_seconds: float | None = None  # seconds taken to reapply the committed entries on disk
+        self._opened_at = time.monotonic()
         store = RocksLogStore(
             directory / "log",
             identity.configuration,
@@ -135,7 +135,7 @@ class RaftLoop:
                 wall_clock=time.time,
                 clock=raft_time,
                 digester=ForkDigester(),
-                on_divergence=self._investigate,
+                on_divergence=self._find_divergence_cause,
                 deaths=Deaths.on_disk(directory / "log" / "applying"),
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
@@ -145,11 +145,11 @@ class RaftLoop:
             store.close()
             self._hub.close()
             raise
-        self._detector = FailureDetector(self._replica, self._ask_machines)
+        self._detector = FailureDetector(self._replica, self._query_machines)
         self.leader_changes = 0  # the number of leader changes that this process has seen
-        self.leaders: deque[Leadership] = deque(maxlen=1000)  # queued for the `Observer`
-        self._led = self._replica.raft.term  # the latest term whose leader needs no announcement
-        self._why = ""  # why the last leader was lost, if known
+        self.new_leaders: deque[LeaderChange] = deque(maxlen=1000)  # queued for the `Observer`
+        self._announced_term = self._replica.raft.term  # the latest term whose leader needs no announcement
+        self._leader_loss_reason = ""  # why the last leader was lost, if known
         self._stored_commit = self._replica.raft.log.commit
         self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
 
@@ -165,19 +165,19 @@ class RaftLoop:
         self._thread.start()
 
     @property
-    def links(self) -> int:
+    def link_count(self) -> int:
         """The number of processes with a link to this one."""
         return self._hub.connections
 
     # --- called from other threads ------------------------------------------------------------------------------------
 
-    def post(self, work: Callable[[Replica], object], refuse: Callable[[Exception], object] = lambda _: None) -> None:
+    def post(self, work: Callable[[Replica], object], reject: Callable[[Exception], object] = lambda _: None) -> None:
         """Run ``work`` on the node thread between iterations. If the loop has stopped, pass the reason to
         ``reject``.
         """
-        self._inbox.append((work, refuse))
+        self._inbox.append((work, reject))
         if self.stopped.is_set():
-            self._refuse_posted()
+            self._reject_posted()
         else:
             self._hub.wake()
 
@@ -199,7 +199,7 @@ class RaftLoop:
         self.post(receive, lambda _: slot.put(b""))
         return _wait_for(slot)
 
-    def ask(self, kind: str, data: bytes) -> bytes:
+    def request(self, kind: str, data: bytes) -> bytes:
         """Handle an encoded client or admin request, and return the encoded reply."""
         slot: SimpleQueue[bytes] = SimpleQueue()
         self.post(
@@ -208,9 +208,9 @@ class RaftLoop:
         )
         return _wait_for(slot) or reply(Status.BUSY)
 
-    def greeted(self, node: NodeId, offer: Offer | None) -> Offer | None:
+    def on_greeting(self, node: NodeId, offer: Offer | None) -> Offer | None:
         """Record that ``node`` has restarted or has no link to this node. Return this node's offer."""
-        self.post(lambda _: self._transport.greeted(node, offer))
+        self.post(lambda _: self._transport.on_greeting(node, offer))
         return self.offer
 
     def run(self, function: Callable[[Replica], Any]) -> Any:
@@ -227,10 +227,10 @@ class RaftLoop:
 
         self.post(work, lambda error: done.put((None, error)))
         try:
-            result, error = done.get(timeout=REPLY_SECONDS)
+            result, error = done.get(timeout=REPLY_TIMEOUT_SECONDS)
         except Empty:
             raise StorageError(
-                f"the node thread was busy for {REPLY_SECONDS} s. Its disk or a command is hung"
+                f"the node thread was busy for {REPLY_TIMEOUT_SECONDS} s. Its disk or a command is hung"
             ) from None
         if error is not None:
             raise error
@@ -253,7 +253,7 @@ class RaftLoop:
         try:
             slot.get(timeout=timeout)
         except Empty:
-            self.post(lambda _: self._watchers.forget(slot))
+            self.post(lambda _: self._watchers.drop_link(slot))
         return self.view
 
     def wait(self, seconds: float) -> bool:
@@ -261,7 +261,7 @@ class RaftLoop:
 
         Return whether the node has stopped.
         """
-        return self.stopped.wait(seconds * (IDLE if self._replica.raft.quiesced else 1))
+        return self.stopped.wait(seconds * (IDLE_FACTOR if self._replica.raft.quiesced else 1))
 
     @property
     def idle_state(self) -> tuple[int, ...] | None:
@@ -270,7 +270,7 @@ class RaftLoop:
         return (raft.term, raft.leader, raft.log.last_index(), raft.log.applied) if raft.quiesced else None
 
     def stop(self) -> None:
-        self.post(lambda _: self._end("the node was stopped"))
+        self.post(lambda _: self._shut_down("the node was stopped"))
         self._thread.join(timeout=10)
 
     def fail(self, error: Exception) -> None:
@@ -285,18 +285,18 @@ class RaftLoop:
 
     def _main(self) -> None:
         try:
-            use_short_slices()
+            request_short_time_slices()
             replica, transport, hub, raft = self._replica, self._transport, self._hub, self._replica.raft
-            while not self._ends:
-                due = min(replica.next_deadline, transport.due)
-                if self._detector.missed:
+            while not self._stopping:
+                due = min(replica.next_deadline, transport.next_reconnect)
+                if self._detector.suspects:
                     due = min(due, self._detector.next_probe)
                 # A follower that has just stored an entry yields the CPU to the leader and its client.
                 hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
-                while self._inbox and not self._ends:
+                while self._inbox and not self._stopping:
                     work, _ = self._inbox.popleft()
                     work(replica)
-                if not self._ends:
+                if not self._stopping:
                     if raft.leader != self.view.leader or raft.term != self.view.term:
                         self._announce_view()  # before any disk I/O, so clients can switch leaders sooner
                     replica.turn(raft_time())
@@ -304,9 +304,9 @@ class RaftLoop:
                         transport.close_slots()
                     self._after_turn()
         except BaseException as error:  # user code may raise anything, leaving the iteration half done
-            self._die(_as_exception(error))
+            self._fail_and_exit(_as_exception(error))
         self._hub.close()
-        self._refuse_posted()
+        self._reject_posted()
 
     def _on_frames(self, link: Connection, frames: list[Frame]) -> None:
         replica = self._replica
@@ -330,7 +330,7 @@ class RaftLoop:
                 elif kind == Kind.POLL:
                     replica.watch(body, partial(link.send, Kind.REPLY, number), link)
                 elif kind == Kind.DEADMAN:
-                    self._transport.watch_end(number, link)
+                    self._transport.register_deadman(number, link)
                 elif kind == Kind.LIFELINE:
                     self._detector.connected(link, body.decode())
             except (msgspec.DecodeError, UnicodeDecodeError):
@@ -340,34 +340,34 @@ class RaftLoop:
     def _on_link(self, link: Connection) -> None:
         if link.node:
             if link.node == self._replica.raft.leader:
-                self._why = ""  # still the leader
+                self._leader_loss_reason = ""  # still the leader
             self._transport.add_link(link)
             self._replica.raft.report_reachable(link.node)
 
-    def _on_link_end(self, link: Connection) -> None:
+    def _on_link_closed(self, link: Connection) -> None:
         """Handle a closed link: the remote process has exited or is unreachable."""
         if not link.node:
-            self._watchers.forget(link)
+            self._watchers.drop_link(link)
             self._replica.forget_link(link)
             self._detector.disconnected(link)
         elif self._transport.remove_link(link, now := raft_time()):
             if link.node == self._replica.raft.leader:
-                self._why = f"lost its connection to the leader, node {link.node}"
+                self._leader_loss_reason = f"lost its connection to the leader, node {link.node}"
             self._replica.raft.report_down(link.node, now)
 
-    def _end(self, reason: str) -> None:
-        self._stopped_by = RayraftError(reason)
-        self._ends = True
+    def _shut_down(self, reason: str) -> None:
+        self._stop_reason = RayraftError(reason)
+        self._stopping = True
         self.stopped.set()
-        self._replica.refuse_all(reply(Status.FAILED, encode_node_error(self._stopped_by)))
+        self._replica.refuse_all(reply(Status.FAILED, encode_node_error(self._stop_reason)))
         self._replica.close()
         self._transport.close()
-        self._watchers.answer_all(self.view)
+        self._watchers.reply_to_all(self.view)
 
     def _after_turn(self) -> None:
         raft = self._replica.raft
-        if self.recovery is None and raft.log.applied >= self._stored_commit:
-            self.recovery = time.monotonic() - self._opening
+        if self.recovery_seconds is None and raft.log.applied >= self._stored_commit:
+            self.recovery_seconds = time.monotonic() - self._opened_at
         view = self.view
         if (
             raft.leader != view.leader
@@ -375,30 +375,30 @@ class RaftLoop:
             or raft.log.configurations.newest is not self._configuration
         ):
             self._announce_view()
-        if raft.now >= self._transport.due:
-            self._transport.find_missing_peers(raft.now)
-        if raft.leader != self._watched:
+        if raft.now >= self._transport.next_reconnect:
+            self._transport.reconnect_missing_peers(raft.now)
+        if raft.leader != self._watched_leader:
             self._watch_presence(raft.leader)
         if raft.leading is not None:
             if raft.now >= self._detector.next_probe:
                 self._detector.probe_missing(raft.now)
             return  # a removed leader transfers leadership first
-        if self._detector.missed:
-            self._detector.missed.clear()
+        if self._detector.suspects:
+            self._detector.suspects.clear()
         if raft.removed:
-            self._end("the node was removed from its group")
+            self._shut_down("the node was removed from its group")
             self._on_removed()
 
     def _announce_view(self) -> None:
         """Notify clients and peers of a change in leader or membership."""
         raft = self._replica.raft
-        if raft.leader != NO_NODE and raft.term > self._led:
-            self._led = raft.term
+        if raft.leader != NO_NODE and raft.term > self._announced_term:
+            self._announced_term = raft.term
             self.leader_changes += 1
-            self.leaders.append(Leadership(time.time(), raft.term, raft.leader, self._why))
-            self._why = ""
+            self.new_leaders.append(LeaderChange(time.time(), raft.term, raft.leader, self._leader_loss_reason))
+            self._leader_loss_reason = ""
         elif raft.leader not in (self.view.leader, NO_NODE):
-            self._why = ""  # still the leader
+            self._leader_loss_reason = ""  # still the leader
         self._configuration = raft.configuration
         members = raft.configuration.members()
         self.view = View(raft.term, raft.leader, tuple(members))
@@ -407,25 +407,25 @@ class RaftLoop:
 
     # --- slow work on background threads ------------------------------------------------------------------------------
 
-    def _ask_machines(self, processes: Collection[str]) -> None:
+    def _query_machines(self, processes: Collection[str]) -> None:
         others = [node for node in self._replica.raft.configuration.members() if node != self._node]
 
         def ask() -> None:
             answers = self._runtime.which_ended(self._group, others, processes)
-            self.post(lambda _: self._detector.answered(answers, raft_time()))
+            self.post(lambda _: self._detector.on_replies(answers, raft_time()))
 
         threading.Thread(target=ask, name="rayraft-ends", daemon=True).start()
 
-    def _investigate(self, evidence: Evidence) -> None:
+    def _find_divergence_cause(self, evidence: Evidence) -> None:
         check = self._replica.state_check
-        find_culprit(self._spec, str(check.found), evidence, lambda name: self.post(lambda _: check.name(name)))
+        search_for_cause(self._spec, str(check.found), evidence, lambda name: self.post(lambda _: check.name(name)))
 
     # --- the presence call to a leader without a link -----------------------------------------------------------------
 
     def _watch_presence(self, leader: NodeId) -> None:
         """Keep a call pending on the leader. Ray fails it within milliseconds if the leader's process dies."""
         self._presence_epoch += 1
-        self._watched = leader
+        self._watched_leader = leader
         if leader in (NO_NODE, self._replica.raft.id) or self._transport.is_linked(leader):
             return
         epoch = self._presence_epoch
@@ -434,35 +434,35 @@ class RaftLoop:
             self.post(lambda _: self._on_presence_end(epoch, broke))
 
         if not self._transport.watch_presence(leader, on_end):
-            self._watched = NO_NODE  # retry in the next iteration
+            self._watched_leader = NO_NODE  # retry in the next iteration
 
     def _on_presence_end(self, epoch: int, broke: bool) -> None:
         if epoch != self._presence_epoch:
             return
-        lost, self._watched = self._watched, NO_NODE
+        lost, self._watched_leader = self._watched_leader, NO_NODE
         if broke:
             self._replica.raft.report_down(lost, raft_time())
 
     # --- failure ------------------------------------------------------------------------------------------------------
 
-    def _die(self, error: Exception) -> None:
+    def _fail_and_exit(self, error: Exception) -> None:
         """Report a disk or code failure, reject all work, and exit so that Ray restarts the process."""
         try:
-            self._stopped_by, self._ends = error, True
+            self._stop_reason, self._stopping = error, True
             self.stopped.set()
             self._on_failure(error)
             with contextlib.suppress(Exception):
                 self._replica.refuse_all(reply(Status.FAILED, encode_node_error(error)))
                 self._transport.close_slots()
                 self._transport.close()
-                self._watchers.answer_all(self.view)
+                self._watchers.reply_to_all(self.view)
                 self._hub.close()
-            self._refuse_posted()
+            self._reject_posted()
             time.sleep(RESTART_DELAY)  # calls that arrive meanwhile are rejected on their own threads
         finally:  # always exit, or nothing would restart the node
             os._exit(1)
 
-    def _refuse_posted(self) -> None:
+    def _reject_posted(self) -> None:
         """Reject all posted work that will never run.
 
         This may run on any thread, because `post` also calls it after the node has stopped.
@@ -470,12 +470,12 @@ class RaftLoop:
         with contextlib.suppress(IndexError):  # another thread is also draining the inbox
             while True:
                 _, refuse = self._inbox.popleft()
-                refuse(self._stopped_by)
+                refuse(self._stop_reason)
 
 
 def _wait_for(slot: SimpleQueue[bytes]) -> bytes:
-    """Return the value put into ``slot``, or empty bytes after `REPLY_SECONDS`."""
+    """Return the value put into ``slot``, or empty bytes after `REPLY_TIMEOUT_SECONDS`."""
     try:
-        return slot.get(timeout=REPLY_SECONDS)
+        return slot.get(timeout=REPLY_TIMEOUT_SECONDS)
     except Empty:
         return b""

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 REPORT_SECONDS = 5.0  # Ray exports every 10 s and drops a gauge that was not set for 20 s
 
 HAS_LEADER: Final = "rayraft_has_leader"
-DISK_ROOM: Final = "rayraft_disk_room_bytes"
+DISK_AVAILABLE: Final = "rayraft_disk_room_bytes"
 GAUGES: Final = {
     HAS_LEADER: "1 if the node knows of a leader",
     "rayraft_is_leader": "1 if the node is the leader",
@@ -40,7 +40,7 @@ GAUGES: Final = {
     "rayraft_watchers": "number of watch long polls waiting for a change",
     "rayraft_connections": "number of processes with a link to the node",
     "rayraft_memory_bytes": "resident memory of the node process",
-    DISK_ROOM: "disk space available to the node; the node stops at 0",
+    DISK_AVAILABLE: "disk space available to the node; the node stops at 0",
     "rayraft_diverged": "1 if the replica has diverged and is being rebuilt",
     "rayraft_stuck": "1 if the node is stuck on a poison command",
 }
@@ -70,7 +70,7 @@ class Metrics:
 
     def __init__(self, spec: NodeSpec, loop: RaftLoop, runtime: Runtime) -> None:
         self._loop = loop
-        self._reported = runtime.reported
+        self._flush = runtime.reported
         Gauge, Counter = runtime.gauge, runtime.counter
         self._directory = spec.directory
         self._tags = {"group": spec.group, "node": str(spec.node_id)}
@@ -82,7 +82,7 @@ class Metrics:
                 f"{name}_bucket", f"{text}: observations of at most le seconds", (*TAGS, "le")
             )
             self._counters[f"{name}_sum"] = Counter(f"{name}_sum", f"{text}: total seconds", TAGS)
-        self._counted: dict[tuple[str, str], float] = {}  # each counter's value at the last report
+        self._last_counts: dict[tuple[str, str], float] = {}  # each counter's value at the last report
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="rayraft-metrics", daemon=True).start()
@@ -100,9 +100,9 @@ class Metrics:
 
     def report(self) -> None:
         gauges, counters, lag = self._loop.run(self._read)
-        gauges["rayraft_connections"] = self._loop.links
+        gauges["rayraft_connections"] = self._loop.link_count
         gauges["rayraft_memory_bytes"] = resident_bytes()
-        gauges[DISK_ROOM] = writable(self._directory)
+        gauges[DISK_AVAILABLE] = writable_bytes(self._directory)
         for name, value in gauges.items():
             self._gauges[name].set(value, self._tags)
         for name, value in counters.items():
@@ -112,7 +112,7 @@ class Metrics:
         timing = self._loop.timing
         for name, durations in zip(DURATIONS, (timing.commit, timing.sync, timing.apply), strict=True):
             self._count_durations(name, durations)
-        self._reported()
+        self._flush()
 
     def _read(self, replica: Replica) -> tuple[dict[str, int], dict[str, int], dict[NodeId, int]]:
         """Return the gauges, the counters and each follower's lag. Runs on the node thread."""
@@ -146,38 +146,38 @@ class Metrics:
         self._count(f"{name}_sum", durations.sum)
 
     def _count(self, name: str, value: float, le: str = "") -> None:
-        new = value - self._counted.get((name, le), 0)
+        new = value - self._last_counts.get((name, le), 0)
         if new > 0:
             self._counters[name].inc(new, {**self._tags, "le": le} if le else self._tags)
-            self._counted[name, le] = value
+            self._last_counts[name, le] = value
 
 
-class WaitingMetrics:
+class DiskWaitMetrics:
     """Exports metrics while a node waits for a full or failed disk, and so has no event loop or leader."""
 
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
-        self._reported = runtime.reported
+        self._flush = runtime.reported
         self._directory, self._tags = spec.directory, {"group": spec.group, "node": str(spec.node_id)}
-        self._gauges = {name: runtime.gauge(name, GAUGES[name], TAGS) for name in (HAS_LEADER, DISK_ROOM)}
-        self._over = threading.Event()
+        self._gauges = {name: runtime.gauge(name, GAUGES[name], TAGS) for name in (HAS_LEADER, DISK_AVAILABLE)}
+        self._stopped = threading.Event()
 
     def __enter__(self) -> None:
         threading.Thread(target=self._run, name="rayraft-metrics", daemon=True).start()
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
 
     def _run(self) -> None:
         while True:
             self._gauges[HAS_LEADER].set(0, self._tags)
             with contextlib.suppress(OSError):  # the disk is lost
-                self._gauges[DISK_ROOM].set(writable(self._directory), self._tags)
-            self._reported()
-            if self._over.wait(REPORT_SECONDS):
+                self._gauges[DISK_AVAILABLE].set(writable_bytes(self._directory), self._tags)
+            self._flush()
+            if self._stopped.wait(REPORT_SECONDS):
                 return
 
 
-def writable(directory: str) -> int:
+def writable_bytes(directory: str) -> int:
     """Return the number of bytes that a node can still write to ``directory``."""
     free, reserve = room(directory)
     return max(0, free - reserve)

@@ -14,7 +14,7 @@ from rayraft.replica import Replica, ReplicaStatus
 from rayraft.storage.journal import Journal
 
 POLL_SECONDS = 1.0
-PAUSES = "has too little free memory to fork, so it pauses for snapshots and digests. See docs/memory.md"
+PAUSE_EVENT = "has too little free memory to fork, so it pauses for snapshots and digests. See docs/memory.md"
 REFRESH_SECONDS = 30.0  # an idle node is polled this often even if it appears unchanged
 
 
@@ -24,21 +24,21 @@ class Observer:
     def __init__(
         self,
         loop: RaftLoop,
-        journal: Journal,
+        event_log: Journal,
         warning: Callable[[], Exception | None],
         report: Callable[[Vitals], None] = lambda vitals: None,
     ) -> None:
         """``report`` is called with the node's vitals after each poll."""
         self._report = report
         self._loop = loop
-        self._journal = journal
+        self._event_log = event_log
         self._warning = warning  # returns the current disk warning
-        self._warned = ""
-        self._paused = False  # whether the pause event has been recorded
+        self._last_warning = ""
+        self._pause_recorded = False  # whether the pause event has been recorded
         self._idle_state: tuple[int, ...] | None = None  # as of the last status read
         self._read_at = 0.0
         self._vitals = Vitals(0, 0, (), well=False)
-        self._before: tuple[ReplicaStatus, int] | None = None
+        self._previous: tuple[ReplicaStatus, int] | None = None
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="rayraft-observer", daemon=True).start()
@@ -49,11 +49,11 @@ class Observer:
                 self.record_changes()
 
     def record_changes(self) -> None:
-        while self._loop.leaders:
-            found = self._loop.leaders.popleft()
-            if found.why:
-                self._journal.note(found.why, at=found.at)
-            self._journal.note(str(found), at=found.at, of_group=True)
+        while self._loop.new_leaders:
+            change = self._loop.new_leaders.popleft()
+            if change.reason:
+                self._event_log.note(change.reason, at=change.at)
+            self._event_log.note(str(change), at=change.at, of_group=True)
         idle_state = self._loop.idle_state
         if (
             idle_state is not None
@@ -63,52 +63,52 @@ class Observer:
             self._report(self._vitals)
             return
         self._idle_state, self._read_at = idle_state, time.monotonic()
-        now, pauses = self._loop.run(lambda replica: (_read(replica), replica.pause.count))
-        if pauses and not self._paused:
-            self._paused = True
-            self._journal.note(PAUSES)
-        if self._before is not None:
-            for what, of_group in changes(*self._before, *now):
-                self._journal.note(what, of_group=of_group)
-        self._before = now
+        now, pauses = self._loop.run(lambda replica: (_read_status(replica), replica.pause.count))
+        if pauses and not self._pause_recorded:
+            self._pause_recorded = True
+            self._event_log.note(PAUSE_EVENT)
+        if self._previous is not None:
+            for what, of_group in describe_changes(*self._previous, *now):
+                self._event_log.note(what, of_group=of_group)
+        self._previous = now
         warning = str(self._warning() or "")
-        if warning != self._warned and warning:
-            self._journal.note(warning)
-        self._warned = warning
+        if warning != self._last_warning and warning:
+            self._event_log.note(warning)
+        self._last_warning = warning
         self._vitals = vitals_of(now[0], well=not warning)
         self._report(self._vitals)
 
 
-def _read(replica: Replica) -> tuple[ReplicaStatus, int]:
+def _read_status(replica: Replica) -> tuple[ReplicaStatus, int]:
     """Return the node's status and its class version."""
     return replica.status(), replica.machine.machine.version
 
 
 def vitals_of(status: ReplicaStatus, *, well: bool) -> Vitals:
     members = status.configuration.members()
-    trouble = status.diverged or status.stuck or (status.divergence is not None and not status.divergence.over)
+    has_problem = status.diverged or status.stuck or (status.divergence is not None and not status.divergence.over)
     leads_all = status.role != "leader" or (status.serves and {*status.answering, status.leader} >= {*members})
-    return Vitals(status.term, status.leader, tuple(members), well and leads_all and not trouble)
+    return Vitals(status.term, status.leader, tuple(members), well and leads_all and not has_problem)
 
 
-def changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, version: int) -> list[tuple[str, bool]]:
+def describe_changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, version: int) -> list[tuple[str, bool]]:
     """Describe each change, with a flag for whether it is a group-wide event.
 
     `rayraft events` merges group-wide events by their text, so the text must match across versions.
     """
-    found: list[tuple[str, bool]] = []
+    events: list[tuple[str, bool]] = []
     if old.configuration.members() != new.configuration.members():
         before, now = (", ".join(map(str, each.configuration.members())) for each in (old, new))
-        found.append((f"the nodes of the group are {now}; before: {before}", True))
+        events.append((f"the nodes of the group are {now}; before: {before}", True))
     if version != old_version:
-        found.append((f"the group's class was upgraded, to its version {version}", True))
+        events.append((f"the group's class was upgraded, to its version {version}", True))
     if new.snapshot > old.snapshot:
-        found.append((f"has a new snapshot up to entry {new.snapshot}", False))
+        events.append((f"has a new snapshot up to entry {new.snapshot}", False))
     if new.snapshot_error and new.snapshot_error != old.snapshot_error:
-        found.append((f"could not take a snapshot: {new.snapshot_error}", False))
+        events.append((f"could not take a snapshot: {new.snapshot_error}", False))
     if new.diverged != old.diverged:
-        over = "matches the other replicas again"
-        found.append((f"has diverged: {new.divergence}" if new.diverged else over, False))
+        recovered = "matches the other replicas again"
+        events.append((f"has diverged: {new.divergence}" if new.diverged else recovered, False))
     if new.stuck is not None and old.stuck is None:
-        found.append((str(new.stuck), False))
-    return found
+        events.append((str(new.stuck), False))
+    return events

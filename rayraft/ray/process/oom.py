@@ -23,7 +23,7 @@ WARN_BELOW: Final = 0.10  # free memory below Ray's threshold, as a fraction of 
 REARM_ABOVE: Final = 0.15
 FILL_RATE: Final = 2 << 30  # bytes per second that another process may allocate
 CHECK_SECONDS: Final = (0.1, 3.0)  # the minimum and maximum interval
-ADVICE: Final = (
+OOM_ADVICE: Final = (
     "Ray kills restartable actors such as nodes first, regardless of which process uses the memory. See docs/memory.md"
 )
 
@@ -35,7 +35,7 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     oom_kills: int  # the kernel's count when the process started
 
 
-def note_oom_kill(directory: str) -> None:
+def record_oom_kill(directory: str) -> None:
     """Record an event if this node's previous process was OOM-killed, and leave a record of this process."""
     file = Path(directory) / PROCESS_FILE
     worker = ray.get_runtime_context().get_worker_id() if ray.is_initialized() else ""
@@ -45,19 +45,23 @@ def note_oom_kill(directory: str) -> None:
     with contextlib.suppress(OSError):  # a full disk must not keep the node from starting
         file.write_bytes(msgspec.json.encode(now))
     if before is not None and (before.pid, before.worker) != (now.pid, now.worker):
-        lookup = threading.Thread(target=_explain, args=(directory, before, now), name="rayraft-oom", daemon=True)
+        lookup = threading.Thread(
+            target=_record_exit_cause, args=(directory, before, now), name="rayraft-oom", daemon=True
+        )
         lookup.start()
         lookup.join(LOOKUP_SECONDS)
 
 
-def note_clean_exit(directory: str) -> None:
+def record_clean_exit(directory: str) -> None:
     with contextlib.suppress(OSError):
         (Path(directory) / PROCESS_FILE).unlink()
 
 
-def _explain(directory: str, before: ProcessRecord, now: ProcessRecord) -> None:
+def _record_exit_cause(directory: str, before: ProcessRecord, now: ProcessRecord) -> None:
     if before.worker and now.worker and _killed_by_ray(before.worker):
-        Journal(directory).note(f"was killed by Ray's memory monitor (process {before.pid}): out of memory. {ADVICE}")
+        Journal(directory).note(
+            f"was killed by Ray's memory monitor (process {before.pid}): out of memory. {OOM_ADVICE}"
+        )
     elif before.host == now.host and now.oom_kills > before.oom_kills:
         Journal(directory).note(
             f"exited abruptly (process {before.pid}). Since that process started, the kernel has run out of memory "
@@ -80,17 +84,17 @@ def _killed_by_ray(worker: str) -> bool:
         else:
             state._check_connected()
             accessor = state.global_state_accessor
-        found = gcs_pb2.WorkerTableData.FromString(accessor.get_worker_info(ray.WorkerID.from_hex(worker)))
-        return bool(found.exit_type == common_pb2.NODE_OUT_OF_MEMORY)
+        info = gcs_pb2.WorkerTableData.FromString(accessor.get_worker_info(ray.WorkerID.from_hex(worker)))
+        return bool(info.exit_type == common_pb2.NODE_OUT_OF_MEMORY)
     except Exception:
         return False
 
 
-class PressureWatch:
+class MemoryPressureMonitor:
     """Records one event when memory usage nears Ray's threshold, and rearms after usage drops."""
 
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
+    def __init__(self, event_log: Journal) -> None:
+        self._event_log = event_log
         self._warned = False
 
     def start(self, stopped: threading.Event) -> None:
@@ -103,17 +107,17 @@ class PressureWatch:
     def check(self) -> float:
         """Return the seconds until the next check, which should precede a kill: a restart may never succeed."""
         shortest, longest = CHECK_SECONDS
-        if (found := usage()) is None:
+        if (memory := usage()) is None:
             return longest
-        free = found.threshold - found.used
-        if free < WARN_BELOW * found.limit and not self._warned:
-            self._journal.note(_pressure(found))
-        self._warned = free < (REARM_ABOVE if self._warned else WARN_BELOW) * found.limit
+        free = memory.threshold - memory.used
+        if free < WARN_BELOW * memory.limit and not self._warned:
+            self._event_log.note(_describe_pressure(memory))
+        self._warned = free < (REARM_ABOVE if self._warned else WARN_BELOW) * memory.limit
         return longest if self._warned else min(max(free / FILL_RATE, shortest), longest)
 
 
-def _pressure(found: Usage) -> str:
+def _describe_pressure(memory: Usage) -> str:
     return (
-        f"is low on memory: {megabytes(found.used)} of {megabytes(found.limit)} are in use, "
-        f"{megabytes(heap_bytes())} by this node, and OOM kills begin at {megabytes(found.threshold)}. {ADVICE}"
+        f"is low on memory: {megabytes(memory.used)} of {megabytes(memory.limit)} are in use, "
+        f"{megabytes(heap_bytes())} by this node, and OOM kills begin at {megabytes(memory.threshold)}. {OOM_ADVICE}"
     )

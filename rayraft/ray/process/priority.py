@@ -17,20 +17,20 @@ from typing import Final
 
 NICENESS: Final = -5  # a slightly higher priority than Ray's own processes
 M_ARENA_MAX = -8
-HEAPS = 4
+MAX_ARENAS = 4
 WORKER_OOM_SCORE: Final = 1000
 SLICE_NS: Final = 100_000  # the minimum that Linux allows
 _SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}  # syscall numbers; most C libraries have no wrapper
 
 
-def use_few_heaps() -> None:
+def limit_malloc_arenas() -> None:
     """Limit the number of malloc arenas, which defaults to eight per CPU. This saves a fifth of the memory.
 
     Peers detect a killed process only after the kernel has reclaimed all its memory.
     """
     if sys.platform == "linux":
         with contextlib.suppress(OSError, AttributeError):  # not glibc
-            ctypes.CDLL(None).mallopt(M_ARENA_MAX, HEAPS)
+            ctypes.CDLL(None).mallopt(M_ARENA_MAX, MAX_ARENAS)
 
 
 def lower_oom_score() -> None:
@@ -49,7 +49,7 @@ def lower_oom_score() -> None:
             process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-def use_short_slices() -> None:
+def request_short_time_slices() -> None:
     """Request short time slices, so this thread is scheduled soon after waking. Its work is brief and urgent.
 
     The thread's CPU share is unchanged, so this needs no privileges. Linux before 6.12 ignores the request.

@@ -16,7 +16,7 @@ from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnReply, PendingCall
 from rayraft.ray.spec import Vitals
 
-GREET_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
+GREETING_TIMEOUT_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
 Instrument = Callable[[str, str, tuple[str, ...]], Any]  # creates a metric from a name, description and tag keys
 
 
@@ -55,7 +55,7 @@ class Runtime(Protocol):
         ...
 
 
-class InRay:
+class RayRuntime:
     """The runtime of a node that runs in a Ray worker process."""
 
     gauge: Instrument = Gauge
@@ -74,8 +74,8 @@ class InRay:
         PendingCall(getattr(actor, method).remote(*arguments), on_end).detach()
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
-        found: Offer | None = ray.get(actor.greet.remote(node, offer), timeout=GREET_SECONDS)
-        return found
+        peer_offer: Offer | None = ray.get(actor.greet.remote(node, offer), timeout=GREETING_TIMEOUT_SECONDS)
+        return peer_offer
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
         return query_process_exits(group, nodes, processes)

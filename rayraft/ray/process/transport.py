@@ -24,17 +24,17 @@ from rayraft.replica import Replica
 if TYPE_CHECKING:
     from rayraft.ray.process.loop import RaftLoop
 
-MAX_CALLS = 32  # in-flight calls per peer; Ray's own queue to a hung peer is unbounded
+MAX_CALLS_IN_FLIGHT = 32  # in-flight calls per peer; Ray's own queue to a hung peer is unbounded
 MAX_PROBE_SECONDS = 60.0  # the longest interval between calls to an unresponsive peer
 CALL_DEADLINE = 5.0  # seconds after which a pending call may never complete
-MAX_WAITING_BYTES = 32 << 20  # send buffer per link; messages beyond this are dropped
-FIRST_BACKOFF, LONGEST_BACKOFF = 0.05, 5.0  # seconds between attempts to reach a peer
+MAX_BUFFERED_BYTES = 32 << 20  # send buffer per link; messages beyond this are dropped
+INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 5.0  # seconds between attempts to reach a peer
 # Seconds without a response from a peer before new connections are tried. After a partition heals, an old TCP
 # connection is still in exponential backoff, so a new one works sooner.
 SILENT_SECONDS = 0.4
 MAX_LINKS = 2  # per peer, because both sides may connect at once
-KNOCK_SECONDS = 0.3  # connect timeout for a silent peer; the kernel would retry only after 1 s, 3 s and 7 s
-ASK_EVERY = 16  # locate the peer through Ray once in this many attempts; that is slow if the Ray head is down
+RECONNECT_TIMEOUT_SECONDS = 0.3  # connect timeout for a silent peer; the kernel would retry only after 1 s, 3 s and 7 s
+ATTEMPTS_PER_LOOKUP = 16  # locate the peer through Ray once in this many attempts; that is slow if the Ray head is down
 FOREVER = float("inf")
 
 
@@ -46,42 +46,51 @@ def receive_all(replica: Replica, messages: list[AnyMessage]) -> None:
 class Peer:
     """Another node: its actor handle, the links to its process, and the remote calls in flight to it."""
 
-    __slots__ = ("actor", "connecting", "deadman", "links", "offer", "opened", "spoken_to", "unanswered_since")
+    __slots__ = (
+        "actor",
+        "connecting",
+        "deadman",
+        "last_sent_at",
+        "links",
+        "offer",
+        "pending_calls",
+        "unanswered_since",
+    )
 
     def __init__(self, actor: ActorResolver) -> None:
         self.actor = actor
         self.offer: Offer | None = None  # its last reported listening address
         self.links: list[Connection] = []  # the newest is used; older ones may predate a partition
         self.deadman: Connection | None = None  # closes as soon as its process exits, a few ms before the others
-        self.spoken_to = 0.0  # when the last message was sent to it
+        self.last_sent_at = 0.0  # when the last message was sent to it
         # When the oldest unanswered message was sent. Reset to `FOREVER` by any message from the peer.
         self.unanswered_since = FOREVER
-        self.opened: dict[int, float] = {}
+        self.pending_calls: dict[int, float] = {}
         self.connecting = False
 
     def is_silent(self, now: float) -> bool:
         """Record a send at ``now``, and return whether a response to earlier messages is overdue."""
-        if self.unanswered_since == FOREVER or now - self.spoken_to > SILENT_SECONDS:  # no recent traffic
+        if self.unanswered_since == FOREVER or now - self.last_sent_at > SILENT_SECONDS:  # no recent traffic
             self.unanswered_since = now
-        self.spoken_to = now
+        self.last_sent_at = now
         return now - self.unanswered_since > SILENT_SECONDS
 
     def may_be_called(self, now: float) -> bool:
         """Return whether another remote call may be started.
 
-        With `MAX_CALLS` in flight, one more is allowed after `CALL_DEADLINE`, then at growing intervals, because Ray
+        With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_DEADLINE`, then at growing intervals, because Ray
         retains every pending call.
         """
-        opened = list(self.opened.values())
-        if len(opened) < MAX_CALLS:
+        opened = list(self.pending_calls.values())
+        if len(opened) < MAX_CALLS_IN_FLIGHT:
             return True
         return now - max(opened) > max(CALL_DEADLINE, min((now - min(opened)) / 8, MAX_PROBE_SECONDS))
 
-    def forget_old_calls(self, now: float) -> None:
+    def drop_overdue_calls(self, now: float) -> None:
         """Drop overdue calls. The peer has just called this node, so they will never complete."""
-        for call, opened in list(self.opened.items()):
+        for call, opened in list(self.pending_calls.items()):
             if opened < now - CALL_DEADLINE:
-                self.opened.pop(call, None)
+                self.pending_calls.pop(call, None)
 
 
 class RayTransport:
@@ -101,14 +110,14 @@ class RayTransport:
         self.slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # reply slots for incoming remote calls
         self._next_call = 0
         self._closed = threading.Event()
-        self._switch: DeadManSwitch | None = None  # created on first use
-        self.due = FOREVER  # when to next reconnect to missing peers
+        self._deadman_switch: DeadManSwitch | None = None  # created on first use
+        self.next_reconnect = FOREVER  # when to next reconnect to missing peers
 
     def close(self) -> None:
         """Stop reconnecting to peers. Called when the node stops."""
         self._closed.set()
-        if self._switch is not None:
-            self._switch.close()
+        if self._deadman_switch is not None:
+            self._deadman_switch.close()
 
     def _peer(self, node: NodeId) -> Peer:
         if node not in self._peers:
@@ -118,7 +127,7 @@ class RayTransport:
 
     def _on_new_actor(self, node: NodeId) -> None:
         def resume(replica: Replica) -> None:
-            self._peers[node].opened.clear()  # calls to the previous actor must not throttle this one
+            self._peers[node].pending_calls.clear()  # calls to the previous actor must not throttle this one
             replica.raft.report_reachable(node)
 
         self._loop.post(resume)
@@ -134,7 +143,7 @@ class RayTransport:
             peer = self._peers.get(node) or self._find_peer(node)
             if peer.links:
                 link = peer.links[-1]
-                if link.writer.buffered_bytes < MAX_WAITING_BYTES:
+                if link.writer.buffered_bytes < MAX_BUFFERED_BYTES:
                     link.send(Kind.MESSAGES, 0, encode_messages(theirs))
                 if peer.is_silent(time.monotonic()):
                     self._find_peer(node)
@@ -157,10 +166,10 @@ class RayTransport:
             links[0].drop()
         if peer.offer is not None:
             try:
-                self._switch = self._switch or DeadManSwitch()
+                self._deadman_switch = self._deadman_switch or DeadManSwitch()
             except OSError:  # out of file descriptors; the link itself reveals a crash a few ms later
                 return
-            whom = link.node, peer.offer, self._switch
+            whom = link.node, peer.offer, self._deadman_switch
             threading.Thread(target=self._open_deadman, args=whom, name="rayraft-deadman-link", daemon=True).start()
 
     def _open_deadman(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
@@ -170,7 +179,7 @@ class RayTransport:
             FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
             switch.adopt(node, sock)
 
-    def watch_end(self, node: NodeId, link: Connection) -> None:
+    def register_deadman(self, node: NodeId, link: Connection) -> None:
         """Register ``link`` as the deadman link of ``node``, which closes as soon as that process exits."""
         link.node = node
         self._peer(node).deadman = link
@@ -185,23 +194,23 @@ class RayTransport:
             return link is peer.deadman
         peer.links.remove(link)
         if not peer.links:
-            self.due = min(self.due, now + FIRST_BACKOFF)  # let an election finish first
+            self.next_reconnect = min(self.next_reconnect, now + INITIAL_BACKOFF)  # let an election finish first
         return not peer.links
 
     def set_members(self, members: Iterable[NodeId], now: float) -> None:
         """Resolve new ``members`` now, because the Ray head may be down when an election needs them."""
         self._members = frozenset(members)
-        strangers = self._members - self._peers.keys()
-        self.due = min(self.due, now if strangers else now + FIRST_BACKOFF)
+        unresolved = self._members - self._peers.keys()
+        self.next_reconnect = min(self.next_reconnect, now if unresolved else now + INITIAL_BACKOFF)
 
-    def find_missing_peers(self, now: float) -> None:
+    def reconnect_missing_peers(self, now: float) -> None:
         """Reconnect to missing peers if an attempt is due."""
-        if now >= self.due:
-            self.due = FOREVER
+        if now >= self.next_reconnect:
+            self.next_reconnect = FOREVER
             for node in self._members:
                 self._find_peer(node)
 
-    def greeted(self, node: NodeId, offer: Offer | None) -> None:
+    def on_greeting(self, node: NodeId, offer: Offer | None) -> None:
         """Record that ``node`` has restarted or has lost its link to this node."""
         peer = self._peer(node)
         if offer is None or offer != peer.offer:  # a new process, which may belong to a new actor
@@ -228,25 +237,28 @@ class RayTransport:
             while self._is_missing(node, peer):
                 attempts += 1
                 with contextlib.suppress(Exception):  # the peer or the Ray head is unreachable
-                    if self._connect(node, peer, insist=attempts % ASK_EVERY == 0) or self._offer is None:
+                    if (
+                        self._connect(node, peer, force_lookup=attempts % ATTEMPTS_PER_LOOKUP == 0)
+                        or self._offer is None
+                    ):
                         return
-                if self._closed.wait(min(FIRST_BACKOFF + (time.monotonic() - began) / 50, LONGEST_BACKOFF)):
+                if self._closed.wait(min(INITIAL_BACKOFF + (time.monotonic() - began) / 50, MAX_BACKOFF)):
                     return
         finally:
             peer.connecting = False
 
-    def _connect(self, node: NodeId, peer: Peer, *, insist: bool) -> bool:
+    def _connect(self, node: NodeId, peer: Peer, *, force_lookup: bool) -> bool:
         """Connect to the peer's last known address, or else request its current address through Ray.
 
         Return whether a new link was established.
         """
         if self._offer is not None and peer.offer is not None:
             try:
-                self._loop.add_link(node, *peer.offer.connect(self._node, KNOCK_SECONDS))
+                self._loop.add_link(node, *peer.offer.connect(self._node, RECONNECT_TIMEOUT_SECONDS))
                 return True
             except OSError as error:
                 cut_off = isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
-                if peer.links or (cut_off and not insist and peer.actor.handle is not None):
+                if peer.links or (cut_off and not force_lookup and peer.actor.handle is not None):
                     return False  # Ray would not reach it sooner
         if peer.actor.handle is None:
             peer.actor.update(self._runtime.find(self._group, node))
@@ -265,8 +277,8 @@ class RayTransport:
     def open_slot(self, src: NodeId, slot: SimpleQueue[bytes]) -> None:
         """Hold the reply slot of a remote call from ``src``, to piggyback messages to that node."""
         peer = self._peers.get(src)
-        if peer is not None and len(peer.opened) >= MAX_CALLS:
-            peer.forget_old_calls(time.monotonic())
+        if peer is not None and len(peer.pending_calls) >= MAX_CALLS_IN_FLIGHT:
+            peer.drop_overdue_calls(time.monotonic())
         self.slots.setdefault(src, []).append(slot)
 
     def close_slots(self) -> None:
@@ -283,13 +295,13 @@ class RayTransport:
             return
         self._next_call += 1
         call = self._next_call
-        peer.opened[call] = now
+        peer.pending_calls[call] = now
         parts = split(encode_messages(messages))
         self._runtime.call(peer.actor.handle, "deliver", parts, partial(self._on_reply, node, peer, call))
 
     def _on_reply(self, node: NodeId, peer: Peer, call: int, answer: Any) -> None:
         """Handle the reply to a remote call. Runs on a Ray thread."""
-        peer.opened.pop(call, None)
+        peer.pending_calls.pop(call, None)
         try:
             messages = decode_messages(answer) if answer else []
         except Exception:  # a Ray error or an undecodable reply

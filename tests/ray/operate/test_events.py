@@ -14,7 +14,7 @@ from rayraft.cli import app
 from rayraft.raft.types import Configuration
 from rayraft.ray.names import node_handle
 from rayraft.ray.operate.events import merge_events
-from rayraft.ray.process.observer import changes
+from rayraft.ray.process.observer import describe_changes
 from tests.ray.support import wait_until
 from tests.replica.support import Group
 
@@ -40,15 +40,15 @@ def test_what_all_have_noted_comes_once() -> None:
 
 def test_what_has_changed_is_said_in_words() -> None:
     old = Group().elect().status()
-    assert changes(old, 0, old, 0) == []
+    assert describe_changes(old, 0, old, 0) == []
     new = replace(old, configuration=Configuration(voters=(1, 2, 4)), snapshot=7, snapshot_error="no room")
-    assert changes(old, 0, new, 2) == [
+    assert describe_changes(old, 0, new, 2) == [
         ("the nodes of the group are 1, 2, 4; before: 1, 2, 3", True),
         ("the group's class was upgraded, to its version 2", True),
         ("has a new snapshot up to entry 7", False),
         ("no snapshot: no room", False),
     ]
-    assert changes(replace(old, diverged=True), 0, old, 0) == [("matches the other replicas again", False)]
+    assert describe_changes(replace(old, diverged=True), 0, old, 0) == [("matches the other replicas again", False)]
 
 
 @pytest.mark.cluster

@@ -36,8 +36,8 @@ def files(order: Order) -> list[Path]:
 
 
 def look(node: Node) -> None:
-    assert node._watch is not None
-    node._watch.check_disk()
+    assert node._disk_monitor is not None
+    node._disk_monitor.check_disk()
 
 
 def saved(node: Node) -> str:

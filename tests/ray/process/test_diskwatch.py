@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from rayraft.errors import LostDisk, RayraftError
-from rayraft.ray.process import diskwatch
-from rayraft.ray.process.diskwatch import DiskWatch
+from rayraft.ray.process import disk_monitor
+from rayraft.ray.process.disk_monitor import DiskMonitor
 from rayraft.storage.identity import IDENTITY_FILE
 
 
 @pytest.fixture
-def watch(tmp_path: Path) -> DiskWatch:
+def watch(tmp_path: Path) -> DiskMonitor:
     for name in ("log/rocksdb", "snapshots"):
         (tmp_path / name).mkdir(parents=True)
     for name in ("log/acknowledged", "log/rocksdb/000004.log", IDENTITY_FILE):
@@ -26,29 +26,29 @@ def watch(tmp_path: Path) -> DiskWatch:
     stopped = threading.Event()
     loop: Any = SimpleNamespace(snapshots=None, stopped=stopped, wait=stopped.wait)
     backups: Any = None
-    return DiskWatch(str(tmp_path), loop, backups)
+    return DiskMonitor(str(tmp_path), loop, backups)
 
 
-def test_a_file_that_is_gone_is_a_loss(watch: DiskWatch, tmp_path: Path) -> None:
-    watch._check_there()
+def test_a_file_that_is_gone_is_a_loss(watch: DiskMonitor, tmp_path: Path) -> None:
+    watch._check_files_exist()
     (tmp_path / "log" / "rocksdb" / "000004.log").unlink()
     with pytest.raises(LostDisk, match=r"\.log"):
-        watch._check_there()
+        watch._check_files_exist()
 
 
-def test_a_directory_that_cannot_be_asked_now_is_none(watch: DiskWatch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_directory_that_cannot_be_asked_now_is_none(watch: DiskMonitor, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(path: object) -> os.stat_result:
         raise OSError(errno.ESTALE, "Stale file handle")
 
-    monkeypatch.setattr(diskwatch.os, "stat", refuse)
+    monkeypatch.setattr(disk_monitor.os, "stat", refuse)
     with pytest.raises(OSError, match="Stale file handle"):
-        watch._check_there()
+        watch._check_files_exist()
 
 
 def test_a_node_that_is_stopped_in_the_middle_of_a_look_ends_the_watch_quietly(
-    watch: DiskWatch, monkeypatch: pytest.MonkeyPatch
+    watch: DiskMonitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(diskwatch, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(disk_monitor, "POLL_SECONDS", 0.0)
 
     def stop() -> None:
         watch._loop.stopped.set()

@@ -23,7 +23,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 
 def new_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    monkeypatch.setattr(lifecycle, "_collect_seldom", lambda: None)  # it changes the whole process
+    monkeypatch.setattr(lifecycle, "_tune_gc", lambda: None)  # it changes the whole process
     config = ReplicaConfig(RaftConfig(4))
     return Node(NodeSpec("g", 4, str(directory), cloudpickle.dumps((Ledger, (), {})), config, niceness=None))
 

@@ -45,9 +45,9 @@ def test_three_nodes_agree_with_links_and_without(make: Make, links: bool) -> No
     loops = make(nodes=3, links=links)
     leader = loops.leader()
     queries = encode_queries(pack([]))
-    while leader.ask("query", queries)[0] != Status.OK:
+    while leader.request("query", queries)[0] != Status.OK:
         leader = loops.leader()
-    assert bool(leader.links) == links
+    assert bool(leader.link_count) == links
 
 
 def test_a_node_whose_process_ends_is_followed_at_once(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,12 +70,12 @@ def test_a_node_that_starts_again_does_not_take_an_old_election_for_news(make: M
     view = loops.leader().view
     follower = next(node for node in loops.voters if node != view.leader)
     known = loops.loops[follower].wait_for_view(0, 0, PATIENCE)
-    old = [told.term for told in loops.loops[follower].leaders]
+    old = [told.term for told in loops.loops[follower].new_leaders]
     assert known.term in old
     loop = loops.restart(follower)
     while not loop.view.leader:
         loop.wait_for_view(loop.view.term, 0, PATIENCE)
-    new = [told.term for told in loop.leaders]
+    new = [told.term for told in loop.new_leaders]
     assert sorted({*old, *new}) == old + new
     assert loop.leader_changes == len(new)
 
@@ -92,7 +92,7 @@ def test_what_comes_after_the_end_is_refused_at_once(make: Make) -> None:
     loop = make().leader()
     caller = Caller(loop)
     loop.stop()
-    assert loop.ask("submit", b"") == bytes([Status.FAILED]) + b"RayraftError: the node was stopped"
+    assert loop.request("submit", b"") == bytes([Status.FAILED]) + b"RayraftError: the node was stopped"
     assert loop.deliver(b"\x90") == b""
     with pytest.raises(RayraftError, match="the node was stopped"):
         loop.run(lambda _: None)
@@ -123,7 +123,7 @@ def test_a_disk_that_failed_ends_the_process_and_everybody_hears_why(make: Make)
     loop.fail(DiskFailed("no space left"))
     assert str(loops.failures.get(timeout=PATIENCE)) == "no space left"
     assert loops.ended.get(timeout=PATIENCE) == 1
-    assert loop.ask("query", b"") == bytes([Status.FAILED]) + b"DiskFailed: no space left"
+    assert loop.request("query", b"") == bytes([Status.FAILED]) + b"DiskFailed: no space left"
     answers: SimpleQueue[Any] = SimpleQueue()
     if link.call(Kind.SUBMIT, b"", answers.put) is not None:
         assert isinstance(answers.get(timeout=PATIENCE), LinkLost)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.ray.process.oom import PROCESS_FILE, PressureWatch, note_clean_exit, note_oom_kill
+from rayraft.ray.process.oom import PROCESS_FILE, MemoryPressureMonitor, record_clean_exit, record_oom_kill
 from rayraft.storage.journal import Journal, read_events
 from tests.replica.containers import GB, Container
 
@@ -36,7 +36,7 @@ def events(directory: Path) -> list[str]:
 
 
 def test_pressure_is_noted_once_until_it_has_ended(container: Container, tmp_path: Path) -> None:
-    watch = PressureWatch(Journal(tmp_path))
+    watch = MemoryPressureMonitor(Journal(tmp_path))
     for used, noted in ((8, 0), (14, 1), (15, 1), (13, 1), (14, 1), (8, 1), (15, 2)):
         container.write("cgroup/memory.current", used * GB)
         watch.check()
@@ -49,15 +49,15 @@ def test_the_oom_killer_is_named_only_if_it_has_struck_and_the_process_ended_abr
     container: Container, tmp_path: Path, kills: int, stopped: bool, noted: bool
 ) -> None:
     container.write("cgroup/memory.events", "oom 9\noom_kill 4")
-    note_oom_kill(str(tmp_path))
+    record_oom_kill(str(tmp_path))
     record = tmp_path / PROCESS_FILE
     record.write_text(json.dumps(json.loads(record.read_text()) | {"pid": 1}))
     if stopped:
-        note_clean_exit(str(tmp_path))
+        record_clean_exit(str(tmp_path))
     container.write("cgroup/memory.events", f"oom 9\noom_kill {kills}")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("rayraft.ray.process.oom.LOOKUP_SECONDS", 60.0)
-        note_oom_kill(str(tmp_path))
+        record_oom_kill(str(tmp_path))
     assert ["run out of memory and killed 1 of" in what for what in events(tmp_path)] == [True] * noted
 
 

@@ -14,7 +14,7 @@ import pytest
 from rayraft.errors import StorageError
 from rayraft.ray.process import metrics
 from rayraft.ray.process.metrics import GAUGES, LAG, Metrics
-from rayraft.ray.process.runtime import InRay
+from rayraft.ray.process.runtime import RayRuntime
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS
 from tests.replica.support import Caller, Group
@@ -52,8 +52,8 @@ class Heard:
 @pytest.fixture
 def heard(monkeypatch: pytest.MonkeyPatch) -> Heard:
     found = Heard()
-    monkeypatch.setattr(InRay, "gauge", staticmethod(found.make))
-    monkeypatch.setattr(InRay, "counter", staticmethod(found.make))
+    monkeypatch.setattr(RayRuntime, "gauge", staticmethod(found.make))
+    monkeypatch.setattr(RayRuntime, "counter", staticmethod(found.make))
     return found
 
 
@@ -68,7 +68,7 @@ def reporter(replica: Replica, directory: Path) -> Metrics:
         wait=stopped.wait,
     )
     spec = SimpleNamespace(group="kv", node_id=1, directory=str(directory))
-    return Metrics(spec, loop, InRay())  # type: ignore[arg-type]
+    return Metrics(spec, loop, RayRuntime())  # type: ignore[arg-type]
 
 
 def test_a_node_reports_what_it_has_done(heard: Heard, tmp_path: Path) -> None:

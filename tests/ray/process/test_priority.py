@@ -17,7 +17,7 @@ import ray
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.metrics import niceness
-from rayraft.ray.process.priority import NICENESS, SLICE_NS, set_niceness, use_short_slices
+from rayraft.ray.process.priority import NICENESS, SLICE_NS, request_short_time_slices, set_niceness
 
 THREADS = """
 import os, threading
@@ -84,7 +84,7 @@ def test_a_thread_that_ends_meanwhile_is_no_trouble(monkeypatch: pytest.MonkeyPa
 def test_a_thread_gets_short_slices_and_keeps_its_niceness() -> None:
     def slice_and_niceness() -> tuple[list[str], int]:
         os.nice(1)
-        use_short_slices()
+        request_short_time_slices()
         return re.findall(r"se\.slice +: +(\d+)", Path("/proc/thread-self/sched").read_text()), os.nice(0)
 
     if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 12) or not Path("/proc/self/sched").exists():

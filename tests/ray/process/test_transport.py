@@ -10,11 +10,11 @@ import pytest
 
 from rayraft.raft.types import Heartbeat
 from rayraft.ray.process import transport
-from rayraft.ray.process.runtime import InRay
+from rayraft.ray.process.runtime import RayRuntime
 from rayraft.ray.process.transport import (
     CALL_DEADLINE,
     FOREVER,
-    MAX_CALLS,
+    MAX_CALLS_IN_FLIGHT,
     MAX_LINKS,
     MAX_PROBE_SECONDS,
     RayTransport,
@@ -24,7 +24,7 @@ BEAT = Heartbeat(term=1, src=1, dst=2, commit=0)
 
 
 def transport_of_first_node(offer: Any = None, loop: Any = None) -> RayTransport:
-    return RayTransport("g", 1, offer, InRay(), loop)
+    return RayTransport("g", 1, offer, RayRuntime(), loop)
 
 
 class Actor:
@@ -68,7 +68,7 @@ class Run:
 def test_a_peer_that_hangs_is_called_less_and_less(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray keeps every open call in memory."""
     run = Run(monkeypatch)
-    assert run.go_on(4.0) == MAX_CALLS
+    assert run.go_on(4.0) == MAX_CALLS_IN_FLIGHT
     first = run.go_on(60.0)
     assert 3 <= first <= 60.0 / CALL_DEADLINE
     assert run.go_on(3600.0) <= 3600.0 / MAX_PROBE_SECONDS + 30
@@ -78,7 +78,7 @@ def test_a_peer_that_hangs_is_called_less_and_less(monkeypatch: pytest.MonkeyPat
 def test_a_peer_that_answers_is_called_on(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(monkeypatch)
     run.go_on(60.0)
-    for call in list(run.peer.opened):
+    for call in list(run.peer.pending_calls):
         run.transport._on_reply(2, run.peer, call, b"")
     assert run.go_on(1.0) >= 10
 

@@ -19,7 +19,7 @@ from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnReply
 from rayraft.ray.process.hosting.pipe import PipeEnd
-from rayraft.ray.process.runtime import GREET_SECONDS
+from rayraft.ray.process.runtime import GREETING_TIMEOUT_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.spec import NodeSpec, Vitals
 
@@ -62,7 +62,7 @@ class ThroughHost:
         relayed.add_done_callback(lambda done: on_end(done.exception() or done.result()))
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
-        found: Offer | None = self._host.call("relay", actor, "greet", node, offer).result(GREET_SECONDS)
+        found: Offer | None = self._host.call("relay", actor, "greet", node, offer).result(GREETING_TIMEOUT_SECONDS)
         return found
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:

@@ -17,20 +17,20 @@ NOT_REPRODUCED = (
 )
 
 
-def find_culprit(spec: NodeSpec, divergence: str, evidence: Evidence, then: Callable[[str], None]) -> None:
+def search_for_cause(spec: NodeSpec, divergence: str, evidence: Evidence, on_result: Callable[[str], None]) -> None:
     """Start the search in child processes. ``on_result`` is called with a description, on another thread."""
 
-    def say(text: str) -> None:
+    def report(text: str) -> None:
         print(f"rayraft: node {spec.node_id} of {spec.group!r}: {text}", file=sys.stderr, flush=True)
 
     def search() -> None:
         try:
-            found = first_difference(spec.machine, evidence)
-            culprit = str(found) if found is not None else NOT_REPRODUCED
+            difference = first_difference(spec.machine, evidence)
+            cause = str(difference) if difference is not None else NOT_REPRODUCED
         except Exception as error:  # the divergence is still reported, without the command
-            culprit = f"the search for the command failed: {error}"
-        say(culprit)
-        then(culprit)
+            cause = f"the search for the command failed: {error}"
+        report(cause)
+        on_result(cause)
 
-    say(divergence)
+    report(divergence)
     threading.Thread(target=search, name="rayraft-culprit", daemon=True).start()

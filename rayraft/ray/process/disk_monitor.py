@@ -3,7 +3,7 @@
 1. The node stops at the next check (`RaftLoop.wait`) if its data directory was deleted or replaced.
 2. A leader whose disk is nearly full transfers leadership before the disk fills up.
 3. Cold data is scrubbed: each entry once per (entries / `SLICE_ENTRIES`) checks, and the snapshot every
-   `SNAPSHOT_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next process
+   `SNAPSHOT_SCRUB_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next process
    reads the whole log and does not serve if it is corrupt.
 4. An abandoned backup is deleted.
 """
@@ -31,12 +31,12 @@ from rayraft.storage.snapshots import NoSnapshot
 from rayraft.storage.space import check_room, is_there
 
 POLL_SECONDS = 2.0
-SNAPSHOT_SECONDS = 600.0
-HAND_OVER_SECONDS = 60.0  # minimum interval; if all disks are full, leadership would rotate endlessly
-_FIXED = ("", "log", "log/acknowledged", "log/rocksdb", "snapshots")  # never replaced while a node runs
+SNAPSHOT_SCRUB_SECONDS = 600.0
+TRANSFER_INTERVAL_SECONDS = 60.0  # minimum interval; if all disks are full, leadership would rotate endlessly
+_STABLE_PATHS = ("", "log", "log/acknowledged", "log/rocksdb", "snapshots")  # never replaced while a node runs
 
 
-class DiskWatch:
+class DiskMonitor:
     """Monitors one node's disk."""
 
     def __init__(self, directory: str, loop: RaftLoop, backups: BackupSource) -> None:
@@ -44,18 +44,18 @@ class DiskWatch:
         self._loop = loop
         self._snapshots = loop.snapshots
         self._backups = backups
-        self._inodes = {name: _inode(self._directory / name) for name in _FIXED}
-        self._snapshot_due = time.monotonic() + SNAPSHOT_SECONDS
-        self._refused = 0  # the number of snapshots that followers had rejected at the last check
-        self._handed_over = float("-inf")
-        self._full: DiskFull | None = None
+        self._inodes = {name: _inode(self._directory / name) for name in _STABLE_PATHS}
+        self._snapshot_due = time.monotonic() + SNAPSHOT_SCRUB_SECONDS
+        self._rejected_snapshots = 0  # the number of snapshots that followers had rejected at the last check
+        self._last_transfer = float("-inf")
+        self._disk_full_warning: DiskFull | None = None
         self._thread = threading.Thread(target=self._run, name="rayraft-disk", daemon=True)
 
     @property
     def warning(self) -> RayraftError | None:
         """A problem that the operator should know about but that does not stop the node."""
         stuck = self._loop.stuck
-        return CommandFailed(str(stuck)) if stuck is not None else self._full
+        return CommandFailed(str(stuck)) if stuck is not None else self._disk_full_warning
 
     def start(self) -> None:
         self._thread.start()
@@ -75,20 +75,20 @@ class DiskWatch:
 
         Raises LostDisk or DamagedLog, and OSError or DiskFailed if the disk cannot be checked right now.
         """
-        self._check_there()
+        self._check_files_exist()
         self._backups.expire()
-        self._check_room()
+        self._check_free_space()
         refused = self._loop.run(self._scrub)
-        if time.monotonic() >= self._snapshot_due or refused != self._refused:
+        if time.monotonic() >= self._snapshot_due or refused != self._rejected_snapshots:
             self.check_snapshot()
-            self._snapshot_due, self._refused = time.monotonic() + SNAPSHOT_SECONDS, refused
+            self._snapshot_due, self._rejected_snapshots = time.monotonic() + SNAPSHOT_SCRUB_SECONDS, refused
 
     def _scrub(self, replica: Replica) -> int:
         """Verify the next slice of the log, and return the number of snapshots that followers have rejected."""
         self._loop.scrub.step()
         return replica.counters.snapshots_refused
 
-    def _check_there(self) -> None:
+    def _check_files_exist(self) -> None:
         missing = [name for name, inode in self._inodes.items() if _inode(self._directory / name) != inode]
         if not is_there(self._directory / IDENTITY_FILE):
             missing.append(IDENTITY_FILE)
@@ -101,19 +101,19 @@ class DiskWatch:
                 "The node is stopping because new writes would be lost. Replace it with a new node"
             )
 
-    def _check_room(self) -> None:
+    def _check_free_space(self) -> None:
         try:
             check_room(self._directory)
-            self._full = None
+            self._disk_full_warning = None
         except DiskFull as error:
-            self._full = DiskFull(
+            self._disk_full_warning = DiskFull(
                 f"the disk that holds {self._directory} is nearly full. Free some space, or the node will stop "
                 f"({error})",
                 directory=str(self._directory),
             )
             now = time.monotonic()
-            if now - self._handed_over >= HAND_OVER_SECONDS and self._loop.run(lambda r: r.raft.hand_over()):
-                self._handed_over = now
+            if now - self._last_transfer >= TRANSFER_INTERVAL_SECONDS and self._loop.run(lambda r: r.raft.hand_over()):
+                self._last_transfer = now
 
     def check_snapshot(self) -> None:
         """Verify the snapshot that the log starts from. Raises DamagedLog."""
@@ -138,7 +138,7 @@ def snapshot_damaged(directory: str | Path, error: Exception) -> DamagedLog:
 def _inode(path: Path) -> tuple[int, int] | None:
     """Return the device and inode of ``path``, or None if it does not exist. Raises OSError otherwise."""
     try:
-        found = os.stat(path)
+        info = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    return found.st_dev, found.st_ino
+    return info.st_dev, info.st_ino
