@@ -25,31 +25,31 @@ from rayraft.ray.spec import NodeSpec, Vitals
 
 _SET_PARENT_DEATH_SIGNAL = 1
 VITALS_SECONDS = 10.0  # unchanged vitals are resent at this interval
-OTHER_CALLS = 8  # threads for admin calls
+ADMIN_THREADS = 8  # threads for admin calls
 
 
-class Instrument:
+class ForwardedMetric:
     """A metric that the host forwards to Ray."""
 
     def __init__(self, kind: str, rows: list[Any], name: str, text: str, tags: tuple[str, ...]) -> None:
-        self._what = kind, name, text, tags
+        self._definition = kind, name, text, tags
         self._rows = rows
 
     def set(self, value: float, tags: Mapping[str, str]) -> None:
-        self._rows.append((*self._what, value, tags))
+        self._rows.append((*self._definition, value, tags))
 
     inc = set
 
 
-class ThroughHost:
+class HostedRuntime:
     """The runtime of a hosted node, which forwards every request to the host."""
 
     def __init__(self, host: PipeEnd, address: str) -> None:
         self._host, self._address = host, address
         self._rows: list[Any] = []
-        self._sent: tuple[Vitals | None, float] = None, 0.0
-        self.gauge: Make = partial(Instrument, "gauge", self._rows)
-        self.counter: Make = partial(Instrument, "counter", self._rows)
+        self._last_vitals: tuple[Vitals | None, float] = None, 0.0
+        self.gauge: Make = partial(ForwardedMetric, "gauge", self._rows)
+        self.counter: Make = partial(ForwardedMetric, "counter", self._rows)
 
     def address(self) -> str:
         return self._address
@@ -62,21 +62,23 @@ class ThroughHost:
         relayed.add_done_callback(lambda done: on_end(done.exception() or done.result()))
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
-        found: Offer | None = self._host.call("relay", actor, "greet", node, offer).result(GREETING_TIMEOUT_SECONDS)
-        return found
+        peer_offer: Offer | None = self._host.call("relay", actor, "greet", node, offer).result(
+            GREETING_TIMEOUT_SECONDS
+        )
+        return peer_offer
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
-        found: Mapping[str, bool] = self._host.call("ended", group, nodes, processes).result()
-        return found
+        exited: Mapping[str, bool] = self._host.call("ended", group, nodes, processes).result()
+        return exited
 
     def reported(self) -> None:
         rows, self._rows[:] = self._rows[:], []
         self._host.notify("measure", rows)
 
     def report_vitals(self, vitals: Vitals | None) -> None:
-        sent, at = self._sent
+        sent, at = self._last_vitals
         if vitals != sent or time.monotonic() - at >= VITALS_SECONDS:
-            self._sent = vitals, time.monotonic()
+            self._last_vitals = vitals, time.monotonic()
             self._host.notify("vitals", vitals)
 
 
@@ -87,7 +89,7 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     node: Future[Node] = Future()
     pools = {
         kind: ThreadPoolExecutor(threads, f"rayraft-{kind}")  # threads start on demand
-        for kind, threads in {**concurrency_groups(links=False), "": OTHER_CALLS}.items()
+        for kind, threads in {**concurrency_groups(links=False), "": ADMIN_THREADS}.items()
     }
 
     def serve(method: str) -> tuple[Executor, Callable[..., Any]]:
@@ -96,7 +98,7 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
 
     host = PipeEnd(pipe, serve)
     threading.Thread(target=_serve_until_closed, args=(host,), name="rayraft-host", daemon=True).start()
-    node.set_result(Node(spec, ThroughHost(host, address)))
+    node.set_result(Node(spec, HostedRuntime(host, address)))
     threading.Event().wait()
 
 

@@ -31,11 +31,11 @@ from rayraft.ray.wire import join
 from rayraft.versions import pickled_as
 
 log = logging.getLogger("rayraft")
-LONGEST_PATH = 60  # for the fork server's socket directory; a socket path is limited to 107 characters
-SHORT_LIFE, LONGEST_BACKOFF = 5.0, 30.0  # seconds; a short-lived process is restarted with backoff
-FRESH_SECONDS = 3 * VITALS_SECONDS  # how long reported vitals stay valid
-NO_FORK_SERVER = 255  # the exit code that `multiprocessing` reports if the fork server was killed
-END_SECONDS = 1.0  # time for this process to exit; Ray kills its children first, and they must not be restarted
+MAX_TEMP_PATH_LENGTH = 60  # for the fork server's socket directory; a socket path is limited to 107 characters
+MIN_UPTIME, MAX_BACKOFF = 5.0, 30.0  # seconds; a short-lived process is restarted with backoff
+VITALS_TTL_SECONDS = 3 * VITALS_SECONDS  # how long reported vitals stay valid
+FORK_SERVER_LOST_EXIT_CODE = 255  # the exit code that `multiprocessing` reports if the fork server was killed
+EXIT_GRACE_SECONDS = 1.0  # time for this process to exit; Ray kills its children first, and they must not be restarted
 RETRY_SECONDS = 1.0  # delay after a process fails to start
 STOP_SECONDS = 10.0  # time allowed for a node to close its disk
 
@@ -60,12 +60,12 @@ class Host:
         context.set_forkserver_preload(["rayraft.ray.process.hosting.preload"])
         if specs[0].niceness is not None:
             set_niceness(specs[0].niceness)
-        if len(tempfile.gettempdir()) > LONGEST_PATH:
+        if len(tempfile.gettempdir()) > MAX_TEMP_PATH_LENGTH:
             tempfile.tempdir = "/tmp"
         specs = [spec for spec in specs if not self._has_left(spec)]
         address, services = ray.util.get_node_ip_address(), RayServices()
         self._nodes = {(spec.group, spec.node_id): NodeProcess(spec, address, services) for spec in specs}
-        threading.Thread(target=_end_with_main_thread, name="rayraft-end", daemon=True).start()
+        threading.Thread(target=_exit_with_main_thread, name="rayraft-end", daemon=True).start()
 
     def _has_left(self, spec: NodeSpec) -> bool:
         """Return whether the node has a tombstone. Ray needs this method to restart hosts from earlier releases."""
@@ -73,10 +73,10 @@ class Host:
 
     async def call(self, group: str, node: NodeId, method: str, *arguments: Any) -> Any:
         """Call a method of `rayraft.ray.node.Node` on one of the hosted nodes."""
-        found = self._nodes.get((group, node))
-        if found is None:
+        process = self._nodes.get((group, node))
+        if process is None:
             raise NodeRemoved(f"node {node} of {group!r} has been stopped")
-        return await asyncio.wrap_future(found.pipe.call(method, *arguments))
+        return await asyncio.wrap_future(process.pipe.call(method, *arguments))
 
     async def nodes(self) -> dict[NodeKey, Vitals | None]:
         """Return the hosted nodes, each with its vitals if it reported them recently."""
@@ -84,18 +84,18 @@ class Host:
 
     async def renew(self, group: str, node: NodeId) -> None:
         """Kill the process of an unresponsive node so that it is restarted."""
-        if (found := self._nodes.get((group, node))) is not None:
-            found.kill()
+        if (process := self._nodes.get((group, node))) is not None:
+            process.kill()
 
     async def end(self, group: str, node: NodeId) -> int:
         """Stop a node permanently, and return the number of remaining nodes."""
-        if (found := self._nodes.pop((group, node), None)) is not None:
-            await asyncio.to_thread(write_tombstone, found.spec, self._name)  # first, in case this process dies
-            await asyncio.to_thread(found.end)
+        if (process := self._nodes.pop((group, node), None)) is not None:
+            await asyncio.to_thread(write_tombstone, process.spec, self._name)  # first, in case this process dies
+            await asyncio.to_thread(process.stop)
         return len(self._nodes)
 
 
-def _end_with_main_thread() -> None:
+def _exit_with_main_thread() -> None:
     """Exit this process and its nodes as soon as the main thread ends. Python would wait for other threads."""
     threading.main_thread().join()
     os._exit(1)
@@ -106,7 +106,7 @@ class NodeProcess:
 
     def __init__(self, spec: NodeSpec, address: str, services: RayServices) -> None:
         self.spec, self._address, self._services = spec, address, services
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._backoff = 0.0
         self.pipe = self._start()
         threading.Thread(target=self._run, name=f"rayraft-{spec.group}:{spec.node_id}", daemon=True).start()
@@ -114,7 +114,7 @@ class NodeProcess:
     def _start(self) -> PipeEnd:
         context = multiprocessing.get_context("forkserver")
         here, there = context.Pipe()
-        with _starting:
+        with _start_lock:
             process = context.Process(target=be_node, args=(there, self.spec, self._address), daemon=True)
             process.start()
             self._process = process
@@ -127,11 +127,11 @@ class NodeProcess:
         return (None, self._on_vitals) if method == "vitals" else self._services.serve(method)
 
     def _on_vitals(self, vitals: Vitals | None) -> None:
-        self._vitals, self._known_at = vitals, time.monotonic()
+        self._vitals, self._vitals_at = vitals, time.monotonic()
 
     @property
     def vitals(self) -> Vitals | None:
-        return self._vitals if time.monotonic() - self._known_at < FRESH_SECONDS else None
+        return self._vitals if time.monotonic() - self._vitals_at < VITALS_TTL_SECONDS else None
 
     def _run(self) -> None:
         while True:
@@ -139,14 +139,14 @@ class NodeProcess:
             self.pipe.close()
             self._process.join()
             lived = time.monotonic() - self._started
-            self._backoff = 0.0 if lived > SHORT_LIFE else min(2 * self._backoff + 0.5, LONGEST_BACKOFF)
-            ending = self._process.exitcode == NO_FORK_SERVER
-            if self._over.wait(max(self._backoff, END_SECONDS) if ending else self._backoff):
+            self._backoff = 0.0 if lived > MIN_UPTIME else min(2 * self._backoff + 0.5, MAX_BACKOFF)
+            ending = self._process.exitcode == FORK_SERVER_LOST_EXIT_CODE
+            if self._stopped.wait(max(self._backoff, EXIT_GRACE_SECONDS) if ending else self._backoff):
                 return
             while not self._restart():
-                if self._over.wait(RETRY_SECONDS):
+                if self._stopped.wait(RETRY_SECONDS):
                     return
-            if self._over.is_set():  # stopped during the restart
+            if self._stopped.is_set():  # stopped during the restart
                 self.kill()
 
     def _restart(self) -> bool:
@@ -160,12 +160,12 @@ class NodeProcess:
     def kill(self) -> None:
         self._process.kill()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Let the node close its disk, then kill its process."""
-        self._over.set()
+        self._stopped.set()
         with contextlib.suppress(Exception):  # it is hung or has exited
             self.pipe.call("stop").result(STOP_SECONDS)
         self.kill()
 
 
-_starting = threading.Lock()  # `multiprocessing` starts one process at a time
+_start_lock = threading.Lock()  # `multiprocessing` starts one process at a time

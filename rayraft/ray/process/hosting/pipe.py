@@ -17,7 +17,7 @@ import cloudpickle
 from rayraft.errors import RayraftError
 
 Serve = Callable[[str], tuple[Executor | None, Callable[..., Any]]]
-_NO_ANSWER = -1
+_NO_REPLY = -1
 
 
 class PipeClosed(RayraftError):
@@ -39,24 +39,24 @@ class PipeEnd:
         """
         self._pipe = pipe
         self._serve = serve
-        self._numbers = itertools.count()
-        self._open: dict[int, Future[Any]] = {}
-        self._ended = False
+        self._call_ids = itertools.count()
+        self._pending: dict[int, Future[Any]] = {}
+        self._closed = False
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()  # None closes the pipe
         threading.Thread(target=self._write, name="rayraft-pipe", daemon=True).start()
 
     def call(self, method: str, *arguments: Any) -> Future[Any]:
         done: Future[Any] = Future()
-        number = next(self._numbers)
-        self._open[number] = done
+        number = next(self._call_ids)
+        self._pending[number] = done
         self._send((number, method, arguments))
-        if self._ended:
+        if self._closed:
             self._fail_all()
         return done
 
     def notify(self, method: str, *arguments: Any) -> None:
         """Send a call that gets no reply."""
-        self._send((_NO_ANSWER, method, arguments))
+        self._send((_NO_REPLY, method, arguments))
 
     def run(self) -> None:
         """Dispatch incoming calls and replies until the other process exits."""
@@ -64,47 +64,47 @@ class PipeEnd:
             while True:
                 number, method, content = cloudpickle.loads(self._pipe.recv_bytes())
                 if method is None:
-                    self._on_answer(number, *content)
+                    self._on_reply(number, *content)
                 else:
                     threads, function = self._serve(method)
                     if threads is None:
-                        self._answer(number, function, content)
+                        self._run_and_reply(number, function, content)
                     else:
-                        threads.submit(self._answer, number, function, content)
-        self._ended = True
+                        threads.submit(self._run_and_reply, number, function, content)
+        self._closed = True
         self._fail_all()
 
     def close(self) -> None:
         self._outbox.put(None)
 
-    def _on_answer(self, number: int, result: Any, error: BaseException | None) -> None:
-        done = self._open.pop(number)
+    def _on_reply(self, number: int, result: Any, error: BaseException | None) -> None:
+        done = self._pending.pop(number)
         if error is None:
             done.set_result(result)
         else:
             done.set_exception(error)
 
-    def _answer(self, number: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    def _run_and_reply(self, number: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         answer: tuple[Any, Exception | None]
         try:
             answer = function(*arguments), None
         except Exception as error:
             answer = None, error
-        if number == _NO_ANSWER:
+        if number == _NO_REPLY:
             return
         if isinstance(answer[0], Future):
-            answer[0].add_done_callback(partial(self._answer_with, number))
+            answer[0].add_done_callback(partial(self._reply_from_future, number))
             return
         try:
             self._send((number, None, answer))
         except Exception as error:  # the reply cannot be pickled
             self._send((number, None, (None, RayraftError(f"{answer[1] or answer[0]!r} ({error})"))))
 
-    def _answer_with(self, number: int, done: Future[Any]) -> None:
-        self._answer(number, done.result, ())
+    def _reply_from_future(self, number: int, done: Future[Any]) -> None:
+        self._run_and_reply(number, done.result, ())
 
     def _send(self, message: Any) -> None:
-        if not self._ended:
+        if not self._closed:
             self._outbox.put(cloudpickle.dumps(message))
 
     def _write(self) -> None:
@@ -114,7 +114,7 @@ class PipeEnd:
         self._pipe.close()
 
     def _fail_all(self) -> None:
-        while self._open:
+        while self._pending:
             with contextlib.suppress(KeyError):  # another thread is also failing the calls
-                _, done = self._open.popitem()
+                _, done = self._pending.popitem()
                 done.set_exception(PipeClosed("the node's process has exited and is being restarted"))

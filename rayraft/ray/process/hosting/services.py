@@ -33,7 +33,7 @@ class RayServices:
             "find": (ThreadPoolExecutor(THREADS, "rayraft-lookups"), self._find),  # blocks if the Ray head is down
             "ended": (ThreadPoolExecutor(THREADS, "rayraft-ends"), query_process_exits),
             "relay": (None, self._relay),
-            "measure": (None, self._measure),
+            "measure": (None, self._export_metrics),
         }
 
     def serve(self, method: str) -> tuple[Executor | None, Callable[..., Any]]:
@@ -56,7 +56,7 @@ class RayServices:
         PendingCall(getattr(self._handles[token.key], method).remote(*arguments), on_end).detach()
         return done
 
-    def _measure(self, rows: Iterable[tuple[str, str, str, tuple[str, ...], float, Mapping[str, str]]]) -> None:
+    def _export_metrics(self, rows: Iterable[tuple[str, str, str, tuple[str, ...], float, Mapping[str, str]]]) -> None:
         for kind, name, text, keys, value, tags in rows:
             metric = self._metrics.get(name)
             if metric is None:  # two threads may race here; Ray treats both objects as one metric
