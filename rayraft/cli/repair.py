@@ -13,7 +13,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.ray.leases import refuse_if_leased
 from rayraft.ray.operate.repairing import retry_command, skip_command, stuck_command
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import find_one
+from rayraft.ray.spread.cluster import find_only_group
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.recovery import plan_recovery
 from rayraft.storage.recovery import recover as run_recovery
@@ -27,7 +27,7 @@ def retry(name: Group, address: Address = None) -> None:
     fixing the cause of the crash, such as a library or a machine. To fix your class, use `rayraft upgrade`.
     """
     with ray_session(address, local=False):
-        stuck = retry_command(find_one(name))
+        stuck = retry_command(find_only_group(name))
     typer.echo(f"{name} applied {stuck.command} and is available again")
 
 
@@ -61,7 +61,7 @@ def skip(
     permanent: the command has no effect on any node, and its caller gets an error saying so. Asks for confirmation.
     """
     with ray_session(address, local=False):
-        cluster = find_one(name)
+        cluster = find_only_group(name)
         stuck = stuck_command(cluster.reports())
         if stuck is not None and not yes:
             typer.echo(f"{stuck.command} will be skipped permanently on every node.")

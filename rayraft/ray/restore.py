@@ -23,7 +23,7 @@ from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.spread.backups import backup_files, only_one_shard, verify_complete
+from rayraft.ray.spread.backups import backup_files, single_shard_error, verify_complete
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.ray.starting import start_object
 from rayraft.ray.startup.options import check_arguments
@@ -106,7 +106,7 @@ def _require_all_keys(cluster: Cluster, path: Path, header: BackupHeader) -> Non
     part, _ = _gather_or_raise(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]
     if part and len(stored(part.get("table", b""), part["of"]).joined) > 1:
         cluster.shutdown()
-        raise DamagedBackup(f"{only_one_shard(path, header)}, after emptying the new group's directories")
+        raise DamagedBackup(f"{single_shard_error(path, header)}, after emptying the new group's directories")
 
 
 def _class_from_backup(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:

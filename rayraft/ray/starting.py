@@ -25,7 +25,7 @@ from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
-from rayraft.ray.spread.cluster import check_routes, handle_of_all, lead_apart
+from rayraft.ray.spread.cluster import check_routes, distribute_leaders, make_sharded_handle
 from rayraft.ray.startup.attach import attach, reconcile_code
 from rayraft.ray.startup.launch import Launch, abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions, check_arguments
@@ -210,7 +210,7 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
             )
         groups = {number: handle.cluster for number, handle in sorted(started.items())}
         new = {number: group.found.places for number, group in groups.items() if group.found.origin is Origin.NEW}
-        lead_apart(groups, new)
+        distribute_leaders(groups, new)
     except BaseException:
         for handle in started.values():
             if handle.cluster.found.origin is not Origin.RUNNING:
@@ -220,6 +220,6 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
         raise
     finally:
         abort_launches(launches.values())
-    handle = handle_of_all(name, [started[number] for number in range(len(table.joined))], routes, table)
+    handle = make_sharded_handle(name, [started[number] for number in range(len(table.joined))], routes, table)
     handle.cluster.found = {number: group.found for number, group in groups.items()}
     return handle

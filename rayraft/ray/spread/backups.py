@@ -14,7 +14,7 @@ from rayraft.storage.backup import BackupHeader, verify_backup
 from rayraft.storage.files import TEMPORARY, sync_directory
 from rayraft.storage.space import disk_errors
 
-_BACKUP = re.compile(rf"{SHARD_DIRECTORY}\d+-of-(\d{{1,4}})\.backup")
+_BACKUP_NAME = re.compile(rf"{SHARD_DIRECTORY}\d+-of-(\d{{1,4}})\.backup")
 
 
 def backup_files(directory: Path, groups: int = 0) -> list[Path]:
@@ -24,11 +24,13 @@ def backup_files(directory: Path, groups: int = 0) -> list[Path]:
     """
     if groups:
         return [directory / f"{SHARD_DIRECTORY}{number}-of-{groups}.backup" for number in range(groups)]
-    there = {match[1] for file in directory.iterdir() if (match := _BACKUP.fullmatch(file.name))}
-    if len(there) != 1:
-        found = f"backups of {' and '.join(sorted(there))} shards" if there else "no backup"
-        raise DamagedBackup(f"{directory} contains {found}, but it must contain exactly one backup of a sharded object")
-    files = backup_files(directory, int(there.pop()))
+    counts = {match[1] for file in directory.iterdir() if (match := _BACKUP_NAME.fullmatch(file.name))}
+    if len(counts) != 1:
+        contents = f"backups of {' and '.join(sorted(counts))} shards" if counts else "no backup"
+        raise DamagedBackup(
+            f"{directory} contains {contents}, but it must contain exactly one backup of a sharded object"
+        )
+    files = backup_files(directory, int(counts.pop()))
     if missing := [file.name for file in files if not file.exists()]:
         raise DamagedBackup(f"{directory} is an incomplete backup: {', '.join(missing)} is missing")
     return files
@@ -40,9 +42,9 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
     Raises DamagedBackup, including when the names and headers show that the set is incomplete or mixed.
     """
     if not path.is_dir():
-        header, named = verify_backup(path), _BACKUP.fullmatch(path.name)
+        header, named = verify_backup(path), _BACKUP_NAME.fullmatch(path.name)
         if is_shard(header.group) and (shard_number_of(header.group) or (named and int(named[1]) > 1)):
-            raise only_one_shard(path, header)
+            raise single_shard_error(path, header)
         return {path: header}
     headers = {file: verify_backup(file) for file in backup_files(path)}
     whole = object_name_of(next(iter(headers.values())).group)
@@ -57,9 +59,9 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
     return headers
 
 
-def only_one_shard(path: Path, header: BackupHeader) -> DamagedBackup:
+def single_shard_error(path: Path, header: BackupHeader) -> DamagedBackup:
     directory = (
-        f"its directory, {path.parent}" if _BACKUP.fullmatch(path.name) else ("the directory of a complete backup")
+        f"its directory, {path.parent}" if _BACKUP_NAME.fullmatch(path.name) else ("the directory of a complete backup")
     )
     return DamagedBackup(
         f"{path} holds only shard {shard_number_of(header.group)} of {object_name_of(header.group)!r}, so the keys of the other "
@@ -81,7 +83,7 @@ def replacing_backup(directory: Path, groups: int) -> Iterator[list[Path]]:
         files = backup_files(Path(staging.name), groups)
         yield files
         with disk_errors(directory):
-            for old in [file for file in directory.iterdir() if _BACKUP.fullmatch(file.name)]:
+            for old in [file for file in directory.iterdir() if _BACKUP_NAME.fullmatch(file.name)]:
                 old.unlink()
             sync_directory(directory)
             for file in files:

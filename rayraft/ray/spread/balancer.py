@@ -8,12 +8,12 @@ import time
 
 from rayraft.machine.routing_table import Table
 from rayraft.ray.placement import Place
-from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
+from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.supervision import Rules
 
-POLL_SECONDS, CALM_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
-INTERRUPTED_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
-EVEN_SECONDS = 60.0  # how long new machines must stay up before nodes move to them
+POLL_SECONDS, IDLE_POLL_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
+ABANDONED_AFTER_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
+REBALANCE_DELAY_SECONDS = 60.0  # how long new machines must stay up before nodes move to them
 
 
 class Balancer:
@@ -27,9 +27,9 @@ class Balancer:
         """``name`` is the name of the sharded object."""
         self._name, self._rules = name, rules
         self._stopped = threading.Event()
-        self._table = (-1, 0.0)  # the routing table's version, and when it was first seen
-        self._known: frozenset[Place] = frozenset()  # the machines that the current placement accounts for
-        self._seen: tuple[frozenset[Place], float] = frozenset(), 0.0
+        self._table_seen = (-1, 0.0)  # the routing table's version, and when it was first seen
+        self._balanced_machines: frozenset[Place] = frozenset()  # the machines that the current placement accounts for
+        self._machines_seen: tuple[frozenset[Place], float] = frozenset(), 0.0
         threading.Thread(target=self._main, name="rayraft-balancer", daemon=True).start()
 
     def stop(self) -> None:
@@ -42,7 +42,7 @@ class Balancer:
             pause = POLL_SECONDS
             with contextlib.suppress(Exception):  # a shard or the Ray head is unavailable; retry
                 if self.reconcile(time.monotonic()):
-                    pause = CALM_SECONDS
+                    pause = IDLE_POLL_SECONDS
 
     def reconcile(self, now: float) -> bool:
         """Run one pass. Return True if nothing is left to do, so the next pass can wait."""
@@ -52,19 +52,19 @@ class Balancer:
             if self._is_abandoned(table, now):
                 cluster.reshard(table.groups)
             return False
-        end_empty_groups(self._name)
+        shut_down_empty_shards(self._name)
         machines = frozenset(cluster.machines())
-        if machines != self._seen[0]:
-            self._seen = machines, now
-        elif not self._known or machines <= self._known:
-            self._known = machines
-        elif self._rules.replace_after is not None and now - self._seen[1] >= EVEN_SECONDS:
+        if machines != self._machines_seen[0]:
+            self._machines_seen = machines, now
+        elif not self._balanced_machines or machines <= self._balanced_machines:
+            self._balanced_machines = machines
+        elif self._rules.replace_after is not None and now - self._machines_seen[1] >= REBALANCE_DELAY_SECONDS:
             cluster.rebalance()
-            self._known = machines
-        return machines == self._known and len(table.joined) == table.groups
+            self._balanced_machines = machines
+        return machines == self._balanced_machines and len(table.joined) == table.groups
 
     def _is_abandoned(self, table: Table, now: float) -> bool:
         """Return whether an unfinished resharding has stopped making progress."""
-        if table.version != self._table[0]:
-            self._table = table.version, now
-        return now - self._table[1] >= INTERRUPTED_SECONDS
+        if table.version != self._table_seen[0]:
+            self._table_seen = table.version, now
+        return now - self._table_seen[1] >= ABANDONED_AFTER_SECONDS

@@ -53,18 +53,18 @@ def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
     return [shard_name(name, number) for number in shards_in(running, name)] or [name]
 
 
-def find_one(name: str) -> Cluster:
+def find_only_group(name: str) -> Cluster:
     """Return the only group of the object ``name``. Raises NoSuchGroup if it has none or several."""
     groups = groups_of(name)
     return find_cluster(groups[0] if len(groups) == 1 else name)
 
 
-def check_number(shards: object) -> None:
+def check_shard_count(shards: object) -> None:
     if not isinstance(shards, int) or not 1 <= shards <= MAX_SHARDS:
         raise BadConfiguration(f"shards must be an integer from 1 to {MAX_SHARDS}, not {shards!r}")
 
 
-def end_empty_groups(name: str) -> None:
+def shut_down_empty_shards(name: str) -> None:
     """Shut down surplus shards that hold no keys and have no connected clients.
 
     A connected client may have a command in flight. Its next call tells it that the keys have moved.
@@ -82,7 +82,7 @@ def end_empty_groups(name: str) -> None:
 
 def check_routes(cls: type, shards: int) -> dict[str, Route]:
     """Return the route of each method. Raises BadConfiguration if the class cannot be sharded."""
-    check_number(shards)
+    check_shard_count(shards)
     marks = marked_methods(cls)
     routes = {name: route_of(mark) for name, mark in marks.items()}
     if missing := sorted(name for name, route in routes.items() if route is None):
@@ -94,7 +94,7 @@ def check_routes(cls: type, shards: int) -> dict[str, Route]:
     return {name: route for name, route in routes.items() if route is not None}
 
 
-def lead_apart(
+def distribute_leaders(
     groups: Mapping[int, Cluster], homes: Mapping[int, Mapping[NodeId, Place]], timeout_s: float = 30.0
 ) -> None:
     """Place the leaders of the shards in ``homes`` on different machines where possible."""
@@ -102,7 +102,7 @@ def lead_apart(
     map_concurrently(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
 
 
-def _homes(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
+def _voter_locations(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
     """Return the machine of each voter in each shard."""
     homes = {}
     for number, group in groups.items():
@@ -112,7 +112,9 @@ def _homes(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
     return homes
 
 
-def handle_of_all(name: str, handles: Sequence[Handle], routes: Mapping[str, Route], table: Table) -> ShardedHandle:
+def make_sharded_handle(
+    name: str, handles: Sequence[Handle], routes: Mapping[str, Route], table: Table
+) -> ShardedHandle:
     """Combine the handles of the shards into a handle to the sharded object."""
     group = handles[0]._group
     spread = ShardedObject(name, group.commands, group.queries, routes, ShardedCluster, _connect_group, group.sealed)
@@ -128,11 +130,11 @@ def _connect_group(spread: ShardedObject, number: int, config: ClientConfig, sha
     return Handle(passed.access(), passed)
 
 
-def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
+def _fetch_routing_table(name: str, initial_shards: int, timeout_s: float) -> Table:
     """Fetch the routing table from the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
     client = new_client(GroupActors(shard_name(name, 0)))
     try:
-        return stored(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), founded)
+        return stored(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), initial_shards)
     finally:
         client.end_session_and_close()
 
@@ -142,7 +144,7 @@ def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> Sharde
     cluster = ShardedCluster(name)
     groups, routes = cluster.groups, cluster.routes()
     handles = map_concurrently(lambda group: group.handle(config, timeout_s), groups.values())
-    return handle_of_all(name, handles, routes, cluster.table())
+    return make_sharded_handle(name, handles, routes, cluster.table())
 
 
 @pickled_as("rayraft.ray.sharding")
@@ -168,7 +170,7 @@ class ShardedCluster:
                 table, founded, routes = max(tables, key=lambda found: found[0].version)
                 if len(table.joined) != len(running):  # all nodes may be stale, as during log replay
                     with contextlib.suppress(RayraftError):
-                        table = _leaders_table(self.name, founded, 5.0)
+                        table = _fetch_routing_table(self.name, founded, 5.0)
                 return table, founded, routes
         raise NoQuorum(f"no node of {self.name!r} is responding")
 
@@ -177,8 +179,8 @@ class ShardedCluster:
         return self._parts[0]
 
     def routes(self) -> dict[str, Route]:
-        found: dict[str, Route] = cloudpickle.loads(self._parts[2])
-        return found
+        routes: dict[str, Route] = cloudpickle.loads(self._parts[2])
+        return routes
 
     @property
     def numbers(self) -> range:
@@ -218,21 +220,21 @@ class ShardedCluster:
     def __iter__(self) -> Iterator[Cluster]:
         return iter(self.groups.values())
 
-    def _each(self, work: Callable[[Cluster], T]) -> dict[int, T]:
+    def _map_shards(self, work: Callable[[Cluster], T]) -> dict[int, T]:
         groups = self.groups
         return dict(zip(groups, map_concurrently(work, groups.values()), strict=True))
 
     def status(self, timeout_s: float = 5.0) -> dict[int, dict[NodeId, NodeReport | Exception]]:
         """Return each node's report by shard, or the error if it did not respond within ``timeout_s`` seconds."""
-        return self._each(lambda group: group.status(timeout_s))
+        return self._map_shards(lambda group: group.status(timeout_s))
 
     def leader(self, timeout_s: float = 30.0) -> dict[int, NodeId]:
         """Wait until every shard has a serving leader, and return the leaders. Raises NoQuorum."""
-        return self._each(lambda group: group.leader(timeout_s))
+        return self._map_shards(lambda group: group.leader(timeout_s))
 
     def scale(self, nodes: int, *, timeout_s: float = 600.0) -> None:
         """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
-        self._each(lambda group: group.scale(nodes, timeout_s=timeout_s))
+        self._map_shards(lambda group: group.scale(nodes, timeout_s=timeout_s))
 
     def reshard(self, shards: int, *, timeout_s: float = 3600.0, on_progress: OnProgress = lambda table: None) -> None:
         """Change the number of shards without downtime. New shards are started, and empty ones are shut down.
@@ -243,18 +245,18 @@ class ShardedCluster:
         Raises BadConfiguration if the class does not declare which attributes are partitioned by key
         (`rayraft.by_key`), NoQuorum, NotEnoughMachines, or WrongVersion if nodes still run an older version of rayraft.
         """
-        check_number(shards)
+        check_shard_count(shards)
         self.refresh()
         with deadline(timeout_s):
             reshard(self.name, self._parts[1], shards, on_progress)
             self.refresh()
             follow_all(self.name)
-            self._lead_apart()
-        end_empty_groups(self.name)
+            self._distribute_leaders()
+        shut_down_empty_shards(self.name)
 
     def take_snapshot(self, timeout_s: float = 600.0) -> dict[int, dict[NodeId, str]]:
         """Make every node take a snapshot and compact its log. Return each shard's unfinished nodes, with reasons."""
-        return self._each(lambda group: group.take_snapshot(timeout_s))
+        return self._map_shards(lambda group: group.take_snapshot(timeout_s))
 
     @sets_deadline
     def rebalance(self, *, timeout_s: float = 3600.0) -> int:
@@ -264,7 +266,7 @@ class ShardedCluster:
         `Cluster.replace_node`.
         """
         groups = self.groups
-        homes, spec = _homes(groups), self._spec()
+        homes, spec = _voter_locations(groups), self._spec()
         allowed = eligible_machines(up := alive_machines(spec.placement.label), spec.placement)
         usable = survey(spec.data_dir, allowed, seconds_left(SURVEY_SECONDS)).machines
         targets = [
@@ -273,12 +275,12 @@ class ShardedCluster:
         moves = list(rebalancing_moves(homes, targets, {machine.place: machine.zone for machine in up if machine.zone}))
         for number, node, place in moves:
             groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
-        self._lead_apart()
+        self._distribute_leaders()
         return len(moves)
 
-    def _lead_apart(self) -> None:
+    def _distribute_leaders(self) -> None:
         groups = self.groups
-        lead_apart(groups, _homes(groups), seconds_left())
+        distribute_leaders(groups, _voter_locations(groups), seconds_left())
 
     def machines(self) -> list[Place]:
         """Return the live machines that the placement allows. Raises NoQuorum."""
@@ -332,7 +334,9 @@ class ShardedCluster:
                 f"keys of {self.name!r} are moving between shards. Take the backup after resharding finishes"
             )
         with replacing_backup(Path(path).expanduser(), len(self.numbers)) as files:
-            headers = self._each(lambda group: group.backup(files[shard_number_of(group.name)], timeout_s=timeout_s))
+            headers = self._map_shards(
+                lambda group: group.backup(files[shard_number_of(group.name)], timeout_s=timeout_s)
+            )
             if self._newest_table().version != before.version:
                 raise BadConfiguration(
                     f"keys of {self.name!r} moved between shards during the backup. Take the backup again"
@@ -341,7 +345,7 @@ class ShardedCluster:
 
     def _newest_table(self) -> Table:
         self.refresh()
-        return _leaders_table(self.name, self._parts[1], DEFAULT_TIMEOUT_S)
+        return _fetch_routing_table(self.name, self._parts[1], DEFAULT_TIMEOUT_S)
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it."""

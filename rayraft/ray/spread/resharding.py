@@ -26,11 +26,11 @@ from rayraft.ray.startup.options import StartOptions
 from rayraft.spread.resharding import OnProgress, Order, Pause, Start, stored
 from rayraft.spread.resharding import reshard as steps_of_resharding
 
-ORDER_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
-ATTEMPTS = 5  # attempts to start new shards
+REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
+MAX_START_ATTEMPTS = 5  # attempts to start new shards
 
 
-def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> None:
+def reshard(name: str, initial_shards: int, groups: int, on_progress: OnProgress) -> None:
     """Send the resharding requests (`rayraft.spread.resharding`) to the shards of ``name``, and start new shards.
 
     ``initial_shards`` is the number of shards at bootstrap. Several clients may reshard the same object concurrently,
@@ -38,46 +38,46 @@ def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> No
     """
     clients: dict[int, Client] = {}
 
-    def carry_out(step: Order | Start | Pause) -> Any:
-        if isinstance(step, Pause):
-            return time.sleep(step.seconds)
-        if isinstance(step, Start):
-            return _start(name, step.groups)
-        if step.group not in clients:
-            clients[step.group] = new_client(GroupActors(shard_name(name, step.group)))
-        call, timeout_s = encode_call(step.method, step.args, {}), seconds_left(ORDER_SECONDS)
-        return clients[step.group].command(call, timeout_s, waits=True).result(timeout_s)
+    def execute(operation: Order | Start | Pause) -> Any:
+        if isinstance(operation, Pause):
+            return time.sleep(operation.seconds)
+        if isinstance(operation, Start):
+            return _start_shards(name, operation.groups)
+        if operation.group not in clients:
+            clients[operation.group] = new_client(GroupActors(shard_name(name, operation.group)))
+        call, timeout_s = encode_call(operation.method, operation.args, {}), seconds_left(REQUEST_TIMEOUT_SECONDS)
+        return clients[operation.group].command(call, timeout_s, waits=True).result(timeout_s)
 
     try:
-        table = stored(carry_out(Order(0, ROUTING_TABLE, (-1, b""))), founded)
+        table = stored(execute(Order(0, ROUTING_TABLE, (-1, b""))), initial_shards)
         # Every shard must be running and every node must support the requests, or the replicas would diverge.
         for number in range(len(table.joined)):
             GroupActors(shard_name(name, number)).reports()  # raises WrongVersion
-        steps = steps_of_resharding(founded, groups, time.monotonic, on_progress)
+        operations = steps_of_resharding(initial_shards, groups, time.monotonic, on_progress)
         with contextlib.suppress(StopIteration):  # the plan is complete
-            step = next(steps)
+            operation = next(operations)
             while True:
                 try:
-                    answer = carry_out(step)
+                    answer = execute(operation)
                 except RayraftError as error:
-                    step = steps.throw(error)
+                    operation = operations.throw(error)
                 else:
-                    step = steps.send(answer)
+                    operation = operations.send(answer)
     finally:
         for client in clients.values():
             client.end_session_and_close()
 
 
-def _start(name: str, numbers: Iterable[int]) -> None:
+def _start_shards(name: str, numbers: Iterable[int]) -> None:
     """Start the shards that are not running, modeled on the first shard. Retry if a node fails meanwhile."""
-    for attempt in range(1, ATTEMPTS + 1):
+    for attempt in range(1, MAX_START_ATTEMPTS + 1):
         try:
             running = list_groups()
             if missing := [number for number in numbers if shard_name(name, number) not in running]:
                 _start_like_first(name, missing)
             return
         except NoQuorum:
-            if attempt == ATTEMPTS or expired():
+            if attempt == MAX_START_ATTEMPTS or expired():
                 raise
 
 
@@ -97,12 +97,12 @@ def _start_like_first(name: str, numbers: Iterable[int]) -> None:
     if not launches:
         raise NoQuorum(f"another client is starting {parts[0].name!r}. Reshard again")
 
-    def found(part: StartOptions) -> None:
+    def bootstrap(part: StartOptions) -> None:
         group = finish_launch(launches.pop(part.name))
         if packed and not newest_class_report(group.reports()).version:
             upgrade_to(group, packed, report.machine, without_absent=False)
 
     try:
-        map_concurrently(found, parts)
+        map_concurrently(bootstrap, parts)
     finally:
         abort_launches(launches.values())

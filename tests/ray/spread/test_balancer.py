@@ -9,7 +9,7 @@ import pytest
 from rayraft.machine.routing_table import Table
 from rayraft.ray.placement import Place
 from rayraft.ray.spread import balancer
-from rayraft.ray.spread.balancer import EVEN_SECONDS, INTERRUPTED_SECONDS, Balancer
+from rayraft.ray.spread.balancer import ABANDONED_AFTER_SECONDS, REBALANCE_DELAY_SECONDS, Balancer
 from rayraft.ray.supervision import Rules
 
 
@@ -38,7 +38,7 @@ class Whole:
 def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
     made = Whole()
     monkeypatch.setattr(balancer, "ShardedCluster", lambda name: made)
-    monkeypatch.setattr(balancer, "end_empty_groups", lambda name: None)
+    monkeypatch.setattr(balancer, "shut_down_empty_shards", lambda name: None)
     monkeypatch.setattr(balancer, "POLL_SECONDS", 1e6)  # the test looks
     return made
 
@@ -48,9 +48,9 @@ def test_a_resharding_that_stands_still_is_finished(whole: Whole) -> None:
     whole.now = whole.now.resized(3)
     keeper.reconcile(0.0)
     whole.now = whole.now.with_groups([0])  # somebody is at it
-    keeper.reconcile(INTERRUPTED_SECONDS)
+    keeper.reconcile(ABANDONED_AFTER_SECONDS)
     assert whole.done == []
-    keeper.reconcile(2 * INTERRUPTED_SECONDS)
+    keeper.reconcile(2 * ABANDONED_AFTER_SECONDS)
     assert whole.done == ["reshard 3"]
 
 
@@ -65,15 +65,17 @@ def test_nodes_move_when_machines_have_come_for_a_while(whole: Whole) -> None:
         return whole.done
 
     look(1.0)
-    assert look(2 * EVEN_SECONDS) == [], "an operator may have placed the nodes as they are"
+    assert look(2 * REBALANCE_DELAY_SECONDS) == [], "an operator may have placed the nodes as they are"
     whole.homes.append("m3")
     look(1.0)
-    assert look(EVEN_SECONDS / 2) == [], "the machine may go again"
-    assert look(EVEN_SECONDS) == ["rebalance"]
-    assert look(EVEN_SECONDS) == ["rebalance"]
+    assert look(REBALANCE_DELAY_SECONDS / 2) == [], "the machine may go again"
+    assert look(REBALANCE_DELAY_SECONDS) == ["rebalance"]
+    assert look(REBALANCE_DELAY_SECONDS) == ["rebalance"]
     whole.homes.remove("m1")
     look(1.0)
-    assert look(2 * EVEN_SECONDS) == ["rebalance"], "lost nodes are replaced by the supervisors of their groups"
+    assert look(2 * REBALANCE_DELAY_SECONDS) == ["rebalance"], (
+        "lost nodes are replaced by the supervisors of their groups"
+    )
 
 
 def test_nodes_stay_where_lost_ones_are_not_replaced_either(whole: Whole) -> None:
@@ -82,5 +84,5 @@ def test_nodes_stay_where_lost_ones_are_not_replaced_either(whole: Whole) -> Non
     keeper.reconcile(1.0)
     whole.homes.append("m3")
     keeper.reconcile(2.0)
-    keeper.reconcile(10 * EVEN_SECONDS)
+    keeper.reconcile(10 * REBALANCE_DELAY_SECONDS)
     assert whole.done == []

@@ -18,7 +18,7 @@ from rayraft import BadCall, BadConfiguration, KeyValue
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.operate import launch
 from rayraft.ray.spread import balancer
-from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
+from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
 from tests.ray.spread.test_sharding import Bank, options
 from tests.ray.support import wait_until
 from tests.spread.support import side_by_side
@@ -175,7 +175,7 @@ def test_the_supervisor_finishes_what_was_interrupted(options: dict[str, Any], m
     mover.wait()
     assert kv.increment(KEYS[0]) == 1
     wait_until(
-        lambda: ShardedCluster("spread").table().settled, 6 * balancer.INTERRUPTED_SECONDS, "that it is finished"
+        lambda: ShardedCluster("spread").table().settled, 6 * balancer.ABANDONED_AFTER_SECONDS, "that it is finished"
     )
     assert kv.count() == len(KEYS)
     assert Path(options["data_dir"], "shard-3").is_dir()
@@ -192,7 +192,7 @@ def test_nodes_that_replay_their_logs_hide_no_group_and_have_none_ended(
             kv.cluster.reshard(shards)
             with monkeypatch.context() as patch:
                 patch.setattr("rayraft.ray.spread.cluster.gather", lambda *_, old=old: {1: old})
-                end_empty_groups("replay")
+                shut_down_empty_shards("replay")
                 assert list(kv.cluster.groups) == list(range(shards))
     finally:
         kv.cluster.shutdown()
