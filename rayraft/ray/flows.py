@@ -35,7 +35,7 @@ from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.scheduling import colocation_options, is_misplaced
 from rayraft.ray.workflows.actors import create_actors, has_pools, pool_actors, serve_group
-from rayraft.ray.workflows.dispatching import Dispatching
+from rayraft.ray.workflows.dispatching import PoolReconciler
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve
 from rayraft.ray.workflows.tasks import block, externalize, launch
 
@@ -234,7 +234,7 @@ class FlowDispatcher:
         threading.Thread(target=serve_group, args=(group, self._serve), name="rayraft-dispatcher", daemon=True).start()
 
     def _serve(self, coordinator: Handle) -> None:
-        dispatching, next_maintenance, next_clock = Dispatching(coordinator, create_workers), 0.0, 0.0
+        dispatching, next_maintenance, next_clock = PoolReconciler(coordinator, create_workers), 0.0, 0.0
         while has_pools(coordinator):
             with contextlib.suppress(*TRANSIENT_ERRORS):
                 pools = coordinator.worker_pools()

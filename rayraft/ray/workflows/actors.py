@@ -17,15 +17,15 @@ from rayraft.ray.names import actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.actors import DETACHED_OPTIONS, actor_creation_lock
 from rayraft.ray.scheduling import colocation_options
 
-WORKERS = 2  # per pool, so that one can take over at once if the other dies
-AGAIN_SECONDS, GONE_SECONDS = 1.0, 180.0  # retry interval and total timeout for finding the group
+WORKERS_PER_POOL = 2  # per pool, so that one can take over at once if the other dies
+RETRY_SECONDS, MISSING_GROUP_TIMEOUT_SECONDS = 1.0, 180.0  # retry interval and total timeout for finding the group
 
 
 def pool_actors(group: str, pool: str, generation: int) -> list[str]:
     """Return the names of a pool's actors."""
     if pool == SHARED_POOL:
         return worker_names(group)
-    count = 1 if pool == DISPATCHER else WORKERS
+    count = 1 if pool == DISPATCHER else WORKERS_PER_POOL
     return [f"{group}:worker-{pool}-{generation}-{number}" for number in range(1, count + 1)]
 
 
@@ -60,12 +60,12 @@ def create_actors(
 def serve_group(group: str, serve: Callable[[Handle], None]) -> None:
     """Retry ``serve`` until it returns or the group has been missing for too long, then kill this actor."""
     misses = 0
-    while misses * AGAIN_SECONDS < GONE_SECONDS:
+    while misses * RETRY_SECONDS < MISSING_GROUP_TIMEOUT_SECONDS:
         try:
             coordinator, misses = connect(group), 0
             serve(coordinator)
             break
         except Exception as error:
             misses = misses + 1 if isinstance(error, NoSuchGroup) else 0
-        time.sleep(AGAIN_SECONDS)
+        time.sleep(RETRY_SECONDS)
     ray.kill(ray.get_runtime_context().current_actor, no_restart=True)

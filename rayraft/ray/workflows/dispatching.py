@@ -17,7 +17,7 @@ from rayraft.machine.coordination.pools import DISPATCHER
 from rayraft.ray.names import actor_names
 from rayraft.ray.workflows.actors import pool_actors
 from rayraft.ray.workflows.environment import (
-    create_in,
+    create_in_environment,
     discard_environment,
     find_environment,
     preserve,
@@ -27,20 +27,22 @@ from rayraft.ray.workflows.environment import (
 log = logging.getLogger("rayraft")
 CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, pool, generation and runtime_env
 
-LAUNCHERS = 4  # the number of pools whose workers are created concurrently
-ATTEMPTS, BACKOFF_SECONDS = 3, 2.0  # failed launches before the runs fail, and the initial backoff
+MAX_CONCURRENT_LAUNCHES = 4  # the number of pools whose workers are created concurrently
+MAX_ATTEMPTS, BACKOFF_SECONDS = 3, 2.0  # failed launches before the runs fail, and the initial backoff
 MAX_BACKOFF_SECONDS = 60.0
 ABANDONED_SECONDS = 10.0  # time for the client that opens a pool to create its workers
 NO_WORKERS = (
     "no worker can be started in the runtime environment of this run: {}. Call start() on rayraft.Flow(coordinator, "
     "name, function, ...) to resume it in the caller's environment, or fix the cause and call retry()"
 )
-LOST = "this Ray cluster does not have the environment or one of its packages"
-BROKEN = "Ray cannot set it up, or rayraft is not installed in it (see runtime_env_setup-*.log in Ray's logs)"
+ENVIRONMENT_LOST = "this Ray cluster does not have the environment or one of its packages"
+ENVIRONMENT_BROKEN = (
+    "Ray cannot set it up, or rayraft is not installed in it (see runtime_env_setup-*.log in Ray's logs)"
+)
 
 
 @dataclass(slots=True)
-class Launches:
+class LaunchAttempts:
     """The attempts to create a pool's workers since they were last all seen serving."""
 
     last: Future[None] | None = None
@@ -48,7 +50,7 @@ class Launches:
     not_before: float = 0.0
 
 
-class Dispatching:
+class PoolReconciler:
     """Reconciles the actors of a coordinator's worker pools with their runs.
 
     1. At most one launch per pool is in progress.
@@ -57,8 +59,8 @@ class Dispatching:
 
     def __init__(self, coordinator: Handle, create_workers: CreateWorkers) -> None:
         self._coordinator, self._group, self._create_workers = coordinator, coordinator.name, create_workers
-        self._launchers = ThreadPoolExecutor(LAUNCHERS, "rayraft-launcher")
-        self._launches: dict[str, Launches] = {}
+        self._launchers = ThreadPoolExecutor(MAX_CONCURRENT_LAUNCHES, "rayraft-launcher")
+        self._launches: dict[str, LaunchAttempts] = {}
 
     def reconcile(self, pools: Mapping[str, Mapping[str, int]]) -> None:
         """Launch or close pools according to a result of the ``worker_pools`` query."""
@@ -82,14 +84,14 @@ class Dispatching:
                 self._coordinator.close_pool(key, pool["generation"], ABANDONED_SECONDS)
 
     def _launch(self, key: str, *, has_actors: bool) -> None:
-        launches = self._launches.setdefault(key, Launches())
+        launches = self._launches.setdefault(key, LaunchAttempts())
         if time.monotonic() < launches.not_before or (launches.last and not launches.last.done()):
             return
         if launches.last and (error := launches.last.exception()):
             log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
         environment = find_environment(self._group, key)
-        if launches.count >= ATTEMPTS and not has_actors:
-            reason = NO_WORKERS.format(LOST if environment is None else BROKEN)
+        if launches.count >= MAX_ATTEMPTS and not has_actors:
+            reason = NO_WORKERS.format(ENVIRONMENT_LOST if environment is None else ENVIRONMENT_BROKEN)
             if self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason):
                 del self._launches[key]
                 return
@@ -100,7 +102,7 @@ class Dispatching:
         launches.count += 1
         if environment is not None:
             create = partial(self._create_workers, self._group, key, generation)
-            launches.last = self._launchers.submit(create_in, environment, create)
+            launches.last = self._launchers.submit(create_in_environment, environment, create)
 
     def maintain_environments(self) -> None:
         """Renew the pins of the environments that runs still need, and discard the others."""

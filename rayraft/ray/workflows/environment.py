@@ -26,7 +26,7 @@ from ray.job_config import JobConfig
 
 log = logging.getLogger("rayraft")
 
-STORE: Final = "rayraft-environments"  # a namespace in Ray's key-value store
+KV_NAMESPACE: Final = "rayraft-environments"  # a namespace in Ray's key-value store
 PIN_SECONDS: Final = 900  # how long Ray keeps a package that no job or actor refers to
 HASH_ROUNDS: Final = 20_000  # the key is stored on disk, and must not make a secret easy to guess
 LAUNCH_SECONDS: Final = 120.0
@@ -34,7 +34,7 @@ ROOT: Final = os.sep  # the launcher's working directory, which Ray adds to the 
 SETUP_FUNCTION: Final = "ray_runtime_env_func::"  # marks a setup hook that Ray deletes together with its job
 SESSION_DIRECTORY: Final = re.compile(rb'(?<=")[^"]*/runtime_resources/')  # differs between Ray clusters
 # These make `ray.init` add to the runtime environment.
-INHERITED: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK", "RAY_NAMESPACE")
+INHERITED_VARIABLES: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK", "RAY_NAMESPACE")
 
 
 @dataclass(frozen=True, repr=False)
@@ -48,7 +48,7 @@ class Environment:
     @classmethod
     def current(cls) -> Environment:
         context = ray.get_runtime_context()
-        return cls(dict(context.runtime_env), _driver_import_path(), _named(context.namespace))
+        return cls(dict(context.runtime_env), _driver_import_path(), _explicit_namespace(context.namespace))
 
     def serialize(self) -> bytes:
         return json.dumps(asdict(self), sort_keys=True).encode()
@@ -73,7 +73,7 @@ def _hash(serialized: bytes, group: str) -> str:
     return hashlib.pbkdf2_hmac("sha256", serialized, f"rayraft/{group}".encode(), HASH_ROUNDS, 8).hex()
 
 
-def _named(namespace: str) -> str | None:
+def _explicit_namespace(namespace: str) -> str | None:
     try:
         uuid.UUID(namespace)
     except ValueError:
@@ -105,7 +105,7 @@ def preserve(group: str, pool: str, environment: Environment) -> bool:
     try:
         for uri in environment.packages:
             _store()._pin_runtime_env_uri(uri, expiration_s=PIN_SECONDS)
-        _store()._internal_kv_put(f"{group}:{pool}".encode(), environment.serialize(), namespace=STORE)
+        _store()._internal_kv_put(f"{group}:{pool}".encode(), environment.serialize(), namespace=KV_NAMESPACE)
     except Exception as error:
         log.debug("cannot preserve a runtime environment: %s", type(error).__name__)
         return False
@@ -118,29 +118,29 @@ def find_environment(group: str, pool: str) -> Environment | None:
     A failure to reach the Ray head is raised, because it does not mean that the environment is lost.
     """
     try:
-        data = _store()._internal_kv_get(f"{group}:{pool}".encode(), namespace=STORE)
-        found = Environment(**json.loads(data)) if data else None
-        return found if found and all(map(_store()._internal_kv_exists, found.packages)) else None
+        data = _store()._internal_kv_get(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
+        environment = Environment(**json.loads(data)) if data else None
+        return environment if environment and all(map(_store()._internal_kv_exists, environment.packages)) else None
     except (ImportError, AttributeError, TypeError):
         return None
 
 
 def preserved_pools(group: str) -> set[str]:
     try:
-        keys = _store()._internal_kv_list(f"{group}:".encode(), namespace=STORE)
+        keys = _store()._internal_kv_list(f"{group}:".encode(), namespace=KV_NAMESPACE)
     except (ImportError, AttributeError, TypeError):
         return set()
     return {key.decode().rpartition(":")[2] for key in keys}
 
 
 def discard_environment(group: str, pool: str) -> None:
-    _store()._internal_kv_del(f"{group}:{pool}".encode(), namespace=STORE)
+    _store()._internal_kv_del(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
 
 
 # --- recreating -------------------------------------------------------------------------------------------------------
 
 
-def create_in(environment: Environment, create: Callable[[dict[str, Any]], None]) -> None:
+def create_in_environment(environment: Environment, create: Callable[[dict[str, Any]], None]) -> None:
     """Call ``create(runtime_env)`` such that the detached actors it creates get exactly this environment.
 
     Ray merges an actor's environment into its creator's and cannot remove anything. Unless this process already has the
@@ -149,13 +149,13 @@ def create_in(environment: Environment, create: Callable[[dict[str, Any]], None]
     if environment == Environment.current():
         create({})
         return
-    variables = {name: value for name, value in os.environ.items() if name not in INHERITED}
+    variables = {name: value for name, value in os.environ.items() if name not in INHERITED_VARIABLES}
     variables |= {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
-    order = pickle.dumps((ray.get_runtime_context().gcs_address, environment, create))
+    payload = pickle.dumps((ray.get_runtime_context().gcs_address, environment, create))
     command = [sys.executable, "-c", f"import {__name__} as module; module.launcher_main()"]
     try:  # discard the output, because Ray's errors quote the environment
         subprocess.run(
-            command, input=order, env=variables, cwd=ROOT, capture_output=True, timeout=LAUNCH_SECONDS, check=True
+            command, input=payload, env=variables, cwd=ROOT, capture_output=True, timeout=LAUNCH_SECONDS, check=True
         )
     except subprocess.SubprocessError as error:
         raise ChildProcessError(f"the Ray job that creates workflow workers failed: {error}") from None

@@ -27,7 +27,7 @@ from rayraft.coordination.replay.code import Modules
 from rayraft.coordination.replay.remote import Boxed, RemoteCall, attempt_here, perform, timed_out
 from rayraft.errors import FlowStopped
 
-SHARED_BYTES: Final = 100 << 10  # a function or array this large is put in the object store once
+OBJECT_STORE_THRESHOLD: Final = 100 << 10  # a function or array this large is put in the object store once
 KILL_SECONDS: Final = 2.0  # time for a step to unwind after its timeout, before its process exits
 POLL_SECONDS: Final = 0.05
 _in_flight: dict[Any, None] = {}  # the tasks that this process has launched
@@ -38,7 +38,12 @@ def externalize(value: Any, is_argument: bool) -> Any:
     cls = type(value)
     if isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):
         return [value]
-    is_array = is_argument and cls.__name__ == "ndarray" and value.nbytes >= SHARED_BYTES and not value.dtype.hasobject
+    is_array = (
+        is_argument
+        and cls.__name__ == "ndarray"
+        and value.nbytes >= OBJECT_STORE_THRESHOLD
+        and not value.dtype.hasobject
+    )
     custom = getattr(ray.cloudpickle.CloudPickler, "dispatch", ())  # filled by ray.util.register_serializer
     if is_array or (cls in custom and cls not in cloudpickle.Pickler.dispatch_table and cls.__module__ != "builtins"):
         return ray.put([value])
@@ -50,8 +55,8 @@ def _put(value: Any, job: str) -> Any:
     return ray.put(value)
 
 
-def _shared(value: Any, size: int) -> Any:
-    return value if size < SHARED_BYTES else _put(value, ray.get_runtime_context().get_job_id())
+def _put_if_large(value: Any, size: int) -> Any:
+    return value if size < OBJECT_STORE_THRESHOLD else _put(value, ray.get_runtime_context().get_job_id())
 
 
 @lru_cache(maxsize=1024)
@@ -72,7 +77,10 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
     max_calls = options.pop("max_calls", 1 if options.get("num_gpus") else None)  # like Ray, to free the GPU
     boxed = [at for at, each in enumerate(call.externals) if type(each) is Boxed]
     externals = [each.reference if type(each) is Boxed else each for each in call.externals]
-    function, modules = _shared(call.function, len(call.function)), _shared(code.hosted, len(code.hosted.sources))
+    function, modules = (
+        _put_if_large(call.function, len(call.function)),
+        _put_if_large(code.hosted, len(code.hosted.sources)),
+    )
     try:
         remote = _task(step.name, max_calls)
         about = this, function, call.arguments, modules, step.spill_dir, step.timeout, boxed
@@ -121,7 +129,7 @@ def _is_task() -> bool:
 # --- inside the task --------------------------------------------------------------------------------------------------
 
 
-class _Expired(BaseException):
+class _StepTimeout(BaseException):
     """Interrupts a step at its timeout, bypassing any ``except Exception``."""
 
 
@@ -153,7 +161,7 @@ def _attempt(timeout: float | None, function: Any, args: Any, kwargs: Any, this:
         return attempt()
 
     def expire(*_: object) -> None:
-        raise _Expired
+        raise _StepTimeout
 
     killer = threading.Timer(timeout + KILL_SECONDS, _exit)
     handler = signal.signal(signal.SIGALRM, expire)
@@ -162,13 +170,13 @@ def _attempt(timeout: float | None, function: Any, args: Any, kwargs: Any, this:
         signal.setitimer(signal.ITIMER_REAL, timeout)
         outcome = attempt()
         signal.setitimer(signal.ITIMER_REAL, 0)
-    except _Expired as error:
+    except _StepTimeout as error:
         outcome = Outcome(error=error)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, handler)
         killer.cancel()
-    return Outcome(error=timed_out(this, timeout)) if isinstance(outcome.error, _Expired) else outcome
+    return Outcome(error=timed_out(this, timeout)) if isinstance(outcome.error, _StepTimeout) else outcome
 
 
 def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Outcome:
