@@ -34,9 +34,9 @@ from rayraft.ray.process.runtime import RayRuntime, Runtime
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
-from rayraft.replica.forked import POLL_EVERY, Copy, CopyFailed, OutOfHeadroom, fork, fork_fits
+from rayraft.replica.forked import POLL_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork, fork_fits
 from rayraft.replica.headroom import headroom, megabytes, memo_bytes, state_bytes
-from rayraft.replica.pausing import Reader
+from rayraft.replica.pausing import StateReaderThread
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.journal import read_events
 
@@ -45,7 +45,7 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 WATCH_SECONDS = 30.0
 PRESENCE_SECONDS = 60.0
 SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
-DIGEST_SECONDS = 120.0  # a forked child may queue for up to `forked.LONGEST_WAIT`
+DIGEST_SECONDS = 120.0  # a forked child may queue for up to `forked.MAX_LOCK_WAIT_SECONDS`
 
 
 def concurrency_groups(links: bool) -> dict[str, int]:
@@ -243,7 +243,7 @@ class Node(Lifecycle):
             with contextlib.suppress(OutOfHeadroom):
                 return _digest(self, may_fork=True)
             return _digest(self, may_fork=False)
-        except CopyFailed as error:
+        except ChildFailed as error:
             raise StorageError(
                 f"node {self._spec.node_id} could not compute the digest of its state: {error}"
             ) from None
@@ -276,7 +276,7 @@ class Node(Lifecycle):
         """Request a snapshot, and return the lowest index that it can have."""
 
         def request_snapshot(replica: Replica) -> int:
-            replica.compaction.order()
+            replica.compaction.request_snapshot()
             return replica.raft.log.applied
 
         index: int = self._running().run(request_snapshot)
@@ -332,7 +332,7 @@ def _when_not_paused(node: Node, function: Callable[[Replica], Result]) -> Resul
         done: list[Result] = node._running().run(lambda replica: [] if replica.pause.readers else [function(replica)])
         if done:
             return done[0]
-        time.sleep(POLL_EVERY)
+        time.sleep(POLL_SECONDS)
 
 
 def _digest(node: Node, *, may_fork: bool) -> tuple[int, bytes]:
@@ -340,7 +340,7 @@ def _digest(node: Node, *, may_fork: bool) -> tuple[int, bytes]:
     return index, b"" if worker is None else worker.wait(DIGEST_SECONDS)
 
 
-def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, Copy | Reader | None]:
+def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, ForkedChild | StateReaderThread | None]:
     """Compute the digest in a forked child if memory allows, or else on a thread while the node pauses.
 
     A million keys take a second, and a leader that stalls for that long is deposed.
@@ -351,6 +351,6 @@ def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, Copy | Read
     if may_fork and fork_fits():
         with contextlib.suppress(OSError):
             return index, fork(digest)
-    reader = Reader(digest)
-    replica.pause.during(reader, index)
+    reader = StateReaderThread(digest)
+    replica.pause.pause_for(reader, index)
     return index, reader

@@ -16,8 +16,8 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.ready import NotLeader, ProposalRefused, TransferInProgress
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
-from rayraft.replica.admission import Answer
-from rayraft.replica.applying import Applying
+from rayraft.replica.admission import ReplyCallback
+from rayraft.replica.applying import EntryApplier
 from rayraft.replica.health import StateHealth
 
 
@@ -48,24 +48,24 @@ class TryAgain(msgspec.Struct, frozen=True, tag=5):
     index: int
 
 
-Order: TypeAlias = ChangeMembers | PreferLeaders | TransferLeadership | RepairEntry | TryAgain
+AdminRequest: TypeAlias = ChangeMembers | PreferLeaders | TransferLeadership | RepairEntry | TryAgain
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
+_decoder: msgspec.msgpack.Decoder[AdminRequest] = msgspec.msgpack.Decoder(AdminRequest)
 
 
-def encode_order(order: Order) -> bytes:
-    return _encoder.encode(order)
+def encode_admin_request(request: AdminRequest) -> bytes:
+    return _encoder.encode(request)
 
 
 @dataclass(slots=True)
-class OpenOrder:
-    order: Order
+class PendingAdminRequest:
+    request: AdminRequest
     index: int  # index of the entry that the request appended, or 0
-    answer: Answer
+    answer: ReplyCallback
 
 
-class Administration:
+class AdminRequestHandler:
     """The admin requests that a leader is processing.
 
     1. Each request gets exactly one reply: OK when it has completed, REFUSED if the core rejects it, BUSY if it should
@@ -73,16 +73,16 @@ class Administration:
        took effect.
     """
 
-    def __init__(self, raft: Raft, applying: Applying, health: StateHealth) -> None:
+    def __init__(self, raft: Raft, applying: EntryApplier, health: StateHealth) -> None:
         self._raft, self._health = raft, health
         self._applying = applying
-        self.orders: list[OpenOrder] = []
+        self.pending: list[PendingAdminRequest] = []
 
-    def submit(self, data: bytes, answer: Answer) -> None:
+    def submit(self, data: bytes, answer: ReplyCallback) -> None:
         raft = self._raft
         try:
-            order = _decoder.decode(data)
-            index = self._begin(order)
+            request = _decoder.decode(data)
+            index = self._begin(request)
         except NotLeader as error:
             answer(not_leader(error.leader, raft.term))
         except (ChangePending, TransferInProgress):
@@ -90,24 +90,24 @@ class Administration:
         except (ProposalRefused, msgspec.DecodeError) as error:
             answer(reply(Status.REFUSED, str(error).encode()))
         else:
-            self.orders.append(OpenOrder(order, index, answer))
+            self.pending.append(PendingAdminRequest(request, index, answer))
 
-    def _begin(self, order: Order) -> int:
-        if isinstance(order, ChangeMembers):
-            if gone := set(order.members) - set(self._raft.log.configurations.newest.members()):
+    def _begin(self, request: AdminRequest) -> int:
+        if isinstance(request, ChangeMembers):
+            if missing := set(request.members) - set(self._raft.log.configurations.newest.members()):
                 raise ProposalRefused(
-                    f"nodes {sorted(gone)} are not members, so the group was changed concurrently. Check its membership"
+                    f"nodes {sorted(missing)} are not members, so the group was changed concurrently. Check its membership"
                 )
-            return self._raft.propose_changes(order.changes)
-        if isinstance(order, PreferLeaders):
-            return self._raft.propose_preferred(order.nodes)
-        if isinstance(order, RepairEntry):
-            return self._repair(order.repair)
-        if isinstance(order, TryAgain):
-            if not self._applying.try_again(order.index):
-                raise ProposalRefused(f"this node is not stuck at entry {order.index}")
+            return self._raft.propose_changes(request.changes)
+        if isinstance(request, PreferLeaders):
+            return self._raft.propose_preferred(request.nodes)
+        if isinstance(request, RepairEntry):
+            return self._repair(request.repair)
+        if isinstance(request, TryAgain):
+            if not self._applying.allow_retry(request.index):
+                raise ProposalRefused(f"this node is not stuck at entry {request.index}")
             return 0
-        self._raft.transfer_leadership(order.target)
+        self._raft.transfer_leadership(request.target)
         return 0
 
     def _repair(self, repair: Repair) -> int:
@@ -122,36 +122,36 @@ class Administration:
             return log.commit
         return self._raft.propose_repair(repair)
 
-    def answer_finished(self) -> None:
+    def reply_to_finished(self) -> None:
         """Reply to the requests that have finished. Call this after every turn while any are pending."""
         still_open = []
-        for item in self.orders:
+        for item in self.pending:
             data = self._outcome(item)
             if data is None:
                 still_open.append(item)
             else:
                 item.answer(data)
-        self.orders = still_open
+        self.pending = still_open
 
-    def _outcome(self, item: OpenOrder) -> bytes | None:
+    def _outcome(self, item: PendingAdminRequest) -> bytes | None:
         raft = self._raft
-        if isinstance(item.order, TryAgain):
+        if isinstance(item.request, TryAgain):
             return reply(Status.OK)
-        if isinstance(item.order, TransferLeadership):
-            if raft.leader == item.order.target:
+        if isinstance(item.request, TransferLeadership):
+            if raft.leader == item.request.target:
                 return reply(Status.OK)
             if raft.is_leader and not raft.transferring:
                 return reply(Status.REFUSED, b"the target did not take over within an election timeout. Is it healthy?")
             return None if raft.is_leader or not raft.leader else not_leader(raft.leader, raft.term)
         if not raft.is_leader:
             return not_leader(raft.leader, raft.term)
-        if isinstance(item.order, RepairEntry):
+        if isinstance(item.request, RepairEntry):
             return reply(Status.OK) if item.index <= raft.log.commit else None
         configurations = raft.log.configurations
         joint = configurations.newest.is_joint and configurations.newest.auto_leave
         return reply(Status.OK) if configurations.newest_index <= raft.log.commit and not joint else None
 
-    def refuse_all(self, data: bytes) -> None:
-        refused, self.orders = self.orders, []
+    def reject_all(self, data: bytes) -> None:
+        refused, self.pending = self.pending, []
         for item in refused:
             item.answer(data)

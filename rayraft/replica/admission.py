@@ -17,9 +17,9 @@ from rayraft.machine.requests import (
 )
 from rayraft.machine.sessions import SessionTable
 
-Answer: TypeAlias = Callable[[bytes], None]
+ReplyCallback: TypeAlias = Callable[[bytes], None]
 
-MAX_EARLY = 64  # out-of-order requests held per session; more than any client keeps in flight
+MAX_OUT_OF_ORDER = 64  # out-of-order requests held per session; more than any client keeps in flight
 
 
 class Admission:
@@ -34,15 +34,15 @@ class Admission:
 
     def __init__(self, sessions: SessionTable) -> None:
         self._sessions = sessions
-        self.waiting: dict[RequestKey, list[Answer]] = {}  # empty on a follower
+        self.waiting: dict[RequestKey, list[ReplyCallback]] = {}  # empty on a follower
         self._proposed: dict[int, int] = {}  # session -> highest sequence number proposed in this term
-        self._early: dict[int, dict[int, tuple[bytes, Answer]]] = {}
+        self._out_of_order: dict[int, dict[int, tuple[bytes, ReplyCallback]]] = {}
 
     @property
-    def open_requests(self) -> int:
+    def pending_requests(self) -> int:
         return len(self.waiting)
 
-    def admit(self, request: bytes, answer: Answer) -> list[bytes]:
+    def admit(self, request: bytes, answer: ReplyCallback) -> list[bytes]:
         """Return the requests that may enter the log now: this one if it is next, and any held behind it."""
         try:
             header = request_header(request)
@@ -69,11 +69,11 @@ class Admission:
             return []
         self.waiting[session, number] = [answer]
         self._proposed[session] = number
-        return [request, *self._next_ones(session, number)] if session in self._early else [request]
+        return [request, *self._admit_successors(session, number)] if session in self._out_of_order else [request]
 
-    def _hold(self, header: RequestHeader, request: bytes, answer: Answer) -> None:
-        early = self._early.setdefault(header.session, {})
-        if len(early) >= MAX_EARLY:
+    def _hold(self, header: RequestHeader, request: bytes, answer: ReplyCallback) -> None:
+        early = self._out_of_order.setdefault(header.session, {})
+        if len(early) >= MAX_OUT_OF_ORDER:
             answer(reply(Status.BUSY))
             return
         replaced = early.get(header.number)
@@ -81,9 +81,9 @@ class Admission:
             replaced[1](reply(Status.BUSY))
         early[header.number] = (request, answer)
 
-    def _next_ones(self, session: int, number: int) -> Iterator[bytes]:
+    def _admit_successors(self, session: int, number: int) -> Iterator[bytes]:
         """Admit the held requests that directly follow request ``number``."""
-        early = self._early[session]
+        early = self._out_of_order[session]
         while number + 1 in early:
             number += 1
             request, answer = early.pop(number)
@@ -91,17 +91,17 @@ class Admission:
             self._proposed[session] = number
             yield request
         if not early:
-            del self._early[session]
+            del self._out_of_order[session]
 
-    def answered(self, key: RequestKey, data: bytes) -> None:
+    def deliver_reply(self, key: RequestKey, data: bytes) -> None:
         """Send the reply to every caller waiting for the applied request ``key``."""
         for answer in self.waiting.pop(key, ()):
             answer(data)
 
-    def refuse_all(self, data: bytes) -> None:
+    def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to all waiting callers, who must retry because leadership has changed."""
-        waiting, early = self.waiting, self._early
-        self.waiting, self._early, self._proposed = {}, {}, {}
+        waiting, early = self.waiting, self._out_of_order
+        self.waiting, self._out_of_order, self._proposed = {}, {}, {}
         for answers in waiting.values():
             for answer in answers:
                 answer(data)
@@ -119,6 +119,6 @@ class Admission:
         ]
         for session in done:
             del self._proposed[session]
-        gone = [session for session in self._early if self._sessions.applied(session) is None]
-        for _, answer in [held for session in gone for held in self._early.pop(session).values()]:
+        gone = [session for session in self._out_of_order if self._sessions.applied(session) is None]
+        for _, answer in [held for session in gone for held in self._out_of_order.pop(session).values()]:
             answer(reply(Status.BUSY))

@@ -10,7 +10,7 @@ from rayraft.machine.requests import RequestKey
 from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.divergence_check import StateCheck
+from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call, upgrade
@@ -19,10 +19,10 @@ from rayraft.storage.deaths import Deaths
 Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
 _DIGEST = EntryKind.DIGEST  # an enum member lookup costs a function call in Python 3.11
-MAX_DEATHS = 3  # process crashes allowed per entry; the second one identifies the poison call
+MAX_CRASHES = 3  # process crashes allowed per entry; the second one identifies the poison call
 
 
-class Applying:
+class EntryApplier:
     """Applies log entries to the replicated object.
 
     1. An entry that has crashed the process `MAX_CRASHES` times is not applied again until it is repaired, an operator
@@ -36,23 +36,23 @@ class Applying:
         self,
         log: RaftLog,
         machine: ReplicatedMachine,
-        deaths: Deaths,
+        crash_marker: Deaths,
         health: StateHealth,
-        state_check: StateCheck,
+        state_check: DivergenceCheck,
         halt: Callable[[HaltReason, int], None],
     ) -> None:
         self._log, self._machine, self._health = log, machine, health
         self._state_check, self._halt = state_check, halt
-        self._deaths = deaths
-        self._honoured: set[Repair] = set()  # repairs applied since the state was restored
+        self._crash_marker = crash_marker
+        self._applied_repairs: set[Repair] = set()  # repairs applied since the state was restored
 
     def restore(self, state: BinaryIO, index: int) -> None:
         """Replace the state with that of a snapshot at ``index``."""
         self._machine.restore(state)
-        self._honoured.clear()
+        self._applied_repairs.clear()
         self._health.stuck = None
-        if 0 < self._deaths.suspect <= index:
-            self._deaths.acquit()
+        if 0 < self._crash_marker.suspect <= index:
+            self._crash_marker.acquit()
 
     def apply(self, entry: Entry) -> Replies:
         """Process the next committed entry, even on a halted node. Return the replies to its requests."""
@@ -63,43 +63,43 @@ class Applying:
 
     def execute(self, entry: Entry) -> Replies:
         """Apply the next entry to the state, or halt the node if the entry must not be applied."""
-        index, notes = entry.index, self._deaths.notes
+        index, notes = entry.index, self._crash_marker.notes
         notes.applying = index
         try:
             usual = index != notes.suspect and index < self._log.repairs.first
-            outcome = self._machine.apply(entry) if usual else self._apply_with_care(entry)
+            outcome = self._machine.apply(entry) if usual else self._apply_suspect_or_repaired(entry)
         except Exception:  # the process survived, so this does not count as a crash
-            self._deaths.note_refused()
+            self._crash_marker.note_refused()
             raise
         if isinstance(outcome, HaltReason):
-            self._deaths.note_refused()
+            self._crash_marker.note_refused()
             self._halt(outcome, index)
             return []
         notes.applied = index
         return outcome
 
-    def _apply_with_care(self, entry: Entry) -> Replies | HaltReason:
+    def _apply_suspect_or_repaired(self, entry: Entry) -> Replies | HaltReason:
         if entry.kind is EntryKind.REPAIR and entry.data:
-            if decode_repair(entry.data) not in self._honoured:
+            if decode_repair(entry.data) not in self._applied_repairs:
                 return HaltReason.OVERRULED
             return self._machine.apply(entry)
-        repairs, is_suspect = self.repairs_of(entry.index), entry.index == self._deaths.suspect
+        repairs, is_suspect = self.repairs_of(entry.index), entry.index == self._crash_marker.suspect
         if entry.kind is not EntryKind.COMMAND or not entry.data or not (repairs or is_suspect):
             return self._machine.apply(entry)
         if is_suspect:
-            self._deaths.repaired(len(repairs))
-            if self._deaths.count >= MAX_DEATHS:
-                self._health.stuck = self._why_stuck(entry)
+            self._crash_marker.repaired(len(repairs))
+            if self._crash_marker.count >= MAX_CRASHES:
+                self._health.stuck = self._describe_stuck(entry)
                 return HaltReason.STUCK
         for repair in repairs:
             if repair.upgrade:
                 upgrade(self._machine.machine, repair.upgrade)
         skipped = {repair.skipped for repair in repairs if repair.skipped is not None}
-        replies = apply_call_by_call(self._machine, entry, skipped, self._deaths.begin_call)
-        self._deaths.end_calls()
-        self._honoured.update(repairs)
+        replies = apply_call_by_call(self._machine, entry, skipped, self._crash_marker.begin_call)
+        self._crash_marker.end_calls()
+        self._applied_repairs.update(repairs)
         if is_suspect:
-            self._deaths.acquit()
+            self._crash_marker.acquit()
         return replies
 
     def repairs_of(self, index: int) -> list[Repair]:
@@ -108,13 +108,13 @@ class Applying:
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
     @property
-    def honoured(self) -> tuple[RepairKey, ...]:
-        return tuple(map(repair_key, self._honoured))
+    def applied_repairs(self) -> tuple[RepairKey, ...]:
+        return tuple(map(repair_key, self._applied_repairs))
 
-    def _why_stuck(self, entry: Entry) -> Stuck:
-        position = self._deaths.position
+    def _describe_stuck(self, entry: Entry) -> Stuck:
+        position = self._crash_marker.position
         command = "an unidentified command" if position is None else format_call(call_at(entry, position))
-        return Stuck(entry.index, position, command, self._deaths.count, self._deaths.reached)
+        return Stuck(entry.index, position, command, self._crash_marker.count, self._crash_marker.reached)
 
     # --- resuming -----------------------------------------------------------------------------------------------------
 
@@ -125,27 +125,29 @@ class Applying:
         index, commit = self._health.stuck.index, self._log.commit
         if self._log.repairs.safe_commit_index(commit, commit) < index:  # a repair is not committed yet
             return False
-        if self._deaths.count < MAX_DEATHS or self._deaths.is_news(len(self.repairs_of(index))):
+        if self._crash_marker.count < MAX_CRASHES or self._crash_marker.is_news(len(self.repairs_of(index))):
             self._health.stuck = None
         return self._health.stuck is None
 
     def close(self) -> None:
-        self._deaths.close()
+        self._crash_marker.close()
 
-    def try_again(self, index: int) -> bool:
+    def allow_retry(self, index: int) -> bool:
         """Allow an operator's retry of the entry at ``index``. Return whether this node was stuck there."""
         if self._health.stuck is None or self._health.stuck.index != index:
             return False
-        self._deaths.forgive()
+        self._crash_marker.forgive()
         return True
 
     @property
-    def settled(self) -> bool:
+    def may_snapshot(self) -> bool:
         """Return whether a snapshot of the state may be taken.
 
         It may not be taken between a repaired entry and its repair, because a node that started from that snapshot
         would not know that the repair was already honored.
         """
-        if not self._honoured:
+        if not self._applied_repairs:
             return True
-        return self._log.applied >= self._log.repairs.last_repair_up_to(max(repair.index for repair in self._honoured))
+        return self._log.applied >= self._log.repairs.last_repair_up_to(
+            max(repair.index for repair in self._applied_repairs)
+        )

@@ -12,9 +12,9 @@ from rayraft.raft.quorum import UNBOUNDED
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotMeta
 from rayraft.replica.admission import Admission
-from rayraft.replica.applying import Applying
+from rayraft.replica.applying import EntryApplier
 from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.divergence_check import StateCheck
+from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork, SnapshotNotSaved, Snapshotter
@@ -23,7 +23,7 @@ from rayraft.replica.transfer import SnapshotSender
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 log = logging.getLogger("rayraft")
-LARGE_SNAPSHOT = 8 << 20  # bytes; at this size, freeing the old state first is worth a full garbage collection
+LARGE_SNAPSHOT_BYTES = 8 << 20  # bytes; at this size, freeing the old state first is worth a full garbage collection
 
 
 class Compaction:
@@ -33,7 +33,7 @@ class Compaction:
        previous snapshot deleted.
     2. No snapshot is taken of a state that is known to be incorrect.
     3. If states are compared, a snapshot is recorded, and so becomes available to other nodes, only after a comparison
-       at or after its index has confirmed this node's state (`StateCheck.checked`). An incorrect state therefore cannot
+       at or after its index has confirmed this node's state (`DivergenceCheck.verified_index`). An incorrect state therefore cannot
        spread, a restart begins from a correct one, and the log has everything since. The exception is when the next
        snapshot falls due before there is a verdict.
     4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
@@ -49,25 +49,25 @@ class Compaction:
         snapshotter: Snapshotter,
         health: StateHealth,
         pause: ApplyPause,
-        applying: Applying,
-        state_check: StateCheck,
+        applier: EntryApplier,
+        divergence_check: DivergenceCheck,
         sender: SnapshotSender,
         admission: Admission,
         counters: Counters,
     ) -> None:
         self._config, self._raft, self._machine = config, raft, machine
         self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
-        self._health, self._pause, self._applying, self._state_check = health, pause, applying, state_check
+        self._health, self._pause, self._applier, self._divergence_check = health, pause, applier, divergence_check
         self._sender, self._admission, self._counters = sender, admission, counters
         # The sizes of the most recently applied entries, in log order.
-        self._sizes = deque[int](maxlen=config.snapshot_trailing)
-        self._due_after, self._bytes_since = self._staggered_start()
+        self._recent_entry_sizes = deque[int](maxlen=config.snapshot_trailing)
+        self._due_after_entries, self._bytes_since_snapshot = self._staggered_start()
         # The index of the last snapshot attempt, or of the snapshot that the state was restored from.
-        self._tried_at = store.snapshot().index
-        self._ordered = False
-        self._handed_over = False  # whether a leadership transfer was attempted for the snapshot that is due
+        self._last_attempt_index = store.snapshot().index
+        self._snapshot_requested = False
+        self._transfer_attempted = False  # whether a leadership transfer was attempted for the snapshot that is due
         self._keep_from = 0  # the first log index to keep once the snapshot in progress is durable
-        self._candidate: SnapshotMeta | None = None  # durable, but not recorded until it is verified
+        self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.error = ""  # why the last snapshot could not be saved or received
 
@@ -84,23 +84,23 @@ class Compaction:
 
     # --- notifications from the replica -------------------------------------------------------------------------------
 
-    def applied(self, entries: Sequence[Entry]) -> None:
+    def on_applied(self, entries: Sequence[Entry]) -> None:
         """Count newly applied entries toward the next snapshot."""
         for entry in entries:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
-            self._bytes_since += size
-            self._sizes.append(size)
-        applied = entries[-1].index - self._tried_at
-        if applied >= self._due_after or self._bytes_since >= self._config.snapshot_bytes:
+            self._bytes_since_snapshot += size
+            self._recent_entry_sizes.append(size)
+        applied = entries[-1].index - self._last_attempt_index
+        if applied >= self._due_after_entries or self._bytes_since_snapshot >= self._config.snapshot_bytes:
             self.has_work = True
 
-    def replaced(self, index: int) -> None:
+    def on_state_replaced(self, index: int) -> None:
         """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
-        self._tried_at, self.has_work = max(self._tried_at, index), True
+        self._last_attempt_index, self.has_work = max(self._last_attempt_index, index), True
 
     def drop_unrecorded(self) -> None:
         """Drop any unrecorded or requested snapshot, because the state is incorrect."""
-        self._candidate, self._ordered = None, False
+        self._pending_snapshot, self._snapshot_requested = None, False
 
     # --- restoring from a snapshot ------------------------------------------------------------------------------------
 
@@ -109,10 +109,10 @@ class Compaction:
         if snapshot.index:
             state = self._snapshots.load(snapshot)
             self._pause.wait()
-            if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT:
+            if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:
                 self._machine.machine.discard_state()
                 gc.collect()
-            self._applying.restore(state, snapshot.index)
+            self._applier.restore(state, snapshot.index)
         self._snapshots.discard_except(snapshot)
 
     def adopt(self, snapshot: SnapshotMeta) -> None:
@@ -132,123 +132,132 @@ class Compaction:
             self._snapshots.discard_except(snapshot)
         else:
             self.load(snapshot)
-        self._candidate, self._bytes_since, self.error = None, 0, ""
-        self._sizes.clear()
+        self._pending_snapshot, self._bytes_since_snapshot, self.error = None, 0, ""
+        self._recent_entry_sizes.clear()
         self._counters.snapshots_installed += 1
 
     # --- deciding when to take a snapshot -----------------------------------------------------------------------------
 
     @property
     def saving(self) -> bool:
-        return self._snapshotter.busy or self._ordered
+        return self._snapshotter.busy or self._snapshot_requested
 
     @property
     def busy(self) -> bool:
         """Return whether `compact_if_due` has work to do soon, even without any input."""
-        return self.has_work and (self._snapshotter.busy or self._wants())
+        return self.has_work and (self._snapshotter.busy or self._needs_snapshot())
 
     @property
-    def unchecked(self) -> int:
+    def unverified_index(self) -> int:
         """Return the index of the snapshot that is waiting for a state comparison, or 0."""
-        return self._candidate.index if self._candidate is not None else 0
+        return self._pending_snapshot.index if self._pending_snapshot is not None else 0
 
-    def _due(self) -> bool:
-        entries = self._raft.log.applied - self._tried_at
-        return entries >= self._due_after or (entries > 0 and self._bytes_since >= self._config.snapshot_bytes)
+    def _snapshot_due(self) -> bool:
+        entries = self._raft.log.applied - self._last_attempt_index
+        return entries >= self._due_after_entries or (
+            entries > 0 and self._bytes_since_snapshot >= self._config.snapshot_bytes
+        )
 
-    def _wants(self) -> bool:
-        return self._health.halted is None and (self._ordered or self._due())
+    def _needs_snapshot(self) -> bool:
+        return self._health.halted is None and (self._snapshot_requested or self._snapshot_due())
 
     def _may_save(self) -> bool:
         """Return whether a snapshot can start. A leader prepares first, because its fork stalls every client."""
         free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED
-        return free and (not self._raft.is_leader or (not self._hands_over() and self._snapshotter.prepare()))
+        return free and (
+            not self._raft.is_leader or (not self._transfer_before_pause() and self._snapshotter.prepare())
+        )
 
-    def _hands_over(self) -> bool:
+    def _transfer_before_pause(self) -> bool:
         """Transfer leadership before a long pause, once per snapshot. Return whether a transfer is in progress.
 
         Requested snapshots are exempt, because a node may be waiting for the leader's snapshot, and every node may have
         received the same request.
         """
         snapshotter = self._snapshotter
-        may = not (self._handed_over or self._ordered)
-        if may and isinstance(snapshotter, ForkSnapshotter) and snapshotter.pauses_long():
-            self._handed_over = True
+        may = not (self._transfer_attempted or self._snapshot_requested)
+        if may and isinstance(snapshotter, ForkSnapshotter) and snapshotter.would_pause_long():
+            self._transfer_attempted = True
             self._raft.hand_over()
-        return self._handed_over and bool(self._raft.transferring)
+        return self._transfer_attempted and bool(self._raft.transferring)
 
     # --- taking and recording snapshots -------------------------------------------------------------------------------
 
-    def order(self) -> None:
+    def request_snapshot(self) -> None:
         """Request a snapshot as soon as one can be taken."""
-        self._ordered, self.has_work = self._health.halted is None, True
+        self._snapshot_requested, self.has_work = self._health.halted is None, True
 
     def compact_if_due(self) -> None:
         """Take a snapshot if one is due, and compact the log once it is complete."""
         try:
-            if self._snapshotter.busy or self._candidate is not None:
-                self._record_if_checked()
-            if self._wants() and self._may_save():
-                if self._due():
+            if self._snapshotter.busy or self._pending_snapshot is not None:
+                self._record_if_verified()
+            if self._needs_snapshot() and self._may_save():
+                if self._snapshot_due():
                     self._record()  # there is still no verdict, and the log must not grow forever
                 self.begin_snapshot()
         except RetryWithoutFork:
-            self._tried_at, self._due_after = self._store.snapshot().index, 1
+            self._last_attempt_index, self._due_after_entries = self._store.snapshot().index, 1
         except SnapshotNotSaved as error:  # the log is still complete, so retry when the next snapshot is due
             if not self.error:
                 log.warning("node %d: %s", self._raft.id, error)
             self.error = str(error)
-        self.has_work = self._ordered or self._candidate is not None or self._snapshotter.busy or self._due()
+        self.has_work = (
+            self._snapshot_requested
+            or self._pending_snapshot is not None
+            or self._snapshotter.busy
+            or self._snapshot_due()
+        )
 
     def begin_snapshot(self) -> None:
         """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
-        self._ordered, self._handed_over, self.has_work = False, False, True
+        self._snapshot_requested, self._transfer_attempted, self.has_work = False, False, True
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.at(index)
         if self._snapshotter.busy or self._health.halted is not None:
             return
-        if term is None or index <= self._store.snapshot().index or index == self.unchecked:
+        if term is None or index <= self._store.snapshot().index or index == self.unverified_index:
             return
         if not members.voters:  # a node that has just joined must first learn the membership from the log
             return
-        self._candidate = None
-        self._bytes_since, self._tried_at = 0, index
-        self._due_after = self._config.snapshot_entries
-        self._keep_from = index + 1 - self._trailing()
+        self._pending_snapshot = None
+        self._bytes_since_snapshot, self._last_attempt_index = 0, index
+        self._due_after_entries = self._config.snapshot_entries
+        self._keep_from = index + 1 - self._trailing_entry_count()
         reader = self._snapshotter.begin(SnapshotMeta(index, term, members), self._machine.save)
-        self._pause.during(reader, index)
+        self._pause.pause_for(reader, index)
 
-    def _trailing(self) -> int:
+    def _trailing_entry_count(self) -> int:
         """Return how many entries to keep in the log, so that a slightly lagging follower needs no snapshot."""
-        count, room = 0, self._config.snapshot_trailing_bytes
-        for size in reversed(self._sizes):
-            room -= size
-            if room < 0:
+        count, remaining = 0, self._config.snapshot_trailing_bytes
+        for size in reversed(self._recent_entry_sizes):
+            remaining -= size
+            if remaining < 0:
                 break
             count += 1
         return count
 
-    def _record_if_checked(self) -> None:
+    def _record_if_verified(self) -> None:
         """Record the pending snapshot once it is durable and verified."""
         done = self._snapshotter.poll() if self._snapshotter.busy else None
         if done is not None and self._health.halted is None:
-            self._candidate = done
-        if not self._config.digest_entries or self.unchecked <= self._state_check.checked:
+            self._pending_snapshot = done
+        if not self._config.digest_entries or self.unverified_index <= self._divergence_check.verified_index:
             self._record()
 
-    def record_for(self, index: int) -> None:
+    def record_for_recovery(self, index: int) -> None:
         """Record the pending snapshot for a node that needs one at ``index`` or later.
 
         This applies when the comparison had too few matching states to confirm the snapshot, but did not show this node
         to be incorrect.
         """
-        if index <= self.unchecked <= self._state_check.settled:
+        if index <= self.unverified_index <= self._divergence_check.verdict_index:
             self._record()
 
     def _record(self) -> None:
         """Record the pending snapshot and compact the log."""
-        done, self._candidate = self._candidate, None
+        done, self._pending_snapshot = self._pending_snapshot, None
         if done is None or done.index <= self._store.snapshot().index:
             return
         self._store.compact(done, max(self._store.first_index(), min(self._keep_from, done.index + 1)))

@@ -26,7 +26,7 @@ class ReplicaConfig:
     snapshot_trailing_bytes: int = 64 << 20
     # The combined bandwidth limit for snapshot transfers to all followers. 0 means no limit.
     snapshot_bytes_per_second: int = 128 << 20
-    # Replicas compare state digests after this many entries, sooner in a new group (`StateCheck`), and before a
+    # Replicas compare state digests after this many entries, sooner in a new group (`DivergenceCheck`), and before a
     # snapshot replaces part of the log. 0 disables comparisons. A digest is a pass over the whole state in a forked
     # child and takes longer than pickling. Frequent comparisons detect a nondeterministic command sooner, but cost
     # more.

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from rayraft.replica.forked import Copy, CopyFailed, fork, fork_fits
+from rayraft.replica.forked import ChildFailed, ForkedChild, fork, fork_fits
 from rayraft.replica.headroom import headroom, state_bytes
-from rayraft.replica.hugepages import LargePages
-from rayraft.replica.pausing import Reader
+from rayraft.replica.hugepages import HugePageCollapser
+from rayraft.replica.pausing import StateReaderThread
 
-QUERIES = 0  # a pseudo-index that identifies the search for queries that modify the state
+QUERY_SEARCH_INDEX = 0  # a pseudo-index that identifies the search for queries that modify the state
 
 
 class Digester:
@@ -29,7 +29,7 @@ class Digester:
         """Prepare the process so that `begin` is fast. Call this repeatedly until it returns True."""
         return True
 
-    def pauses(self) -> bool:
+    def would_pause(self) -> bool:
         """Return whether starting a digest now would pause the node."""
         return False
 
@@ -37,7 +37,7 @@ class Digester:
         """Return whether ``copies`` more copies of the state, plus ``extra`` bytes, fit in memory."""
         return True
 
-    def begin(self, index: int, digest: Callable[[], bytes]) -> Reader | None:
+    def begin(self, index: int, digest: Callable[[], bytes]) -> StateReaderThread | None:
         """Start a digest of the current state, which is at entry ``index``.
 
         If this returns a reader, the state must not change until the reader has finished.
@@ -69,34 +69,34 @@ class ForkDigester(Digester):
     def __init__(self, *, timeout: float = 300.0) -> None:
         super().__init__()
         self._timeout = timeout
-        self._child: Copy | None = None
-        self._reader: Reader | None = None
+        self._child: ForkedChild | None = None
+        self._reader: StateReaderThread | None = None
         self._deadline = 0.0
-        self._pages = LargePages()
+        self._pages = HugePageCollapser()
 
     def prepare(self) -> bool:
-        return self.pauses() or self._pages.prepare()
+        return self.would_pause() or self._pages.prepare()
 
-    def pauses(self) -> bool:
+    def would_pause(self) -> bool:
         return not fork_fits()
 
     def has_headroom(self, copies: int, extra: int) -> bool:
         return copies * state_bytes() + extra <= headroom()
 
-    def begin(self, index: int, digest: Callable[[], bytes]) -> Reader | None:
+    def begin(self, index: int, digest: Callable[[], bytes]) -> StateReaderThread | None:
         self.close()
         self.busy, self._index, self._digest = True, index, b""
         if fork_fits():
             with suppress(OSError):
                 self._child = fork(digest)
-        elif index != QUERIES:  # that search modifies the state, so it requires a fork
-            self._reader = Reader(digest)
+        elif index != QUERY_SEARCH_INDEX:  # that search modifies the state, so it requires a fork
+            self._reader = StateReaderThread(digest)
         self._deadline = time.monotonic() + self._timeout
         return self._reader
 
     def poll(self) -> tuple[int, bytes] | None:
         if (worker := self._child or self._reader) is not None:
-            with suppress(CopyFailed):
+            with suppress(ChildFailed):
                 digest = worker.result()
                 if digest is None and time.monotonic() < self._deadline:
                     return None
@@ -107,5 +107,5 @@ class ForkDigester(Digester):
         super().close()
         self._reader = None
         if self._child is not None:
-            self._child.end()
+            self._child.kill()
             self._child = None

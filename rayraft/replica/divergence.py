@@ -19,7 +19,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     voters: tuple[NodeId, ...]
     digests: dict[NodeId, bytes]
 
-    def agreed(self) -> bytes | None:
+    def majority_digest(self) -> bytes | None:
         """Return the digest that a majority of the voters share, or None."""
         votes = Counter(self.digests[node] for node in self.voters if node in self.digests)
         digest, count = max(votes.items(), key=lambda item: item[1], default=(None, 0))
@@ -29,7 +29,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
         """Return the nodes that differ from the majority or the largest group. On a tie, return all nodes."""
         groups = Counter(self.digests.values()).most_common(2)
         tied = len(groups) == 2 and groups[0][1] == groups[1][1]
-        right = self.agreed() or (None if tied or not groups else groups[0][0])
+        right = self.majority_digest() or (None if tied or not groups else groups[0][0])
         return tuple(sorted(node for node, digest in self.digests.items() if digest != right))
 
 

@@ -11,10 +11,12 @@ from rayraft.replica.clock import TurnClock
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 
-KEPT_SECONDS = 10.0  # while timers are pending, a restart of all nodes sets log time back by at most this much
+LOG_TIME_CHECKPOINT_SECONDS = (
+    10.0  # while timers are pending, a restart of all nodes sets log time back by at most this much
+)
 
 
-class DueCalls:
+class DueTimers:
     """The leader's handling of scheduled calls.
 
     1. A call is made by a log entry, so it runs at the same index on every node, and never from a deposed leader's
@@ -29,34 +31,34 @@ class DueCalls:
         self._raft, self._machine, self._clock = raft, machine, clock
         self._log_time, self._liveness = log_time, liveness
         self.timers = machine.services.timers
-        self._entry = 0  # index of the last entry proposed here
-        self._nothing_at = (
+        self._last_proposed_index = 0  # index of the last entry proposed here
+        self._last_empty_check = (
             0,
             0,
-        )  # `Timers.process_generation` and `Liveness.news` at the last check that found nothing due
+        )  # `Timers.process_generation` and `Liveness.death_count` at the last check that found nothing due
         self.next_due = FOREVER  # when to call `propose` again
 
     @property
-    def awaited(self) -> list[str]:
+    def awaited_processes(self) -> list[str]:
         """The processes that have an exit callback and are not known to be dead."""
-        return [one for one in self.timers.by_process if one not in self._liveness.over]
+        return [one for one in self.timers.by_process if one not in self._liveness.dead]
 
-    def process_shows(self, process: str, *, asks: bool) -> None:
+    def record_keepalive(self, process: str, *, polling: bool) -> None:
         """Record a keepalive from ``process``. ``polling`` is whether it came with a long poll."""
         self._liveness.tick(self._raft.term, self._clock.read())
-        self._liveness.show(process, awaited=process in self.timers.by_process, asks=asks)
+        self._liveness.record_keepalive(process, awaited=process in self.timers.by_process, polling=polling)
 
     def propose(self) -> None:
         """Propose the calls that are due, or set ``next_due``. Call this only on a leader that may propose."""
         raft, now, timers = self._raft, self._clock.turn_start, self.timers
-        if raft.log.applied < self._entry <= raft.log.last:
+        if raft.log.applied < self._last_proposed_index <= raft.log.last:
             return
         if timers.by_process:
             self._liveness.tick(raft.term, now)
         time = self._log_time.read(now)
-        numbers = self._of_ended(timers)
+        numbers = self._due_exit_callbacks(timers)
         if (next_due := timers.next_due) is not None:
-            due = min(next_due, self._machine.time + int(KEPT_SECONDS * 1000))
+            due = min(next_due, self._machine.time + int(LOG_TIME_CHECKPOINT_SECONDS * 1000))
             if time >= due:
                 numbers += timers.due(time)
             elif not numbers:
@@ -65,15 +67,17 @@ class DueCalls:
         elif not numbers:
             return
         calls = list(map(self._machine.machine.encode_timer_call, numbers))
-        batch = CommandBatch(time, [encode_timer_request(calls)] if calls else [], self._log_time.founded, opened=True)
-        self._entry = raft.propose([encode_batch(batch)])
+        batch = CommandBatch(
+            time, [encode_timer_request(calls)] if calls else [], self._log_time.bootstrap_time, opened=True
+        )
+        self._last_proposed_index = raft.propose([encode_batch(batch)])
 
-    def _of_ended(self, timers: Timers) -> list[int]:
-        over = self._liveness.over
-        present = timers.process_generation, self._liveness.news
-        if not timers.by_process or not over or present == self._nothing_at:
+    def _due_exit_callbacks(self, timers: Timers) -> list[int]:
+        over = self._liveness.dead
+        present = timers.process_generation, self._liveness.death_count
+        if not timers.by_process or not over or present == self._last_empty_check:
             return []
-        found = timers.due_on_exit(over)
-        if not found:
-            self._nothing_at = present
-        return found
+        due = timers.due_on_exit(over)
+        if not due:
+            self._last_empty_check = present
+        return due

@@ -11,7 +11,7 @@ from typing import Final
 BOUNDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)  # seconds
 
 
-class Durations:
+class LatencyHistogram:
     """A histogram with one bucket per upper bound in `BOUNDS`, plus an overflow bucket.
 
     The buckets are not cumulative, so each duration is counted once.
@@ -30,40 +30,40 @@ class Durations:
 
 def quantile(counts: Sequence[int], share: float) -> float:
     """Estimate the ``share`` quantile in seconds from the bucket counts. Return NaN if they are all zero."""
-    wanted = share * sum(counts)
+    rank = share * sum(counts)
     below = 0.0
     for bound, count in zip((*BOUNDS, BOUNDS[-1]), counts, strict=True):
-        if count and wanted <= count:
-            return below + (bound - below) * wanted / count
-        wanted -= count
+        if count and rank <= count:
+            return below + (bound - below) * rank / count
+        rank -= count
         below = bound
     return nan
 
 
-class Timing:
+class ReplicaLatencies:
     """The commit, sync and apply latencies since this process started.
 
     1. Commit latency runs from the turn in which the leader proposes a request until it has applied it. Requests that
        were in flight when leadership was lost are not counted.
     """
 
-    __slots__ = ("_clock", "apply", "commit", "sync", "under_way")
+    __slots__ = ("_clock", "apply", "commit", "in_flight", "sync")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self.commit, self.sync, self.apply = Durations(), Durations(), Durations()
+        self.commit, self.sync, self.apply = LatencyHistogram(), LatencyHistogram(), LatencyHistogram()
         # Proposals that are not applied yet, as (last index, time proposed, request count).
-        self.under_way: deque[tuple[int, float, int]] = deque()
+        self.in_flight: deque[tuple[int, float, int]] = deque()
 
-    def applied(self, index: int, begin: float) -> None:
+    def on_applied(self, index: int, begin: float) -> None:
         """Record that the entries up to ``index`` have been applied, starting at time ``begin``."""
         now = self._clock()
         self.apply.add(now - begin)
-        waiting = self.under_way
+        waiting = self.in_flight
         while waiting and waiting[0][0] <= index:
             _, since, requests = waiting.popleft()
             self.commit.add(now - since, requests)
 
-    def forget(self) -> None:
+    def drop_in_flight(self) -> None:
         """Discard the in-flight requests."""
-        self.under_way.clear()
+        self.in_flight.clear()

@@ -30,16 +30,16 @@ from typing import Final
 from rayraft.replica.headroom import headroom, heap_bytes
 
 NICENESS = 5  # added to the parent's; under contention the child gets a third of its share, enough to finish in time
-LONGEST_WAIT = 60.0  # seconds to wait for other children on the machine, so a hung one cannot block the rest
-POLL_EVERY = 0.02  # seconds
-COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks
-MAX_RESULT: Final = 4095  # bytes; together with `_DONE`, this fits in a pipe without blocking
+MAX_LOCK_WAIT_SECONDS = 60.0  # seconds to wait for other children on the machine, so a hung one cannot block the rest
+POLL_SECONDS = 0.02  # seconds
+MAX_PAGE_COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks
+MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_DONE`, this fits in a pipe without blocking
 
 _DONE: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
 _FAILED: Final = b"-"
 _NO_HEADROOM: Final = b"m"
-_copies: set[Copy] = set()  # children that may still be running
-_made = 0
+_children: set[ForkedChild] = set()  # children that may still be running
+_fork_count = 0
 _SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
 _prctl = getattr(ctypes.CDLL(None), "prctl", None)  # resolved early, since a child must not wait for the loader lock
 
@@ -48,54 +48,54 @@ class Orphaned(Exception):
     """The node has exited, so the child's work is no longer needed."""
 
 
-class CopyFailed(Exception):
+class ChildFailed(Exception):
     """A forked child exited without a result."""
 
 
-class OutOfHeadroom(CopyFailed):
+class OutOfHeadroom(ChildFailed):
     """A forked child aborted because memory ran low. The work may still fit without a fork."""
 
 
-class Copy:
+class ForkedChild:
     """A handle to a forked child, which may be running or finished."""
 
     def __init__(self, pid: int, pipe: int) -> None:
         self.pid = pid
         self.pipe = pipe  # the read end of the result pipe
         self._reaped = False  # once `waitpid` has reaped the child, its PID may be reused
-        self._handle: int | None = None  # a pidfd, which unlike the PID is never reused
+        self._pidfd: int | None = None  # a pidfd, which unlike the PID is never reused
         with contextlib.suppress(AttributeError, OSError):  # not available on every system
-            self._handle = os.pidfd_open(pid)
-            weakref.finalize(self, os.close, self._handle)
+            self._pidfd = os.pidfd_open(pid)
+            weakref.finalize(self, os.close, self._pidfd)
 
     def result(self) -> bytes | None:
         """Return the child's result, or None while it is running. Raise ChildFailed if it failed."""
         ended = self.has_ended()  # checked before reading, so a finished child's result is complete
         try:
-            said = os.read(self.pipe, len(_DONE) + MAX_RESULT)
+            output = os.read(self.pipe, len(_DONE) + MAX_RESULT_BYTES)
         except BlockingIOError:
             if not ended:
                 return None
-            said = b""  # another process has inherited the pipe
-        if said[:1] == _NO_HEADROOM:
+            output = b""  # another process has inherited the pipe
+        if output[:1] == _NO_HEADROOM:
             raise OutOfHeadroom("memory ran low, so its forked process aborted")
-        if said[:1] != _DONE:
-            raise CopyFailed(
-                said[1:].decode(errors="replace") or "its process exited without a result and may have been killed"
+        if output[:1] != _DONE:
+            raise ChildFailed(
+                output[1:].decode(errors="replace") or "its process exited without a result and may have been killed"
             )
-        return said[1:]
+        return output[1:]
 
     def wait(self, seconds: float) -> bytes:
         """Wait for the result and stop the child. Raise ChildFailed on failure or after ``seconds``."""
-        said = select.poll()
-        said.register(self.pipe, select.POLLIN)
+        poller = select.poll()
+        poller.register(self.pipe, select.POLLIN)
         try:
-            said.poll(seconds * 1000)
+            poller.poll(seconds * 1000)
             result = self.result()
         finally:
-            self.end()
+            self.kill()
         if result is None:
-            raise CopyFailed(f"its process did not finish within {seconds} s")
+            raise ChildFailed(f"its process did not finish within {seconds} s")
         return result
 
     def has_ended(self) -> bool:
@@ -104,15 +104,15 @@ class Copy:
         except ChildProcessError:  # already reaped
             return True
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the child if it is still running.
 
         A thread reaps it, because the kernel takes 0.1 s to free the pages that a large child has written.
         """
         os.close(self.pipe)
         with contextlib.suppress(ProcessLookupError):
-            if self._handle is not None:
-                signal.pidfd_send_signal(self._handle, signal.SIGKILL)
+            if self._pidfd is not None:
+                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
             elif not self.has_ended():
                 os.kill(self.pid, signal.SIGKILL)
         with contextlib.suppress(RuntimeError):  # without a thread, the child remains a zombie
@@ -121,7 +121,7 @@ class Copy:
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):  # the kernel has reaped it
             self._wait(block=True)
-        _copies.discard(self)
+        _children.discard(self)
 
     def _wait(self, *, block: bool) -> bool:
         """Return whether the child has exited. Where the system allows, only ``block`` reaps it."""
@@ -130,8 +130,8 @@ class Copy:
                 self._reaped = True
             return self._reaped
         options = os.WEXITED if block else os.WEXITED | os.WNOHANG | os.WNOWAIT
-        if self._handle is not None:
-            return os.waitid(os.P_PIDFD, self._handle, options) is not None
+        if self._pidfd is not None:
+            return os.waitid(os.P_PIDFD, self._pidfd, options) is not None
         return os.waitid(os.P_PID, self.pid, options) is not None
 
 
@@ -143,14 +143,14 @@ def fork_fits(extra: int = 0) -> bool:
     return heap_bytes() + extra <= headroom()
 
 
-def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> Copy:
+def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> ForkedChild:
     """Fork a child that calls ``work``, which must return at most `MAX_RESULT_BYTES` bytes.
 
     The child sees the state as of this call, however late it starts (`MAX_LOCK_WAIT_SECONDS`), but has none of the open
     files except the descriptor ``keep``. It exits without cleanup, and is killed when the calling thread ends. Turn off
     ``background`` if a caller is waiting for the result. Raise OSError if the fork fails.
     """
-    global _made
+    global _fork_count
     node = os.getpid()
     pipe, pipe_end = os.pipe()
     try:
@@ -162,48 +162,48 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
     if pid == 0:
         answering = threading.Lock()  # never released, so the headroom guard cannot append to a result
 
-        def answer(said: bytes) -> None:
+        def answer(output: bytes) -> None:
             answering.acquire()
             try:
-                os.write(pipe_end, said)
+                os.write(pipe_end, output)
             finally:
                 os._exit(0)
 
         try:
-            _end_with(node)
+            _exit_with_parent(node)
             _close_all_but({pipe_end} if keep is None else {pipe_end, keep})
             gc.disable()  # a collection writes to every object it visits, which copies shared pages
             os.nice(NICENESS if background else 0)
             _guard_headroom(lambda: answer(_NO_HEADROOM))
-            with machine_turn(lambda: _check_parent(node)) if background else contextlib.nullcontext():
+            with machine_wide_lock(lambda: _check_parent(node)) if background else contextlib.nullcontext():
                 answer(_DONE + work())  # exit while holding the lock, since the next child needs this memory
         except BaseException as error:
-            answer(_FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT])
+            answer(_FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT_BYTES])
         finally:
             os._exit(0)
     os.close(pipe_end)
     os.set_blocking(pipe, False)
-    copy = Copy(pid, pipe)
-    _made += 1
-    _copies.add(copy)
-    any_copy()  # drops the children that have exited
-    return copy
+    child = ForkedChild(pid, pipe)
+    _fork_count += 1
+    _children.add(child)
+    has_live_child()  # drops the children that have exited
+    return child
 
 
-def copies_made() -> int:
+def fork_count() -> int:
     """Return how many times this process has forked."""
-    return _made
+    return _fork_count
 
 
-def any_copy() -> bool:
+def has_live_child() -> bool:
     """Return whether a forked child currently shares this process's memory."""
-    for copy in list(_copies):
-        if copy.has_ended():
-            _copies.discard(copy)
-    return bool(_copies)
+    for child in list(_children):
+        if child.has_ended():
+            _children.discard(child)
+    return bool(_children)
 
 
-def _end_with(node: int) -> None:
+def _exit_with_parent(node: int) -> None:
     if _prctl is not None:
         _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
     else:
@@ -213,7 +213,7 @@ def _end_with(node: int) -> None:
 
 def _exit_when_orphaned(node: int) -> None:
     while os.getppid() == node:
-        time.sleep(POLL_EVERY)
+        time.sleep(POLL_SECONDS)
     os._exit(0)
 
 
@@ -222,13 +222,13 @@ def _check_parent(node: int) -> None:
         raise Orphaned
 
 
-def _guard_headroom(give_up: Callable[[], None]) -> None:
+def _guard_headroom(abort: Callable[[], None]) -> None:
     """Abort this child when headroom runs out, since the node and its neighbors may grow after the fork."""
 
     def watch() -> None:
         while (left := headroom()) >= 0:
-            time.sleep(min(max(left / COPY_RATE, POLL_EVERY), 1.0))
-        give_up()
+            time.sleep(min(max(left / MAX_PAGE_COPY_RATE, POLL_SECONDS), 1.0))
+        abort()
 
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
@@ -236,15 +236,15 @@ def _guard_headroom(give_up: Callable[[], None]) -> None:
         threading.Thread(target=watch, name="rayraft-headroom", daemon=True).start()
 
 
-def _close_all_but(kept: set[int]) -> None:
+def _close_all_but(keep: set[int]) -> None:
     """Close every descriptor, such as sockets and database files, except ``keep`` and the standard streams."""
     highest = max(map(int, os.listdir("/dev/fd")))
-    for below, above in itertools.pairwise([2, *sorted(kept), highest + 1]):
+    for below, above in itertools.pairwise([2, *sorted(keep), highest + 1]):
         os.closerange(max(below + 1, 3), above)
 
 
 @contextlib.contextmanager
-def machine_turn(check: Callable[[], None]) -> Iterator[None]:
+def machine_wide_lock(check: Callable[[], None]) -> Iterator[None]:
     """Wait until no other child is working on this machine, to leave CPU and memory for commits.
 
     ``check`` is called while waiting, and may raise.
@@ -253,11 +253,11 @@ def machine_turn(check: Callable[[], None]) -> Iterator[None]:
         with contextlib.suppress(OSError):  # correctness does not depend on this lock
             lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # a path that every child shares
             held.callback(os.close, lock)
-            deadline = time.monotonic() + LONGEST_WAIT
+            deadline = time.monotonic() + MAX_LOCK_WAIT_SECONDS
             while time.monotonic() < deadline:
                 with contextlib.suppress(BlockingIOError):
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break
-                time.sleep(POLL_EVERY)
+                time.sleep(POLL_SECONDS)
                 check()
         yield

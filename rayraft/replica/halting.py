@@ -10,11 +10,11 @@ from collections.abc import Callable
 
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE, AnyMessage, SnapshotRequest
-from rayraft.replica.applying import Applying
+from rayraft.replica.applying import EntryApplier
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 
-HEAR_TIMEOUTS = 3  # election timeouts that a stuck leader waits to learn which other nodes are stuck
+STUCK_LEADER_WAIT_TIMEOUTS = 3  # election timeouts that a stuck leader waits to learn which other nodes are stuck
 
 
 class Recovery:
@@ -31,18 +31,18 @@ class Recovery:
         self,
         raft: Raft,
         health: StateHealth,
-        applying: Applying,
+        applier: EntryApplier,
         compaction: Compaction,
         send: Callable[[list[AnyMessage]], None],
     ) -> None:
         self._raft, self._health, self._send = raft, health, send
-        self._applying, self._compaction = applying, compaction
+        self._applier, self._compaction = applier, compaction
 
     def advance(self, halt: Halt) -> bool:
         """Make progress on the recovery. Return whether the state has caught up with the log."""
         if self._raft.is_leader:
-            self._make_way(halt)
-        if halt.reason is HaltReason.STUCK and self._applying.try_resume():  # unless it has since diverged
+            self._transfer_to_healthy_node(halt)
+        if halt.reason is HaltReason.STUCK and self._applier.try_resume():  # unless it has since diverged
             halt.reason, halt.resumed = HaltReason.BEHIND, True
         if halt.reason is not HaltReason.BEHIND:
             if halt.source is None:
@@ -65,22 +65,22 @@ class Recovery:
         """Apply the next batch of entries. Return whether the state has caught up with the log."""
         log = self._raft.log
         for entry in log.entries(halt.next_index, self._raft.config.max_apply_bytes, log.applied + 1):
-            self._applying.execute(entry)  # the replies are unused, since the halt rejected all callers
+            self._applier.execute(entry)  # the replies are unused, since the halt rejected all callers
             if self._health.halted is not halt:  # the entry has halted the node again
                 return False
             halt.next_index = entry.index + 1
         return halt.next_index == log.applied + 1
 
-    def _make_way(self, halt: Halt) -> None:
+    def _transfer_to_healthy_node(self, halt: Halt) -> None:
         """Transfer leadership to a healthy node. The log is sound, so this node may lead until then.
 
         A stuck leader first waits to learn which other nodes are stuck, since those keep requesting a snapshot from it.
         """
-        raft, found = self._raft, self._health.divergence
-        unfit = set(found.nodes if found is not None else ())
+        raft, divergence = self._raft, self._health.divergence
+        unfit = set(divergence.nodes if divergence is not None else ())
         if halt.reason is HaltReason.STUCK:
-            patience = HEAR_TIMEOUTS * raft.config.election_timeout
-            if raft.now - halt.since < patience:
+            grace_period = STUCK_LEADER_WAIT_TIMEOUTS * raft.config.election_timeout
+            if raft.now - halt.since < grace_period:
                 return
-            unfit |= {node for node, at in halt.asked_by.items() if raft.now - at < patience}
+            unfit |= {node for node, at in halt.snapshot_requesters.items() if raft.now - at < grace_period}
         raft.hand_over(avoid=unfit)

@@ -17,14 +17,14 @@ from typing import Final, NamedTuple
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
 RAY_THRESHOLD: Final = 0.95  # the default of RAY_memory_usage_threshold
-RESERVE: Final = 0.02  # fraction of the limit reserved for commands and connections
+RESERVE_FRACTION: Final = 0.02  # fraction of the limit reserved for commands and connections
 MIN_RESERVE: Final = 32 << 20
 MAX_RESERVE: Final = 512 << 20
 UNLIMITED: Final = sys.maxsize
-MEMO_SLOT: Final = 16  # bytes per slot in the C pickler's memo table
+MEMO_SLOT_BYTES: Final = 16  # bytes per slot in the C pickler's memo table
 
 
-class Usage(NamedTuple):
+class MemoryUsage(NamedTuple):
     """One memory limit and the usage that counts against it, in bytes."""
 
     used: int
@@ -33,30 +33,30 @@ class Usage(NamedTuple):
     @property
     def threshold(self) -> int:
         """The usage at which Ray's memory monitor kills workers, which inherit its settings from the raylet."""
-        by_share = int(self.limit * min(1.0, _setting("RAY_memory_usage_threshold", RAY_THRESHOLD)))
-        free = int(_setting("RAY_min_memory_free_bytes", -1))
+        by_share = int(self.limit * min(1.0, _env_float("RAY_memory_usage_threshold", RAY_THRESHOLD)))
+        free = int(_env_float("RAY_min_memory_free_bytes", -1))
         return by_share if free < 0 else max(by_share, self.limit - free)
 
     @property
     def headroom(self) -> int:
         """The bytes that can still be allocated. It is negative once the reserve below the threshold is in use."""
-        return self.threshold - self.used - min(max(int(self.limit * RESERVE), MIN_RESERVE), MAX_RESERVE)
+        return self.threshold - self.used - min(max(int(self.limit * RESERVE_FRACTION), MIN_RESERVE), MAX_RESERVE)
 
 
-def usage() -> Usage | None:
+def usage() -> MemoryUsage | None:
     """Return the limit with the least headroom, or None if the system reports no limit."""
-    machine = _numbers(PROC / "meminfo")
+    machine = _read_counters(PROC / "meminfo")
     total = machine.get("MemTotal:", UNLIMITED >> 10) << 10
-    found = [Usage(total - (machine["MemAvailable:"] << 10), total)] if "MemAvailable:" in machine else []
+    usages = [MemoryUsage(total - (machine["MemAvailable:"] << 10), total)] if "MemAvailable:" in machine else []
     for cgroup in _cgroups():
         if (limited := _usage_of(cgroup, total)) is not None:
-            found.append(limited)
-    return min(found, key=lambda each: each.headroom, default=None)
+            usages.append(limited)
+    return min(usages, key=lambda each: each.headroom, default=None)
 
 
 def headroom() -> int:
-    found = usage()
-    return UNLIMITED if found is None else found.headroom
+    tightest = usage()
+    return UNLIMITED if tightest is None else tightest.headroom
 
 
 def heap_bytes() -> int:
@@ -68,12 +68,12 @@ def heap_bytes() -> int:
     return (resident - shared) * mmap.PAGESIZE
 
 
-_AT_IMPORT: Final = heap_bytes()
+_HEAP_BYTES_AT_IMPORT: Final = heap_bytes()
 
 
 def state_bytes() -> int:
     """Return an upper estimate of the replicated object's size: the heap growth since the node started."""
-    return max(0, heap_bytes() - _AT_IMPORT)
+    return max(0, heap_bytes() - _HEAP_BYTES_AT_IMPORT)
 
 
 def memo_bytes() -> int:
@@ -82,13 +82,13 @@ def memo_bytes() -> int:
     The table is at most two-thirds full and grows by doubling, during which the old table is still allocated.
     """
     slots = 1 << (sys.getallocatedblocks() * 3 // 2).bit_length()
-    return MEMO_SLOT * slots * 3 // 2
+    return MEMO_SLOT_BYTES * slots * 3 // 2
 
 
 def oom_kills() -> int:
     """Return how many processes the kernel's OOM killer has killed in this cgroup, or else on this machine."""
     files = [cgroup / name for cgroup in _cgroups() for name in ("memory.events", "memory.oom_control")]
-    counts = (_numbers(file).get("oom_kill") for file in (*files, PROC / "vmstat"))
+    counts = (_read_counters(file).get("oom_kill") for file in (*files, PROC / "vmstat"))
     return next((count for count in counts if count is not None), 0)
 
 
@@ -112,28 +112,28 @@ def _cgroups() -> Iterator[Path]:
         yield from (CGROUPS / mount / each for each in (inner, *inner.parents))
 
 
-def _usage_of(cgroup: Path, total: int) -> Usage | None:
+def _usage_of(cgroup: Path, total: int) -> MemoryUsage | None:
     """Return the usage of a cgroup, or None unless its limit is below the machine's ``total``."""
-    if (used := _number(cgroup / "memory.current")) is not None:
-        limits, prefix = [_number(cgroup / "memory.max"), _number(cgroup / "memory.high")], ""
-    elif (used := _number(cgroup / "memory.usage_in_bytes")) is not None:
-        limits, prefix = [_number(cgroup / "memory.limit_in_bytes")], "total_"
+    if (used := _read_int(cgroup / "memory.current")) is not None:
+        limits, prefix = [_read_int(cgroup / "memory.max"), _read_int(cgroup / "memory.high")], ""
+    elif (used := _read_int(cgroup / "memory.usage_in_bytes")) is not None:
+        limits, prefix = [_read_int(cgroup / "memory.limit_in_bytes")], "total_"
     else:
         return None
-    stat = _numbers(cgroup / "memory.stat")
+    stat = _read_counters(cgroup / "memory.stat")
     limit = min((each for each in (*limits, stat.get("hierarchical_memory_limit")) if each), default=total)
     cache = stat.get(f"{prefix}inactive_file", 0) + stat.get(f"{prefix}active_file", 0)
-    return Usage(max(0, used - cache), limit) if limit < total else None
+    return MemoryUsage(max(0, used - cache), limit) if limit < total else None
 
 
-def _number(file: Path) -> int | None:
+def _read_int(file: Path) -> int | None:
     try:
         return int(file.read_bytes())
     except (OSError, ValueError):  # "max" means no limit
         return None
 
 
-def _numbers(file: Path) -> dict[str, int]:
+def _read_counters(file: Path) -> dict[str, int]:
     try:
         rows = map(str.split, file.read_text().splitlines())
     except OSError:
@@ -141,7 +141,7 @@ def _numbers(file: Path) -> dict[str, int]:
     return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}
 
 
-def _setting(name: str, default: float) -> float:
+def _env_float(name: str, default: float) -> float:
     try:
         return float(os.environ.get(name, default))
     except ValueError:

@@ -35,9 +35,9 @@ class Halt:
     resumed: bool = False  # whether the node continues with its existing state
     requested_at: float = NEVER  # when this node last requested a snapshot
     # The nodes that have requested a snapshot from this node during the halt, and when.
-    asked_by: dict[NodeId, float] = field(default_factory=dict)
+    snapshot_requesters: dict[NodeId, float] = field(default_factory=dict)
 
-    def wants(self, snapshot: SnapshotMeta) -> bool:
+    def can_rebuild_from(self, snapshot: SnapshotMeta) -> bool:
         return self.source is None and self.reason is not HaltReason.BEHIND and snapshot.index >= self.index
 
 
@@ -48,9 +48,9 @@ class StateHealth:
     node: NodeId
     halted: Halt | None = None  # set by `Replica` while the node must not serve from its state
     stuck: Stuck | None = None  # set by `Applying`
-    divergence: Divergence | None = None  # the most recent one; set by `StateCheck`
+    divergence: Divergence | None = None  # the most recent one; set by `DivergenceCheck`
 
-    def refusal(self) -> bytes:
+    def rejection_reply(self) -> bytes:
         """Return the reply with which a halted node rejects a request."""
         assert self.halted is not None
         reason = self.halted.reason

@@ -17,15 +17,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from rayraft.replica.forked import any_copy, copies_made
+from rayraft.replica.forked import fork_count, has_live_child
 
-LARGE: Final = 2 << 20
-USED: Final = 15 / 16  # Python leaves the end of each 1 MiB arena unused
+HUGE_PAGE_BYTES: Final = 2 << 20
+MIN_RESIDENT_FRACTION: Final = 15 / 16  # Python leaves the end of each 1 MiB arena unused
 NICENESS: Final = 10
-PAUSE: Final = 0.001  # seconds to sleep after each page, since page faults in other threads block during a collapse
-REFUSALS: Final = 16  # consecutive failures after which the rest of a region is skipped
-FRESH: Final = 10.0  # seconds between calls to `prepare` after which memory is collapsed again
-SETTING: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+PAUSE_SECONDS: Final = (
+    0.001  # seconds to sleep after each page, since page faults in other threads block during a collapse
+)
+MAX_CONSECUTIVE_FAILURES: Final = 16  # consecutive failures after which the rest of a region is skipped
+STALE_AFTER_SECONDS: Final = 10.0  # seconds between calls to `prepare` after which memory is collapsed again
+THP_SETTING_FILE: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 
 _MADV_COLLAPSE: Final = 25  # requires Linux 6.1
 # Matches a private anonymous mapping and its resident size.
@@ -41,7 +43,7 @@ class Region(NamedTuple):
     resident: int
 
 
-class LargePages:
+class HugePageCollapser:
     """Collapses this process's memory into huge pages on request, in a background thread.
 
     1. It uses almost no extra memory, because it collapses only ranges that are at least 15/16 in use.
@@ -50,17 +52,17 @@ class LargePages:
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
-        self._copies = 0  # `copies_made` at the last start; writes after a fork split huge pages again
-        self._asked = 0.0
+        self._fork_count = 0  # `fork_count` at the last start; writes after a fork split huge pages again
+        self._last_prepare_at = 0.0
 
     def prepare(self) -> bool:
         """Start collapsing memory unless that was done recently. Return whether it has finished."""
         now = time.monotonic()
-        stale = self._copies != copies_made() or now - self._asked > FRESH
-        self._asked = now
+        stale = self._fork_count != fork_count() or now - self._last_prepare_at > STALE_AFTER_SECONDS
+        self._last_prepare_at = now
         if self._thread is None or (stale and not self._thread.is_alive()):
-            self._copies = copies_made()
-            self._thread = threading.Thread(target=gather, name="rayraft-pages", daemon=True)
+            self._fork_count = fork_count()
+            self._thread = threading.Thread(target=collapse_memory, name="rayraft-pages", daemon=True)
             try:
                 self._thread.start()
             except RuntimeError:  # no thread can be started, so skip the optimization
@@ -69,24 +71,24 @@ class LargePages:
         return not self._thread.is_alive()
 
 
-def gather() -> None:
+def collapse_memory() -> None:
     """Collapse as much of this process's memory as possible into huge pages."""
     with contextlib.suppress(OSError):
-        if "[never]" in SETTING.read_text():
+        if "[never]" in THP_SETTING_FILE.read_text():
             return
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
         for region in list(_regions()):
-            _gather(region)
+            _collapse_region(region)
 
 
-def _gather(region: Region) -> None:
+def _collapse_region(region: Region) -> None:
     refused = 0
-    for page in _in_use(region):
-        if any_copy() or refused == REFUSALS:
+    for page in _resident_huge_pages(region):
+        if has_live_child() or refused == MAX_CONSECUTIVE_FAILURES:
             return
         if _collapse(page):
             refused = 0
-            time.sleep(PAUSE)
+            time.sleep(PAUSE_SECONDS)
         else:
             refused += 1
 
@@ -96,23 +98,23 @@ def _regions() -> Iterator[Region]:
         yield Region(int(start, 16), int(end, 16), int(kilobytes) * 1024)
 
 
-def _in_use(region: Region) -> Iterator[int]:
+def _resident_huge_pages(region: Region) -> Iterator[int]:
     """Yield the addresses of the huge-page ranges that are almost entirely resident."""
-    first = -(-region.start // LARGE) * LARGE
-    count = (region.end - first) // LARGE
+    first = -(-region.start // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
+    count = (region.end - first) // HUGE_PAGE_BYTES
     if count <= 0:
         return
-    small = LARGE // mmap.PAGESIZE
+    small = HUGE_PAGE_BYTES // mmap.PAGESIZE
     resident = (ctypes.c_ubyte * (count * small))()
-    if _libc.mincore(ctypes.c_void_p(first), ctypes.c_size_t(count * LARGE), resident) != 0:
+    if _libc.mincore(ctypes.c_void_p(first), ctypes.c_size_t(count * HUGE_PAGE_BYTES), resident) != 0:
         return  # the region has been unmapped
-    found = bytes(resident)
-    if region.resident < USED * found.count(1) * mmap.PAGESIZE:
+    residency = bytes(resident)
+    if region.resident < MIN_RESIDENT_FRACTION * residency.count(1) * mmap.PAGESIZE:
         return  # much of the region was read but never written, so it uses no memory
     for number in range(count):
-        if found.count(1, number * small, (number + 1) * small) >= USED * small:
-            yield first + number * LARGE
+        if residency.count(1, number * small, (number + 1) * small) >= MIN_RESIDENT_FRACTION * small:
+            yield first + number * HUGE_PAGE_BYTES
 
 
 def _collapse(page: int) -> bool:
-    return bool(_libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(LARGE), _MADV_COLLAPSE) == 0)
+    return bool(_libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(HUGE_PAGE_BYTES), _MADV_COLLAPSE) == 0)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-TRUST = 0.9  # fraction of the timeout that a process may rely on; the rest allows for clock drift
-STILL = 0.1  # fraction of the timeout; the part of a leader stall beyond this is not counted
-SIGNS = 9  # keepalives per timeout
-KEPT = 3  # how long the last keepalive is remembered, in multiples of the timeout
-MAX_ENDED = 1_000  # dead processes to remember; the oldest are dropped first
+LEASE_FRACTION = 0.9  # fraction of the timeout that a process may rely on; the rest allows for clock drift
+STALL_FRACTION = 0.1  # fraction of the timeout; the part of a leader stall beyond this is not counted
+KEEPALIVES_PER_TIMEOUT = 9  # keepalives per timeout
+KEEPALIVE_RETENTION = 3  # how long the last keepalive is remembered, in multiples of the timeout
+MAX_DEAD_PROCESSES = 1_000  # dead processes to remember; the oldest are dropped first
 
 
 class Liveness:
@@ -28,65 +28,70 @@ class Liveness:
 
     def __init__(self, silence: float) -> None:
         self.silence = silence
-        self.sign_every = silence / SIGNS  # seconds between the keepalives of a polling process
-        self.over: dict[str, bool] = {}  # processes that exited (True) or were declared dead in this term (False)
-        self.news = 0  # incremented whenever a process is added
+        self.keepalive_interval = (
+            silence / KEEPALIVES_PER_TIMEOUT
+        )  # seconds between the keepalives of a polling process
+        self.dead: dict[str, bool] = {}  # processes that exited (True) or were declared dead in this term (False)
+        self.death_count = 0  # incremented whenever a process is added
         # For each process, the time of its last keepalive and whether it is polling. The most recent comes last.
-        self._signs: dict[str, tuple[float, bool]] = {}
+        self._keepalives: dict[str, tuple[float, bool]] = {}
         self._term = 0
-        self._since = 0.0  # when this node became the leader
-        self._before = 0.0  # the time of the last `tick`
+        self._leader_since = 0.0  # when this node became the leader
+        self._last_tick = 0.0  # the time of the last `tick`
         self._stalled = 0.0  # total time that this node has been stalled
-        self._seen = 0.0  # the current time excluding stalls, used to timestamp keepalives
+        self._active_time = 0.0  # the current time excluding stalls, used to timestamp keepalives
 
     def tick(self, term: int, now: float) -> None:
         """Record that this node is running and leads in ``term``. Call this frequently."""
-        if now - self._before > STILL * self.silence:
-            self._stalled += now - self._before - STILL * self.silence
-        self._before = now
-        self._seen = now - self._stalled
+        if now - self._last_tick > STALL_FRACTION * self.silence:
+            self._stalled += now - self._last_tick - STALL_FRACTION * self.silence
+        self._last_tick = now
+        self._active_time = now - self._stalled
         if term != self._term:
-            self._term, self._since = term, self._seen
-            self.over = {process: ended for process, ended in self.over.items() if ended}
-            self._signs.clear()
+            self._term, self._leader_since = term, self._active_time
+            self.dead = {process: ended for process, ended in self.dead.items() if ended}
+            self._keepalives.clear()
 
-    def have_ended(self, processes: Iterable[str]) -> None:
+    def record_exits(self, processes: Iterable[str]) -> None:
         """Record that the machines of ``processes`` have confirmed their exit."""
         for process in processes:
             self._add(process, ended=True)
 
     def _add(self, process: str, *, ended: bool) -> None:
-        self.over[process] = ended
-        self.news += 1
-        if len(self.over) > MAX_ENDED:
-            del self.over[next(iter(self.over))]
+        self.dead[process] = ended
+        self.death_count += 1
+        if len(self.dead) > MAX_DEAD_PROCESSES:
+            del self.dead[next(iter(self.dead))]
 
-    def show(self, process: str, *, awaited: bool, asks: bool) -> None:
+    def record_keepalive(self, process: str, *, awaited: bool, polling: bool) -> None:
         """Record a keepalive. ``awaited`` means the process has exit callbacks, and ``polling`` that it long-polls."""
-        if self.over.get(process) is False and not awaited:
-            del self.over[process]
-        self._signs.pop(process, None)
-        self._signs[process] = self._seen, asks
-        while self._signs[oldest := next(iter(self._signs))][0] < self._seen - KEPT * self.silence:
-            del self._signs[oldest]
+        if self.dead.get(process) is False and not awaited:
+            del self.dead[process]
+        self._keepalives.pop(process, None)
+        self._keepalives[process] = self._active_time, polling
+        while (
+            self._keepalives[oldest := next(iter(self._keepalives))][0]
+            < self._active_time - KEEPALIVE_RETENTION * self.silence
+        ):
+            del self._keepalives[oldest]
 
-    def trust(self, process: str, unsure: float) -> float:
+    def lease_seconds(self, process: str, unconfirmed_for: float) -> float:
         """Return how long after its request a process can be sure that it has not been declared dead.
 
         ``unconfirmed_for`` is the time since this node was last known to be the only leader.
         """
-        return 0.0 if process in self.over else max(0.0, TRUST * self.silence - unsure)
+        return 0.0 if process in self.dead else max(0.0, LEASE_FRACTION * self.silence - unconfirmed_for)
 
     def silent_for(self, process: str) -> float:
         """Return the time since this leader last received a keepalive from ``process``."""
-        return self._seen - max(self._since, self._signs.get(process, (0.0, False))[0])
+        return self._active_time - max(self._leader_since, self._keepalives.get(process, (0.0, False))[0])
 
     def is_overdue(self, process: str) -> bool:
         """Return whether a polling process has missed its usual polls, so perhaps only a proxy is still connected."""
-        return self._signs.get(process, (0.0, False))[1] and self.silent_for(process) > 2 * self.sign_every
+        return self._keepalives.get(process, (0.0, False))[1] and self.silent_for(process) > 2 * self.keepalive_interval
 
-    def give_up(self, processes: Iterable[str]) -> None:
+    def declare_dead(self, processes: Iterable[str]) -> None:
         """Declare dead those ``processes`` that have timed out. Pass only processes whose status is unknown."""
         for process in processes:
-            if process not in self.over and self.silent_for(process) >= self.silence:
+            if process not in self.dead and self.silent_for(process) >= self.silence:
                 self._add(process, ended=False)

@@ -33,27 +33,29 @@ class LogTime:
         founded: int,
     ) -> None:
         self._raft, self._machine, self._health, self._clock = raft, machine, health, clock
-        self.founded = founded  # the bootstrap time (see `founded_at`), stored next to the time in each entry
-        self._time_of_day = time_of_day
+        self.bootstrap_time = founded  # the bootstrap time (see `founded_at`), stored next to the time in each entry
+        self._wall_clock = time_of_day
         self._term = 0  # the term in which the log time was ``_time``
         self._time = 0
-        self._at = 0.0  # the local clock reading that corresponds to ``_time``
+        self._local_time = 0.0  # the local clock reading that corresponds to ``_time``
 
     def read(self, now: float) -> int:
         """Return the log time at local time ``now``, or 0 (invariant 4). Call this only on a serving leader."""
         if self._raft.term != self._term:
             if self._health.halted is not None:
                 return 0
-            self._begin(now)
-        return self._time + int((now - self._at) * 1000)
+            self._begin_term(now)
+        return self._time + int((now - self._local_time) * 1000)
 
-    def _begin(self, now: float) -> None:
-        going_on = self._time + int((now - self._at) * 1000) if self._time and self._knows_the_newest() else 0
+    def _begin_term(self, now: float) -> None:
+        continued = (
+            self._time + int((now - self._local_time) * 1000) if self._time and self._has_latest_leader_time() else 0
+        )
         self._term = self._raft.term
-        if going_on < self._machine.time or not going_on:  # otherwise keep the base, to avoid rounding again
-            self._time, self._at = self._machine.time or int(self._time_of_day() * 1000), now
+        if continued < self._machine.time or not continued:  # otherwise keep the base, to avoid rounding again
+            self._time, self._local_time = self._machine.time or int(self._wall_clock() * 1000), now
 
-    def _knows_the_newest(self) -> bool:
+    def _has_latest_leader_time(self) -> bool:
         """Return whether this log has no time from a leader later than the one whose heartbeat was last received.
 
         A later leader may have started from an earlier time, so timers set in its term would expire too early.
@@ -69,4 +71,4 @@ class LogTime:
     def on_heartbeat(self, time: int) -> None:
         """Adopt the time from the leader's heartbeat, if this log is known to be a prefix of the leader's."""
         if self._raft.log.last_term() == self._raft.term:
-            self._term, self._time, self._at = self._raft.term, time, self._clock()
+            self._term, self._time, self._local_time = self._raft.term, time, self._clock()

@@ -11,15 +11,17 @@ from typing import TYPE_CHECKING, BinaryIO, Final, cast
 
 from rayraft.machine.recursion import compact_memo, with_deep_stack
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.forked import POLL_EVERY, machine_turn
+from rayraft.replica.forked import POLL_SECONDS, machine_wide_lock
 from rayraft.replica.headroom import UNLIMITED, headroom, heap_bytes, megabytes, memo_bytes
 from rayraft.storage.protocol import SnapshotStore
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-FAST_SHARE: Final = 0.7  # share of the headroom for the C pickler; the rest is for a retry with the compact memo
-HARMLESS: Final = 16 << 20  # bytes that a save may always allocate, since a small state causes no memory pressure
+C_PICKLER_SHARE: Final = 0.7  # share of the headroom for the C pickler; the rest is for a retry with the compact memo
+ALWAYS_ALLOWED_BYTES: Final = (
+    16 << 20
+)  # bytes that a save may always allocate, since a small state causes no memory pressure
 
 
 class Cancelled(MemoryError):
@@ -38,12 +40,12 @@ def save_in_process(
     def attempt(budget: int, *, compact: bool) -> None:
         def write(stream: BinaryIO) -> None:
             with compact_memo() if compact else nullcontext():
-                save(cast(BinaryIO, _Metered(stream, budget, check_cancelled)))
+                save(cast(BinaryIO, _MemoryLimitedWriter(stream, budget, check_cancelled)))
 
         with_deep_stack(lambda: store.save(meta, write))
 
-    with machine_turn(check_cancelled):  # nodes in one container must not count on the same headroom
-        budget = int(headroom() * FAST_SHARE)
+    with machine_wide_lock(check_cancelled):  # nodes in one container must not count on the same headroom
+        budget = int(headroom() * C_PICKLER_SHARE)
         if memo_bytes() <= budget:
             try:
                 return attempt(budget, compact=False)
@@ -52,7 +54,7 @@ def save_in_process(
         return attempt(UNLIMITED, compact=True)
 
 
-class _Metered(io.RawIOBase):
+class _MemoryLimitedWriter(io.RawIOBase):
     """Forwards writes to ``target``, and raises MemoryError once the writer exceeds its budget or the headroom."""
 
     def __init__(self, target: BinaryIO, budget: int, check_cancelled: Callable[[], None]) -> None:
@@ -64,9 +66,9 @@ class _Metered(io.RawIOBase):
     def write(self, data: ReadableBuffer, /) -> int:
         self._check_cancelled()
         if time.monotonic() >= self._next_check:
-            self._next_check = time.monotonic() + POLL_EVERY
+            self._next_check = time.monotonic() + POLL_SECONDS
             grown = heap_bytes() - self._heap
-            if grown > HARMLESS and (grown > self._budget or headroom() < 0):
+            if grown > ALWAYS_ALLOWED_BYTES and (grown > self._budget or headroom() < 0):
                 raise MemoryError(
                     f"pickling needs more than the {megabytes(grown)} that were free below the OOM threshold. Give "
                     "the node more memory, or make the object smaller"

@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 from rayraft.raft.quorum import UNBOUNDED
 from rayraft.raft.raft import Raft
-from rayraft.replica.forked import CopyFailed
+from rayraft.replica.forked import ChildFailed
 
 
-class Reader:
-    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.during` at once."""
+class StateReaderThread:
+    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.pause_for` at once."""
 
     def __init__(self, work: Callable[[], bytes]) -> None:
         self._outcome: bytes | str | None = None  # the result, or an error message
@@ -37,7 +37,7 @@ class Reader:
     def result(self) -> bytes | None:
         """Return the result, or None while the thread is running. Raise ChildFailed if it failed."""
         if isinstance(outcome := self._outcome, str):
-            raise CopyFailed(outcome)
+            raise ChildFailed(outcome)
         return outcome
 
     def join(self, seconds: float | None = None) -> None:
@@ -48,7 +48,7 @@ class Reader:
         """Wait for the result. Raise ChildFailed on failure or after ``seconds``."""
         self.join(seconds)
         if (result := self.result()) is None:
-            raise CopyFailed(f"it did not finish within {seconds} s")
+            raise ChildFailed(f"it did not finish within {seconds} s")
         return result
 
 
@@ -61,11 +61,11 @@ class ApplyPause:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self.readers: list[Reader] = []
+        self.readers: list[StateReaderThread] = []
         self.limit = UNBOUNDED  # the last index that may be applied
         self.count = 0  # number of pauses so far
 
-    def during(self, reader: Reader | None, index: int) -> None:
+    def pause_for(self, reader: StateReaderThread | None, index: int) -> None:
         """Hold the state at entry ``index`` until ``reader`` has finished. Do nothing if it is None."""
         if reader is not None:
             self.readers.append(reader)

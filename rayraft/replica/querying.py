@@ -24,14 +24,14 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply, unpack
 from rayraft.machine.shards import BROADCAST, Elsewhere
 from rayraft.raft.raft import Raft
-from rayraft.replica.admission import Answer
+from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
-from rayraft.replica.forked import CopyFailed, fork_fits
+from rayraft.replica.forked import ChildFailed, fork_fits
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.spool import Spool
 
-INLINE_SHARE = 0.2  # fraction of the election timeout per packet; below the watchdog's threshold
+INLINE_TIME_FRACTION = 0.2  # fraction of the election timeout per packet; below the watchdog's threshold
 MAX_SPOOLS = 4  # deferred queries that may be running or being fetched at once
 ABANDONED_SECONDS = 10.0  # time without a fetch after which a query is dropped
 UNFETCHED_SECONDS = 60.0  # the same limit for a client that does not fetch in pieces
@@ -44,39 +44,41 @@ _OK = reply(Status.OK)
 _SIZE = struct.Struct(">I")
 
 
-class Question(msgspec.Struct):
+class PreparedQuery(msgspec.Struct):
     """A packet of queries and the format of its reply."""
 
     packet: bytes
-    elsewhere: Status = Status.WRONG_SHARD  # the status to return if another shard owns the keys
-    around: tuple[bytes, bytes] | None = None  # the bytes before the size of the results, and after the results
+    wrong_shard_status: Status = Status.WRONG_SHARD  # the status to return if another shard owns the keys
+    envelope: tuple[bytes, bytes] | None = None  # the bytes before the size of the results, and after the results
 
     def reply(self, results: bytes) -> bytes:
-        if self.around is None:
+        if self.envelope is None:
             return _OK + results
-        return b"".join((_OK, self.around[0], _SIZE.pack(len(results)), results, self.around[1]))
+        return b"".join((_OK, self.envelope[0], _SIZE.pack(len(results)), results, self.envelope[1]))
 
 
-Ask: TypeAlias = Callable[[], Question | bytes]  # builds the query for the current state, or returns the reply
+QueryFactory: TypeAlias = Callable[
+    [], PreparedQuery | bytes
+]  # builds the query for the current state, or returns the reply
 
 
 @dataclass(slots=True, eq=False)
 class DeferredQuery:
-    ask: Ask
+    prepare: QueryFactory
     pieces: bool  # whether the client fetches the reply in pieces
     resent: bool
-    answer: Answer | None = None  # callback of the call or fetch that is being held
-    heard: float = 0.0  # when that call or fetch arrived
+    answer: ReplyCallback | None = None  # callback of the call or fetch that is being held
+    last_request_at: float = 0.0  # when that call or fetch arrived
     ticket: int = 0
     oversized: bool = False
     slow: bool = False
     methods: frozenset[str] = frozenset()
-    question: Question | None = None  # set together with ``spool`` when the query starts
+    query: PreparedQuery | None = None  # set together with ``spool`` when the query starts
     spool: Spool | None = None
     reply: bytes | None = None  # set if the reply needs no pieces after all
 
 
-class Querying:
+class QueryRunner:
     """Runs the queries that are ready to be served.
 
     1. A packet runs on the node's thread until it exceeds its time limit or its `Budget`, and is then deferred. Once a
@@ -101,23 +103,23 @@ class Querying:
         """Without ``forks``, queries are never interrupted, and a large reply is written while the node pauses."""
         self._raft, self._machine, self._clock = raft, machine, clock
         self._health, self._pause, self._forks = health, pause, forks
-        self._limit = INLINE_SHARE * raft.config.election_timeout
-        self._turn = self._spent = 0.0  # the start of the last turn, and the time spent on queries in it
-        self._slow: set[str] = set()
-        self._cleared: dict[str, float] = {}  # method -> time until which it is not suspected
+        self._limit = INLINE_TIME_FRACTION * raft.config.election_timeout
+        self._turn_start = self._spent = 0.0  # the start of the last turn, and the time spent on queries in it
+        self._slow_methods: set[str] = set()
+        self._cleared_until: dict[str, float] = {}  # method -> time until which it is not suspected
         self.jobs: dict[int, DeferredQuery] = {}  # by ticket, oldest first; call `advance` while not empty
 
     @property
     def next_due(self) -> float:
         return self._clock.turn_start + POLL_SECONDS
 
-    def run(self, ask: Ask, answer: Answer, *, pieces: bool, resent: bool = False) -> None:
+    def run(self, prepare: QueryFactory, answer: ReplyCallback, *, pieces: bool, resent: bool = False) -> None:
         """Run a query, and reply immediately if it is cheap."""
-        job = DeferredQuery(ask, pieces, resent)
-        if (found := self._attempt_in_turn(job, may_pause=False)) is not None:
-            answer(found)
+        job = DeferredQuery(prepare, pieces, resent)
+        if (response := self._attempt_in_turn(job, may_pause=False)) is not None:
+            answer(response)
             return
-        job.ticket, job.heard = secrets.randbits(64), self._clock.read()  # unique across restarts
+        job.ticket, job.last_request_at = secrets.randbits(64), self._clock.read()  # unique across restarts
         self.jobs[job.ticket] = job
         if pieces:
             answer(encode_piece(job.ticket))
@@ -126,24 +128,26 @@ class Querying:
 
     def _attempt_in_turn(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
         """Call `_attempt`, unless the node is paused or this turn has used up its time for queries."""
-        if self._turn != self._clock.turn_start:
-            self._turn, self._spent = self._clock.turn_start, 0.0
+        if self._turn_start != self._clock.turn_start:
+            self._turn_start, self._spent = self._clock.turn_start, 0.0
         if self._pause.readers or (self._forks and self._spent > self._limit):
             return None
         began = self._clock.read()
-        found = self._attempt(job, may_pause=may_pause)
+        response = self._attempt(job, may_pause=may_pause)
         self._spent += self._clock.read() - began
-        return found
+        return response
 
     def _attempt(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
         """Return the reply, or None if the job has started in the background or must wait."""
-        question = job.ask()
+        question = job.prepare()
         if isinstance(question, bytes):
             return question
         machine, results = self._machine.machine, None
         try:
             # Searching the bytes is far cheaper than decoding each call.
-            if job.resent or (self._slow and any(name.encode() in question.packet for name in self._slow)):
+            if job.resent or (
+                self._slow_methods and any(name.encode() in question.packet for name in self._slow_methods)
+            ):
                 job.methods = job.methods or _methods_in(question.packet)
             if job.methods and self._is_suspect(job):
                 machine.calls_in(question.packet)
@@ -154,14 +158,14 @@ class Querying:
             else:
                 return question.reply(machine.query(question.packet, InlineBudget()))
         except Elsewhere:
-            return reply(question.elsewhere)
+            return reply(question.wrong_shard_status)
         except msgspec.DecodeError as error:
             return reply(Status.FAILED, f"malformed queries: {error}".encode())
         except Oversized as oversized:
             job.oversized, results = True, oversized.results
         except QueryTimeLimitExceeded:
             job.slow, job.methods = True, _methods_in(question.packet)
-            self._learn(job.methods, _SLOW)
+            self._record_speed(job.methods, _SLOW)
         try:
             self._start(job, question, results, may_pause=may_pause)
         except OSError as error:
@@ -170,33 +174,37 @@ class Querying:
         return None
 
     def _is_suspect(self, job: DeferredQuery) -> bool:
-        if job.slow or not self._slow.isdisjoint(job.methods):
+        if job.slow or not self._slow_methods.isdisjoint(job.methods):
             return True
         if not (job.resent and self._forks) or self._machine.guard is None:
             return False
         now = self._clock.read()
         methods = job.methods.intersection(self._machine.machine.methods)
-        return any(self._cleared.get(method, now) <= now for method in methods)
+        return any(self._cleared_until.get(method, now) <= now for method in methods)
 
-    def _has_room(self) -> bool:
+    def _has_free_spool(self) -> bool:
         return sum(job.spool is not None for job in self.jobs.values()) < MAX_SPOOLS
 
-    def _start(self, job: DeferredQuery, question: Question, results: list[Any] | None, *, may_pause: bool) -> None:
+    def _start(
+        self, job: DeferredQuery, question: PreparedQuery, results: list[Any] | None, *, may_pause: bool
+    ) -> None:
         """Start writing the reply if a spool is free. If ``results`` is None, the queries still have to run."""
-        if not self._has_room():
+        if not self._has_free_spool():
             return
         is_safe = results is not None or self._machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE)
         forks = self._forks and is_safe and fork_fits()
         if not (forks or may_pause):  # in the middle of a turn, the applied index lags behind the state
             return
-        job.question, job.spool = question, Spool()
+        job.query, job.spool = question, Spool()
         if forks:
-            job.spool.write_in_copy(partial(self._write, question, results, None))
+            job.spool.write_in_child(partial(self._write, question, results, None))
         else:
             reader = job.spool.write_in_thread(partial(self._write, question, results, PAUSED_SECONDS))
-            self._pause.during(reader, self._raft.log.applied)
+            self._pause.pause_for(reader, self._raft.log.applied)
 
-    def _write(self, question: Question, results: list[Any] | None, seconds: float | None, stream: BinaryIO) -> bytes:
+    def _write(
+        self, question: PreparedQuery, results: list[Any] | None, seconds: float | None, stream: BinaryIO
+    ) -> bytes:
         """Write the reply body and report whether the queries were slow. This runs off the node's thread."""
         machine, report = self._machine.machine, _NOT_RUN
         if results is None:
@@ -209,10 +217,10 @@ class Querying:
                     f"it blocked commands for {seconds} s and could not run in a forked process"
                 ) from None
             report = _SLOW if time.monotonic() - began > self._limit else _QUICK
-        if question.around is None:
+        if question.envelope is None:
             write_results(results, machine.tracebacks, stream)
             return report
-        head, tail = question.around
+        head, tail = question.envelope
         start = stream.write(head + _SIZE.pack(0))
         write_results(results, machine.tracebacks, stream)
         size = stream.tell() - start
@@ -223,7 +231,7 @@ class Querying:
 
     # --- deferred queries ---------------------------------------------------------------------------------------------
 
-    def fetch(self, request: bytes, answer: Answer) -> None:
+    def fetch(self, request: bytes, answer: ReplyCallback) -> None:
         """Reply with the next piece once it is ready."""
         ticket, offset = decode_fetch(request)
         job = self.jobs.get(ticket)
@@ -231,49 +239,49 @@ class Querying:
             answer(reply(Status.BUSY))
             return
         self._release(job, encode_piece(ticket))
-        job.answer, job.heard = answer, self._clock.read()
+        job.answer, job.last_request_at = answer, self._clock.read()
         self._deliver(job, offset)
 
     def advance(self) -> None:
         """Start waiting jobs, deliver finished ones and drop abandoned ones. Call this at the end of a turn."""
         now = self._clock.read()
         for job in list(self.jobs.values()):
-            if now - job.heard > (ABANDONED_SECONDS if job.pieces else UNFETCHED_SECONDS):
+            if now - job.last_request_at > (ABANDONED_SECONDS if job.pieces else UNFETCHED_SECONDS):
                 self._end(job, reply(Status.BUSY))
                 continue
             if job.spool is not None:
                 self._poll(job, job.spool)
             elif job.reply is None and self._may_start(job):
                 halted = self._health.halted is not None
-                job.reply = self._health.refusal() if halted else self._attempt_in_turn(job, may_pause=True)
+                job.reply = self._health.rejection_reply() if halted else self._attempt_in_turn(job, may_pause=True)
             self._deliver(job, 0)
-            if job.pieces and now - job.heard >= HOLD_SECONDS:
+            if job.pieces and now - job.last_request_at >= HOLD_SECONDS:
                 self._release(job, encode_piece(job.ticket))
 
     def _may_start(self, job: DeferredQuery) -> bool:
-        return not (job.oversized or self._is_suspect(job)) or self._has_room()
+        return not (job.oversized or self._is_suspect(job)) or self._has_free_spool()
 
     def _poll(self, job: DeferredQuery, spool: Spool) -> None:
-        assert job.question is not None
+        assert job.query is not None
         try:
             if spool.size:
                 job.reply = None if job.pieces else spool.poll()
             elif (report := spool.poll()) is not None:
-                self._learn(job.methods, report)
+                self._record_speed(job.methods, report)
                 if not job.pieces:
                     spool.read_in_thread(_OK)
-        except CopyFailed as error:
-            self._learn(job.methods, _SLOW)
-            job.reply = _aborted(job.question, str(error))
+        except ChildFailed as error:
+            self._record_speed(job.methods, _SLOW)
+            job.reply = _aborted(job.query, str(error))
             self._close_spool(job)
 
-    def _learn(self, methods: frozenset[str], report: bytes) -> None:
+    def _record_speed(self, methods: frozenset[str], report: bytes) -> None:
         methods = methods.intersection(self._machine.machine.methods)
         if report == _SLOW and len(methods) == 1:  # with several methods, a fast one might be blamed
-            self._slow |= methods
+            self._slow_methods |= methods
         elif report == _QUICK:
-            self._slow -= methods
-            self._cleared |= dict.fromkeys(methods, self._clock.read() + CLEARED_SECONDS)
+            self._slow_methods -= methods
+            self._cleared_until |= dict.fromkeys(methods, self._clock.read() + CLEARED_SECONDS)
 
     def _deliver(self, job: DeferredQuery, offset: int) -> None:
         if job.answer is None:
@@ -300,17 +308,17 @@ class Querying:
         self._close_spool(job)
         self._release(job, data)
 
-    def refuse_all(self, data: bytes) -> None:
+    def reject_all(self, data: bytes) -> None:
         """Reject the deferred queries. If the node has only lost leadership, those that have started continue."""
         for job in list(self.jobs.values()):
             if job.spool is None or data[0] != Status.NOT_LEADER:
                 self._end(job, data)
 
     def close(self) -> None:
-        self.refuse_all(reply(Status.BUSY))
+        self.reject_all(reply(Status.BUSY))
 
 
-def _aborted(question: Question, why: str) -> bytes:
+def _aborted(question: PreparedQuery, why: str) -> bytes:
     error = Raised.of(
         QueryAborted(f"the node aborted this query, which is slow or has a large reply: {why}. {PAGINATION_ADVICE}")
     )

@@ -20,20 +20,20 @@ from rayraft.machine.requests import (
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ReadState
 from rayraft.raft.ready import NotLeader
-from rayraft.replica.admission import Answer
+from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import ApplyPause
-from rayraft.replica.querying import Querying, Question
+from rayraft.replica.querying import PreparedQuery, QueryRunner
 from rayraft.replica.status import Counters
 
 
 @dataclass(slots=True, eq=False)
 class PendingRead:
     queries: bytes
-    answer: Answer
+    answer: ReplyCallback
 
 
-class Reading:
+class ReadHandler:
     """The reads that are waiting for a reply.
 
     1. Each read gets exactly one reply.
@@ -44,13 +44,13 @@ class Reading:
     """
 
     def __init__(
-        self, raft: Raft, querying: Querying, health: StateHealth, pause: ApplyPause, counters: Counters
+        self, raft: Raft, querying: QueryRunner, health: StateHealth, pause: ApplyPause, counters: Counters
     ) -> None:
         self._raft, self._querying, self._health = raft, querying, health
         self._pause, self._counters = pause, counters
         self.arrived: list[PendingRead] = []  # not yet passed to the core
         self.confirmed: list[ReadState] = []  # confirmed at an index that may not be applied yet
-        self._open: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
+        self._pending: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
 
     def is_ready(self, queries: bytes, now: float) -> bool:
         """Return whether the queries can be served now. If so, `run` them; otherwise `submit` them."""
@@ -61,17 +61,17 @@ class Reading:
             return self._raft.can_serve_lease_read(now)
         return kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
 
-    def submit(self, queries: bytes, answer: Answer) -> None:
+    def submit(self, queries: bytes, answer: ReplyCallback) -> None:
         pending = PendingRead(queries, answer)
-        self._open[pending] = None
+        self._pending[pending] = None
         self.arrived.append(pending)
 
     def begin(self) -> None:
         """Pass newly arrived reads to the core. Stale reads get their reply immediately."""
         if self._health.halted is not None:
-            self.refuse_all(self._health.refusal())
+            self.reject_all(self._health.rejection_reply())
         arrived, self.arrived = self.arrived, []
-        ways: dict[Consistency, Callable[[PendingRead], None]] = {
+        handlers: dict[Consistency, Callable[[PendingRead], None]] = {
             Consistency.LINEARIZABLE: self._raft.read_index,
             Consistency.LEASE: self._raft.lease_read,
             Consistency.FOLLOWER: self._raft.follower_read,
@@ -80,15 +80,15 @@ class Reading:
             try:
                 header = query_header(pending.queries)
                 if header.consistency is Consistency.STALE:
-                    self._answer_stale(pending)
+                    self._serve_stale(pending)
                 else:
-                    ways[header.consistency](pending)
+                    handlers[header.consistency](pending)
             except NotLeader as error:
-                self._answer(pending, not_leader(error.leader, self._raft.term))
+                self._reply(pending, not_leader(error.leader, self._raft.term))
             except ValueError as error:
-                self._answer(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
+                self._reply(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
-    def _answer_stale(self, pending: PendingRead) -> None:
+    def _serve_stale(self, pending: PendingRead) -> None:
         if self._pause.readers and self._raft.is_leader:  # no other node is fresher, so wait here
             self._raft.read_index(pending)
             return
@@ -96,13 +96,13 @@ class Reading:
             self._run_pending(pending)
         else:
             self._raft.wake()  # heartbeats tighten the staleness bound
-            self._answer(pending, reply(Status.TOO_STALE))
+            self._reply(pending, reply(Status.TOO_STALE))
 
-    def refused(self, tokens: list[PendingRead]) -> None:
+    def reject_reads(self, tokens: list[PendingRead]) -> None:
         for pending in tokens:
-            self._answer(pending, not_leader(self._raft.leader, self._raft.term))
+            self._reply(pending, not_leader(self._raft.leader, self._raft.term))
 
-    def answer_ready(self) -> None:
+    def serve_confirmed(self) -> None:
         """Serve the reads whose index has been applied."""
         if self._pause.readers:
             return
@@ -115,30 +115,30 @@ class Reading:
                     self._run_pending(pending)
 
     def _run_pending(self, pending: PendingRead) -> None:
-        if pending in self._open:  # otherwise it was rejected while the core was confirming it
-            del self._open[pending]
+        if pending in self._pending:  # otherwise it was rejected while the core was confirming it
+            del self._pending[pending]
             self.run(pending.queries, pending.answer)
 
-    def run(self, queries: bytes, answer: Answer) -> None:
+    def run(self, queries: bytes, answer: ReplyCallback) -> None:
         """Serve the queries from the current state, or from a later one if they are deferred."""
         self._counters.reads += not is_monitoring_read(queries)  # monitoring queries are not counted
-        ask = partial(self._question, queries)
+        ask = partial(self._prepare_query, queries)
         self._querying.run(ask, answer, pieces=accepts_pieces(queries), resent=is_resent(queries))
 
-    def _question(self, queries: bytes) -> Question | bytes:
+    def _prepare_query(self, queries: bytes) -> PreparedQuery | bytes:
         raft = self._raft
         if raft.is_witness or (raft.removed and not raft.is_leader):  # a witness may learn its role late
             return reply(Status.FAILED, b"this node stores no data. Query another node")
         # A follower with a stale state may not have received the keys yet.
         is_old = queries[0] == Consistency.STALE and not raft.is_leader
-        return Question(query_packet(queries), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
+        return PreparedQuery(query_packet(queries), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
 
-    def _answer(self, pending: PendingRead, data: bytes) -> None:
-        if pending in self._open:  # otherwise it was rejected while the core was confirming it
-            del self._open[pending]
+    def _reply(self, pending: PendingRead, data: bytes) -> None:
+        if pending in self._pending:  # otherwise it was rejected while the core was confirming it
+            del self._pending[pending]
             pending.answer(data)
 
-    def refuse_all(self, data: bytes) -> None:
+    def reject_all(self, data: bytes) -> None:
         self.arrived, self.confirmed = [], []
-        for pending in list(self._open):
-            self._answer(pending, data)
+        for pending in list(self._pending):
+            self._reply(pending, data)

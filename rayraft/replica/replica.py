@@ -30,30 +30,30 @@ from rayraft.raft.types import (
     StepsReport,
     StepsRequest,
 )
-from rayraft.replica.administration import Administration
-from rayraft.replica.admission import Admission, Answer
-from rayraft.replica.applying import Applying
+from rayraft.replica.administration import AdminRequestHandler
+from rayraft.replica.admission import Admission, ReplyCallback
+from rayraft.replica.applying import EntryApplier
 from rayraft.replica.clock import TurnClock
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.digester import Digester
-from rayraft.replica.divergence_check import StateCheck
-from rayraft.replica.due import DueCalls
-from rayraft.replica.durations import Timing
+from rayraft.replica.divergence_check import DivergenceCheck
+from rayraft.replica.due import DueTimers
+from rayraft.replica.durations import ReplicaLatencies
 from rayraft.replica.halting import Recovery
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.pausing import ApplyPause
-from rayraft.replica.querying import Querying
-from rayraft.replica.reading import Reading
+from rayraft.replica.querying import QueryRunner
+from rayraft.replica.reading import ReadHandler
 from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.snapshotter import Snapshotter
 from rayraft.replica.status import Counters, ReplicaStatus, Stuck
 from rayraft.replica.tracing import Tracing
 from rayraft.replica.transfer import SnapshotSender
 from rayraft.replica.watchdog import Watchdog
-from rayraft.replica.watching import Watching
+from rayraft.replica.watching import WatchHandler
 from rayraft.storage.deaths import Deaths
 from rayraft.storage.identity import founded_at
 from rayraft.storage.protocol import LogStore, SnapshotStore
@@ -104,7 +104,7 @@ class Replica:
         """Start from the contents of ``store`` and ``snapshots``.
 
         ``now`` must come from ``clock``, which also measures the duration of each turn. ``on_divergence`` receives the
-        evidence needed to find a nondeterministic command; report that command with `StateCheck.name`. ``deaths``
+        evidence needed to find a nondeterministic command; report that command with `DivergenceCheck.record_cause`. ``deaths``
         records the entry at which earlier processes of this node crashed. ``cluster_id`` comes from the node's
         identity. With ``fork_queries``, slow queries are interrupted, and slow or large queries run in forked children.
         """
@@ -116,20 +116,20 @@ class Replica:
         self._turn_clock = turn_clock = TurnClock(clock, now)
         self._health = health = StateHealth(raft.id)
         self.counters = counters = Counters()
-        self.timing = Timing(clock)
+        self.timing = ReplicaLatencies(clock)
         self._store = store
-        self._requests: list[tuple[bytes, Answer]] = []  # queued for the next turn
-        self._upgrade = 0  # index of the last class upgrade that this leader proposed
+        self._requests: list[tuple[bytes, ReplyCallback]] = []  # queued for the next turn
+        self._upgrade_index = 0  # index of the last class upgrade that this leader proposed
         self._was_leader = False
 
         self.pause = pause = ApplyPause(raft)
         self.admission = admission = Admission(machine.sessions)
         self.sender = sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
         digester, send = digester or Digester(), transport.send
-        self.state_check = check = StateCheck(
+        self.divergence_check = check = DivergenceCheck(
             config, raft, machine, store, snapshots, digester, health, pause, counters, send, self.halt, on_divergence
         )
-        self.applying = applying = Applying(raft.log, machine, deaths or Deaths(), health, check, self.halt)
+        self.applier = applying = EntryApplier(raft.log, machine, deaths or Deaths(), health, check, self.halt)
         self.compaction = Compaction(
             config,
             raft,
@@ -147,14 +147,16 @@ class Replica:
         )
         self._exchange = SnapshotExchange(raft, sender, self.compaction, store, snapshots, health, counters, send)
         self._recovery = Recovery(raft, health, applying, self.compaction, send)
-        self._administration = Administration(raft, applying, health)
+        self._administration = AdminRequestHandler(raft, applying, health)
 
         self.log_time = raft.log_time = LogTime(raft, machine, health, clock, wall_clock, founded_at(cluster_id))
         self.liveness = Liveness(config.silence)
-        self._due_calls = DueCalls(raft, machine, turn_clock, self.log_time, self.liveness)
-        self.querying = Querying(raft, machine, turn_clock, health, pause, forks=fork_queries)
-        self._reading = Reading(raft, self.querying, health, pause, counters)
-        self._watching = Watching(raft, machine, turn_clock, self.querying, self._due_calls, self.liveness, cluster_id)
+        self._due_timers = DueTimers(raft, machine, turn_clock, self.log_time, self.liveness)
+        self.query_runner = QueryRunner(raft, machine, turn_clock, health, pause, forks=fork_queries)
+        self._reading = ReadHandler(raft, self.query_runner, health, pause, counters)
+        self._watching = WatchHandler(
+            raft, machine, turn_clock, self.query_runner, self._due_timers, self.liveness, cluster_id
+        )
         self._tracing = Tracing(raft, store, clock, send)
         timeout = config.raft.election_timeout
         self._watchdog = Watchdog(slow=config.slow_turn * timeout, window=10 * timeout)
@@ -162,7 +164,7 @@ class Replica:
             InstallSnapshot: self._exchange.on_chunk,
             InstallSnapshotResponse: self._exchange.on_response,
             SnapshotRequest: self._exchange.on_request,
-            StateDigest: self.state_check.on_report,
+            StateDigest: self.divergence_check.on_report,
             StepsRequest: self._tracing.on_request,
             StepsReport: self._tracing.on_report,
         }
@@ -175,12 +177,12 @@ class Replica:
         """Return when the next `turn` is due if there is no input, on the clock that `turn` uses."""
         raft, leading, compaction = self.raft, self.raft.leading, self.compaction
         deadline = raft.next_deadline if leading is None else leading.next_deadline
-        deadline = min(deadline, self._due_calls.next_due, self._watching.next_end)
-        compares = self.state_check.digester.busy or raft.apply_limit < UNBOUNDED
+        deadline = min(deadline, self._due_timers.next_due, self._watching.next_expiry)
+        compares = self.divergence_check.digester.busy or raft.apply_limit < UNBOUNDED
         if compares or (compaction.has_work and compaction.busy) or self.sender.outgoing:
             deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.sender.next_chunk)
-        if self.querying.jobs:
-            deadline = min(deadline, self.querying.next_due)
+        if self.query_runner.jobs:
+            deadline = min(deadline, self.query_runner.next_due)
         halt = self._health.halted
         behind = halt is not None and halt.reason is HaltReason.BEHIND and not self.pause.readers
         return self._turn_clock.turn_start if behind else deadline
@@ -208,11 +210,11 @@ class Replica:
             snapshot_error=self.compaction.error,
             diverged=self._health.halted is not None and stuck is None,
             divergence=self._health.divergence,
-            checked=self.state_check.checked,
+            checked=self.divergence_check.verified_index,
             answering=raft.responsive_peers,
             stuck=stuck,
-            steps=self._tracing.recent,
-            honoured=self.applying.honoured,
+            steps=self._tracing.recent_spans,
+            honoured=self.applier.applied_repairs,
         )
 
     @property
@@ -225,7 +227,7 @@ class Replica:
         """Return the poison entry that this node has stopped applying after repeated crashes, if any."""
         return self._health.stuck
 
-    def sample_steps(self, every_s: float) -> None:
+    def sample_spans(self, every_s: float) -> None:
         """Trace one request every ``every_s`` seconds while leading, for the latency spans in the status."""
         self._tracing.sample_every, self._tracing.next_sample = every_s, 0.0
 
@@ -234,33 +236,33 @@ class Replica:
         """Return the snapshot that a restart would begin from. Its index is 0 if there is none yet."""
         return self._store.snapshot()
 
-    def submit(self, request: bytes, answer: Answer) -> None:
+    def submit(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue an encoded request (`rayraft.machine.requests`). ``answer`` gets the reply in a later `turn`."""
         if self._turn_clock.turn_start >= self._tracing.next_sample and self.may_propose:
             answer = self._tracing.trace(answer, sample=True)
         self._requests.append((request, answer))
 
-    def submit_traced(self, request: bytes, answer: Answer) -> None:
+    def submit_traced(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.steps`)."""
         self._requests.append((request, self._tracing.trace(answer)))
 
-    def query(self, queries: bytes, answer: Answer) -> None:
+    def query(self, queries: bytes, answer: ReplyCallback) -> None:
         """Accept encoded queries, which specify their consistency. The reply may come before this returns."""
         if is_fetch(queries):
-            self.querying.fetch(queries, answer)
+            self.query_runner.fetch(queries, answer)
         elif self._reading.is_ready(queries, max(self._turn_clock.turn_start, self.clock())):
             self._reading.run(queries, answer)
         else:
             self._reading.submit(queries, answer)
 
-    def watch(self, poll: bytes, answer: Answer, link: object = None) -> None:
+    def watch(self, poll: bytes, answer: ReplyCallback, link: object = None) -> None:
         """Accept an encoded `Poll` of the feed. ``link`` identifies its connection for `forget_link`."""
-        if self._holding():
+        if self._must_hold_requests():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
             answer(not_leader(self.raft.leader, self.raft.term))
         elif self._health.halted is not None:
-            answer(self._health.refusal())
+            answer(self._health.rejection_reply())
         else:
             self._watching.subscribe(poll, answer, link)
 
@@ -269,31 +271,31 @@ class Replica:
         self._watching.forget(link)
 
     @property
-    def open_requests(self) -> int:
+    def pending_requests(self) -> int:
         """The number of requests waiting to be applied."""
-        return self.admission.open_requests
+        return self.admission.pending_requests
 
     @property
-    def open_polls(self) -> int:
+    def pending_polls(self) -> int:
         """The number of clients waiting for feed events."""
         return self._watching.count
 
     @property
     def awaited_processes(self) -> list[str]:
         """The processes that have a `rayraft.on_process_exit` callback."""
-        return self._due_calls.awaited
+        return self._due_timers.awaited_processes
 
     def processes_ended(self, processes: Collection[str]) -> None:
         """Record that the named processes are confirmed to have exited (`rayraft.client.identity`)."""
-        self.liveness.have_ended(processes)
+        self.liveness.record_exits(processes)
 
-    def process_shows(self, process: str, *, asks: bool = False) -> None:
+    def record_keepalive(self, process: str, *, polling: bool = False) -> None:
         """Record a keepalive from the named process. ``polling`` is whether it came with a long poll."""
-        self._due_calls.process_shows(process, asks=asks)
+        self._due_timers.record_keepalive(process, polling=polling)
 
-    def order(self, order: bytes, answer: Answer) -> None:
+    def order(self, request: bytes, answer: ReplyCallback) -> None:
         """Accept an encoded admin request (`rayraft.replica.administration`). The event loop calls this by name."""
-        self._administration.submit(order, answer)
+        self._administration.submit(request, answer)
 
     def receive(self, message: AnyMessage) -> None:
         """Process a message from another node. Most messages go to the Raft core."""
@@ -303,7 +305,7 @@ class Replica:
 
     def turn(self, now: float) -> None:
         """Run one event-loop iteration: propose, write, send, apply and reply. Raise DiskFailed if the disk fails."""
-        raft, due_calls, clock = self.raft, self._due_calls, self._turn_clock
+        raft, due_calls, clock = self.raft, self._due_timers, self._turn_clock
         if now > clock.turn_start:
             clock.turn_start = now
         raft.tick(clock.turn_start)
@@ -325,13 +327,13 @@ class Replica:
             if ready is None:
                 return
             usual = ready.snapshot is None and not self._tracing.active
-            more = self._process(ready, self._store) if usual else self._process_unusual(ready)
+            more = self._process(ready, self._store) if usual else self._process_slow_path(ready)
 
     def _propose_requests(self) -> None:
         """Propose the queued requests."""
         leading = self.raft.leading
         if leading is None or not self.may_propose:
-            self._hold_or_refuse_requests()
+            self._hold_or_reject_requests()
             return
         requests, self._requests = self._requests, []
         admitted: list[bytes] = []
@@ -345,13 +347,13 @@ class Replica:
                 break
         if admitted:
             leading.propose(self._batches(admitted))
-            self.timing.under_way.append((self.raft.log.last, self.clock(), len(admitted)))
+            self.timing.in_flight.append((self.raft.log.last, self.clock(), len(admitted)))
             if self.machine.upgrading:
-                self.machine.upgrading, self._upgrade = False, self.raft.log.last
+                self.machine.upgrading, self._upgrade_index = False, self.raft.log.last
 
     def _batches(self, requests: list[bytes]) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows."""
-        time, founded = self.log_time.read(self.clock()), self.log_time.founded
+        time, founded = self.log_time.read(self.clock()), self.log_time.bootstrap_time
         batches: list[bytes] = []
         batch: list[bytes] = []
         size = 0
@@ -387,14 +389,14 @@ class Replica:
         more = self.raft.advance(ready)
         self._reading.confirmed += ready.reads
         if self._reading.confirmed:
-            self._reading.answer_ready()
+            self._reading.serve_confirmed()
         if ready.refused_reads:
-            self._reading.refused(ready.refused_reads)
+            self._reading.reject_reads(ready.refused_reads)
         return more
 
     def _send(self, messages: list[AnyMessage]) -> None:
         if InstallSnapshot in map(type, messages):
-            messages = self._exchange.begin_ordered(messages)
+            messages = self._exchange.start_requested_transfers(messages)
         if messages:
             self.transport.send(messages)
 
@@ -402,24 +404,24 @@ class Replica:
         """Apply committed entries and reply to their callers."""
         begin = self.clock()
         for entry in entries:
-            replies = self.applying.apply(entry)
+            replies = self.applier.apply(entry)
             if self.admission.waiting:
                 for key, data in replies:
-                    self.admission.answered(key, data)
+                    self.admission.deliver_reply(key, data)
             self.counters.requests += len(replies)
         self.counters.entries += len(entries)
-        self.compaction.applied(entries)
+        self.compaction.on_applied(entries)
         if self._watching.waiting:
             self._watching.publish()
-        self.timing.applied(entries[-1].index, begin)
+        self.timing.on_applied(entries[-1].index, begin)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------
 
-    def _process_unusual(self, ready: Ready) -> bool:
+    def _process_slow_path(self, ready: Ready) -> bool:
         """Run `_process` when there is a snapshot to install or requests are being traced."""
         if ready.snapshot is not None:  # it must be installed before any message is sent
             self._exchange.install(ready)
-            self.state_replaced(ready.snapshot.index)
+            self.on_state_replaced(ready.snapshot.index)
         return self._process(ready, self._tracing.store_for(ready))
 
     @property
@@ -427,10 +429,10 @@ class Replica:
         """Whether this node can append to the log now."""
         leading = self.raft.leading
         return leading is not None and not (
-            leading.uncommitted.full or self._health.halted is not None or self._holding()
+            leading.uncommitted.full or self._health.halted is not None or self._must_hold_requests()
         )
 
-    def _holding(self) -> bool:
+    def _must_hold_requests(self) -> bool:
         """Return whether requests must wait.
 
         A new leader does not know what its predecessor left in the log until its no-op is applied (§8). A leader that
@@ -440,22 +442,24 @@ class Replica:
         """
         leading, log = self.raft.leading, self.raft.log
         return leading is not None and (
-            log.applied < leading.noop_index or leading.transfer is not None or log.applied < self._upgrade <= log.last
+            log.applied < leading.noop_index
+            or leading.transfer is not None
+            or log.applied < self._upgrade_index <= log.last
         )
 
-    def _hold_or_refuse_requests(self) -> None:
-        if self._holding():
+    def _hold_or_reject_requests(self) -> None:
+        if self._must_hold_requests():
             return
         if self.raft.leading is None:
             self.raft.wake()
             refusal = not_leader(self.raft.leader, self.raft.term)
         elif self._health.halted is not None and self._health.halted.reason is HaltReason.STUCK:
-            refusal = self._health.refusal()
+            refusal = self._health.rejection_reply()
         else:
             refusal = reply(Status.BUSY)
-        self._refuse_requests(refusal)
+        self._reject_requests(refusal)
 
-    def _refuse_requests(self, data: bytes) -> None:
+    def _reject_requests(self, data: bytes) -> None:
         requests, self._requests = self._requests, []
         for _, answer in requests:
             answer(data)
@@ -464,12 +468,12 @@ class Replica:
         """Stop serving and seek a state at ``index`` or later. Log replication continues in the meantime."""
         self._health.halted = Halt(reason, index, since=self.raft.now, next_index=index)
         self.compaction.drop_unrecorded()
-        self.refuse_all(self._health.refusal())
+        self.reject_all(self._health.rejection_reply())
 
-    def state_replaced(self, index: int) -> None:
+    def on_state_replaced(self, index: int) -> None:
         """Resume with a state rebuilt from a verified snapshot at ``index`` and the entries after it."""
-        self.state_check.forget(index)
-        self.compaction.replaced(index)
+        self.divergence_check.reset(index)
+        self.compaction.on_state_replaced(index)
         if self._health.halted is not None:
             self.counters.rebuilt += not self._health.halted.resumed
             self._health.halted = None
@@ -481,76 +485,78 @@ class Replica:
 
         Idle components are not called at all, because each call costs about 0.1% of a command's latency.
         """
-        raft, check, compaction = self.raft, self.state_check, self.compaction
+        raft, check, compaction = self.raft, self.divergence_check, self.compaction
         if self.pause.readers and self.pause.end_if_done(check.apply_limit):
-            self._reading.answer_ready()
+            self._reading.serve_confirmed()
             self._serve()
-        if self.querying.jobs:
-            self.querying.advance()
-        compares = check.has_work or raft.log.applied >= check.due_at or self._turn_clock.turn_start >= check.due
-        compares = compares or (compaction.has_work and compaction.unchecked > 0)
+        if self.query_runner.jobs:
+            self.query_runner.advance()
+        compares = (
+            check.has_work or raft.log.applied >= check.due_index or self._turn_clock.turn_start >= check.due_time
+        )
+        compares = compares or (compaction.has_work and compaction.unverified_index > 0)
         if compares:
             check.compare()
-            if self.may_propose and check.propose(compaction.unchecked):
+            if self.may_propose and check.propose(compaction.unverified_index):
                 self._serve()
-        if self._administration.orders:
-            self._administration.answer_finished()
+        if self._administration.pending:
+            self._administration.reply_to_finished()
         if (raft.leading is not None) is not self._was_leader:
-            self._follow_role()
+            self._on_role_change()
         if compares:
             check.send_digest()
         if (halt := self._health.halted) is not None and not self.pause.readers and self._recovery.advance(halt):
-            self.state_replaced(check.checked if halt.source is None else halt.source.index)
-        if (compaction.has_work or self.sender.outgoing) and self.applying.settled:
+            self.on_state_replaced(check.verified_index if halt.source is None else halt.source.index)
+        if (compaction.has_work or self.sender.outgoing) and self.applier.may_snapshot:
             compaction.compact_if_due()
         if self.sender.outgoing:
             self._exchange.send_chunks(self._turn_clock.turn_start)
-        if self._watching.next_end <= self._turn_clock.turn_start:
+        if self._watching.next_expiry <= self._turn_clock.turn_start:
             self._watching.expire_polls(self._turn_clock.turn_start)
         if self.clock() - self._turn_clock.turn_start > self._watchdog.slow or self._watchdog.slow_turns:
-            self._watch_over_itself()
+            self._run_watchdog()
 
-    def _follow_role(self) -> None:
+    def _on_role_change(self) -> None:
         """Handle a role change. Losing leadership rejects all callers, though their entries may still commit."""
         self._was_leader = self.raft.is_leader
         if self._was_leader:
             if self._health.halted is not None:
                 self._health.halted.since = self.raft.now
-            self._watchdog.leads(self.clock(), handed_over=self.raft.elections.campaigned_by_transfer)
+            self._watchdog.on_became_leader(self.clock(), handed_over=self.raft.elections.campaigned_by_transfer)
         else:
-            self.timing.forget()
-            self.refuse_all(not_leader(self.raft.leader, self.raft.term))
+            self.timing.drop_in_flight()
+            self.reject_all(not_leader(self.raft.leader, self.raft.term))
             self.sender.stop_all()
 
-    def _watch_over_itself(self) -> None:
+    def _run_watchdog(self) -> None:
         """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
-        self._watchdog.turned(now, now - self._turn_clock.turn_start)
-        if self._was_leader and self._watchdog.unfit(now) and self.raft.hand_over():
-            self._watchdog.handed_over(now)
+        self._watchdog.record_turn(now, now - self._turn_clock.turn_start)
+        if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.hand_over():
+            self._watchdog.on_leadership_transfer(now)
             self.counters.handed_over += 1
 
-    def refuse_all(self, data: bytes) -> None:
+    def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to every waiting caller."""
-        self.admission.refuse_all(data)
-        self._administration.refuse_all(data)
-        self._reading.refuse_all(data)
-        self._watching.refuse_all(data)
-        self.querying.refuse_all(data)
-        self._refuse_requests(data)
+        self.admission.reject_all(data)
+        self._administration.reject_all(data)
+        self._reading.reject_all(data)
+        self._watching.reject_all(data)
+        self.query_runner.reject_all(data)
+        self._reject_requests(data)
 
     def check(self) -> None:
         """Raise AssertionError if a component's invariants are violated. Call this between turns."""
         self.raft.check()
         self.machine.sessions.check()
-        assert self._health.halted is None or not (self.open_requests or self.open_polls), (
+        assert self._health.halted is None or not (self.pending_requests or self.pending_polls), (
             "5: a caller is waiting at a halted node"
         )
 
     def close(self) -> None:
         """Stop all background work and release the disk."""
-        self.querying.close()
+        self.query_runner.close()
         self.compaction.close()
-        self.state_check.digester.close()
-        self.applying.close()
+        self.divergence_check.digester.close()
+        self.applier.close()
         self._store.close()

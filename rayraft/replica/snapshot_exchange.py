@@ -36,43 +36,43 @@ class SnapshotExchange:
 
     # --- leader -------------------------------------------------------------------------------------------------------
 
-    def begin_ordered(self, messages: list[AnyMessage]) -> list[AnyMessage]:
+    def start_requested_transfers(self, messages: list[AnyMessage]) -> list[AnyMessage]:
         """Start a transfer for each InstallSnapshot from the core, and return the remaining messages."""
         for message in messages:
             if type(message) is InstallSnapshot:
                 self._begin(message)
         return [message for message in messages if type(message) is not InstallSnapshot]
 
-    def _begin(self, order: InstallSnapshot) -> None:
+    def _begin(self, request: InstallSnapshot) -> None:
         """Start sending the snapshot that the core requested. Its chunks are sent at the end of the turn."""
-        progress = self._raft.progress.get(order.dst)
+        progress = self._raft.progress.get(request.dst)
         if progress is None:  # this node has lost leadership since the request
             return
         if progress.witness:  # a witness only needs to know where the log starts
-            self._send([order])
-            self._raft.report_snapshot(order.dst, delivered=True)
-        elif not self._sender.start(order):
-            self._raft.report_snapshot(order.dst, delivered=False)
+            self._send([request])
+            self._raft.report_snapshot(request.dst, delivered=True)
+        elif not self._sender.start(request):
+            self._raft.report_snapshot(request.dst, delivered=False)
 
     def on_request(self, message: SnapshotRequest) -> None:
         """Send a halted node a snapshot that is recent enough, or request one if there is none."""
         raft, halted = self._raft, self._health.halted
         if halted is not None:
-            halted.asked_by[message.src] = raft.now
+            halted.snapshot_requesters[message.src] = raft.now
             return
         if message.src not in raft.progress or message.src in self._sender.outgoing:
             return
-        self._compaction.record_for(message.index)
+        self._compaction.record_for_recovery(message.index)
         snapshot = self._store.snapshot()
         if snapshot.index >= message.index:
             self._sender.start(InstallSnapshot(raft.term, raft.id, message.src, snapshot))
-        elif raft.log.applied >= message.index > self._compaction.unchecked:  # a pending snapshot may be too old
-            self._compaction.order()
+        elif raft.log.applied >= message.index > self._compaction.unverified_index:  # a pending snapshot may be too old
+            self._compaction.request_snapshot()
 
     def send_chunks(self, now: float) -> None:
-        chunks, given_up = self._sender.tick(now)
+        chunks, aborted = self._sender.tick(now)
         self._send(list(chunks))
-        for node in given_up:
+        for node in aborted:
             self._raft.report_snapshot(node, delivered=False)
 
     def on_response(self, message: InstallSnapshotResponse) -> None:
@@ -88,8 +88,8 @@ class SnapshotExchange:
 
     def on_chunk(self, message: InstallSnapshot) -> None:
         halted, compaction = self._health.halted, self._compaction
-        wanted = halted is not None and halted.wants(message.snapshot)
-        known = message.snapshot.index <= self._raft.log.commit and not wanted
+        needed = halted is not None and halted.can_rebuild_from(message.snapshot)
+        known = message.snapshot.index <= self._raft.log.commit and not needed
         held, whole = message.total, message.snapshot if known else None
         if whole is None and message.total == 0:  # sent only to witnesses, which may not know their role yet
             self._bare_snapshot = whole = message.snapshot
@@ -101,7 +101,7 @@ class SnapshotExchange:
                 return
         self._raft.snapshot_chunk_received(message, held)
         if whole is not None:
-            if wanted and halted is not None:
+            if needed and halted is not None:
                 halted.source = whole
             self._raft.step(message)
 

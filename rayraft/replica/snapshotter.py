@@ -10,16 +10,16 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 from rayraft.machine.recursion import with_deep_stack
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.forked import LONGEST_WAIT, Copy, CopyFailed, OutOfHeadroom, fork, fork_fits
+from rayraft.replica.forked import MAX_LOCK_WAIT_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork, fork_fits
 from rayraft.replica.headroom import memo_bytes, state_bytes
-from rayraft.replica.hugepages import LargePages
+from rayraft.replica.hugepages import HugePageCollapser
 from rayraft.replica.lowmemory import save_in_process
-from rayraft.replica.pausing import Reader
+from rayraft.replica.pausing import StateReaderThread
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
 Save = Callable[[BinaryIO], None]
-LARGE_STATE = 64 << 20  # bytes; for a smaller state, a pause costs callers less than a leader change
+LARGE_STATE_BYTES = 64 << 20  # bytes; for a smaller state, a pause costs callers less than a leader change
 
 
 class SnapshotNotSaved(Exception):
@@ -39,7 +39,7 @@ class Snapshotter(Protocol):
     def prepare(self) -> bool:
         """Prepare the process so that `begin` is fast. Call this repeatedly until it returns True."""
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
+    def begin(self, meta: SnapshotMeta, save: Save) -> StateReaderThread | None:
         """Start saving the current state. If this returns a reader, the state must not change until it finishes."""
 
     def poll(self) -> SnapshotMeta | None:
@@ -62,7 +62,7 @@ class InlineSnapshotter:
     def prepare(self) -> bool:
         return True
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
+    def begin(self, meta: SnapshotMeta, save: Save) -> StateReaderThread | None:
         try:
             with_deep_stack(lambda: self._store.save(meta, save))
         except Exception as error:
@@ -82,16 +82,16 @@ class InlineSnapshotter:
 class SaveProcess:
     """A forked child that is saving a snapshot."""
 
-    copy: Copy
+    process: ForkedChild
     meta: SnapshotMeta
     deadline: float
-    saved: int | None = None  # bytes written at the last poll; None while it waits for the machine lock
+    bytes_written: int | None = None  # bytes written at the last poll; None while it waits for the machine lock
 
 
 class SaveThread(NamedTuple):
     """A thread that is saving a snapshot."""
 
-    reader: Reader
+    reader: StateReaderThread
     meta: SnapshotMeta
     cancelled: threading.Event
 
@@ -111,9 +111,9 @@ class ForkSnapshotter(InlineSnapshotter):
         super().__init__(store)
         self._timeout = timeout
         self._child: SaveProcess | None = None
-        self._pages = LargePages()
+        self._pages = HugePageCollapser()
         self._hung = False  # the last child hung
-        self._starved = False  # the last child ran out of headroom
+        self._out_of_headroom = False  # the last child ran out of headroom
         self._thread: SaveThread | None = None
 
     @property
@@ -123,16 +123,16 @@ class ForkSnapshotter(InlineSnapshotter):
     def prepare(self) -> bool:
         return self._hung or not self._may_fork() or self._pages.prepare()
 
-    def pauses_long(self) -> bool:
+    def would_pause_long(self) -> bool:
         """Return whether a snapshot would now pause the node long enough to justify a leadership transfer."""
-        return state_bytes() >= LARGE_STATE and not self._may_fork()
+        return state_bytes() >= LARGE_STATE_BYTES and not self._may_fork()
 
     def _may_fork(self) -> bool:
-        return not self._starved and fork_fits(memo_bytes())
+        return not self._out_of_headroom and fork_fits(memo_bytes())
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
+    def begin(self, meta: SnapshotMeta, save: Save) -> StateReaderThread | None:
         if not self._may_fork():
-            self._starved = self._hung = False
+            self._out_of_headroom = self._hung = False
             return self._begin_in_thread(meta, save)
         if self._hung:
             self._hung = False
@@ -146,17 +146,17 @@ class ForkSnapshotter(InlineSnapshotter):
             copy = fork(work)
         except OSError as error:
             raise SnapshotNotSaved(_failure(meta, str(error))) from error
-        self._child = SaveProcess(copy, meta, time.monotonic() + LONGEST_WAIT + self._timeout)
+        self._child = SaveProcess(copy, meta, time.monotonic() + MAX_LOCK_WAIT_SECONDS + self._timeout)
         return None
 
-    def _begin_in_thread(self, meta: SnapshotMeta, save: Save) -> Reader:
+    def _begin_in_thread(self, meta: SnapshotMeta, save: Save) -> StateReaderThread:
         cancelled = threading.Event()
 
         def work() -> bytes:
             save_in_process(self._store, meta, save, cancelled)
             return b""
 
-        self._thread = SaveThread(Reader(work), meta, cancelled)
+        self._thread = SaveThread(StateReaderThread(work), meta, cancelled)
         return self._thread.reader
 
     def poll(self) -> SnapshotMeta | None:
@@ -164,26 +164,28 @@ class ForkSnapshotter(InlineSnapshotter):
             return self._outcome(self._thread.reader, self._thread.meta)
         if (child := self._child) is None:
             return super().poll()
-        if (done := self._outcome(child.copy, child.meta)) is None:
-            self._end_if_hung(child)
+        if (done := self._outcome(child.process, child.meta)) is None:
+            self._kill_if_hung(child)
         return done
 
-    def _outcome(self, saver: Copy | Reader, meta: SnapshotMeta) -> SnapshotMeta | None:
+    def _outcome(self, saver: ForkedChild | StateReaderThread, meta: SnapshotMeta) -> SnapshotMeta | None:
         try:
             if saver.result() is None:
                 return None
-        except CopyFailed as error:
+        except ChildFailed as error:
             self.close()
-            self._starved = isinstance(error, OutOfHeadroom)
-            raise (RetryWithoutFork if self._starved else SnapshotNotSaved)(_failure(meta, str(error))) from error
+            self._out_of_headroom = isinstance(error, OutOfHeadroom)
+            raise (RetryWithoutFork if self._out_of_headroom else SnapshotNotSaved)(
+                _failure(meta, str(error))
+            ) from error
         self.close()
         return meta
 
-    def _end_if_hung(self, child: SaveProcess) -> None:
+    def _kill_if_hung(self, child: SaveProcess) -> None:
         """Kill a hung child. A large state takes a long time, so only a lack of progress counts as a hang."""
-        saved = self._store.half_saved(child.meta, child.copy.pid)
-        if saved != child.saved:
-            child.saved, child.deadline = saved, time.monotonic() + self._timeout
+        saved = self._store.half_saved(child.meta, child.process.pid)
+        if saved != child.bytes_written:
+            child.bytes_written, child.deadline = saved, time.monotonic() + self._timeout
         elif time.monotonic() > child.deadline:
             self.close()
             self._hung = True
@@ -196,8 +198,8 @@ class ForkSnapshotter(InlineSnapshotter):
             self._thread.reader.join()
             self._thread = None
         if self._child is not None:
-            self._child.copy.end()
-            self._store.abandon(self._child.meta, self._child.copy.pid)
+            self._child.process.kill()
+            self._store.abandon(self._child.meta, self._child.process.pid)
             self._child = None
 
 

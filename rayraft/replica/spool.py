@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import BinaryIO
 
 from rayraft.machine.oversized import MAX_REPLY_BYTES
-from rayraft.replica.forked import Copy, CopyFailed, fork, fork_fits
-from rayraft.replica.pausing import Reader
+from rayraft.replica.forked import ChildFailed, ForkedChild, fork, fork_fits
+from rayraft.replica.pausing import StateReaderThread
 
 Write = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
 
@@ -26,17 +26,17 @@ class Spool:
         else:
             with tempfile.TemporaryFile(prefix="rayraft-reply-") as file:
                 self._fd = os.dup(file.fileno())
-        self._copy: Copy | None = None
-        self._reader: Reader | None = None
+        self._child: ForkedChild | None = None
+        self._reader: StateReaderThread | None = None
         self.size = 0  # known once the reply is complete
 
-    def write_in_copy(self, write: Write) -> None:
+    def write_in_child(self, write: Write) -> None:
         """Write the reply in a forked child, which sees the current state. Raise OSError if the fork fails."""
-        self._copy = fork(lambda: self._write(write), keep=self._fd, background=False)
+        self._child = fork(lambda: self._write(write), keep=self._fd, background=False)
 
-    def write_in_thread(self, write: Write) -> Reader:
+    def write_in_thread(self, write: Write) -> StateReaderThread:
         """Write the reply in a thread. The state must not change until the thread has finished."""
-        self._reader = Reader(lambda: self._write(write))
+        self._reader = StateReaderThread(lambda: self._write(write))
         return self._reader
 
     def _write(self, write: Write) -> bytes:
@@ -45,25 +45,25 @@ class Spool:
 
     def read_in_thread(self, head: bytes) -> None:
         """Read the finished reply in a thread, so that `poll` returns ``head`` followed by the whole reply."""
-        self._reader = Reader(lambda: b"".join((head, os.pread(self._fd, self.size, 0))))
+        self._reader = StateReaderThread(lambda: b"".join((head, os.pread(self._fd, self.size, 0))))
 
     def poll(self) -> bytes | None:
         """Return the result of the background work, or None while it runs. Raise ChildFailed if it failed."""
-        worker = self._copy or self._reader
+        worker = self._child or self._reader
         if worker is None:
-            raise CopyFailed("it was not started")
+            raise ChildFailed("it was not started")
         if (result := worker.result()) is not None:
-            self._end_copy()
+            self._kill_child()
             self.size = os.fstat(self._fd).st_size
         return result
 
     def read(self, offset: int, size: int) -> bytes:
         return os.pread(self._fd, size, min(offset, self.size))
 
-    def _end_copy(self) -> None:
-        if self._copy is not None:
-            self._copy.end()
-            self._copy = None
+    def _kill_child(self) -> None:
+        if self._child is not None:
+            self._child.kill()
+            self._child = None
 
     def close(self) -> None:
         """Stop the work and free the file in a thread, because the kernel takes 0.1 s to free a large one."""
@@ -73,6 +73,6 @@ class Spool:
                 self._reader.join()
             os.close(self._fd)
 
-        self._end_copy()
+        self._kill_child()
         with contextlib.suppress(RuntimeError):  # without a thread, the file stays open until the process exits
             threading.Thread(target=free, name="rayraft-spool", daemon=True).start()

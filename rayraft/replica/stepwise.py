@@ -44,7 +44,7 @@ class CallByCall:
         self.tracebacks = {}
         for number, call in enumerate(unpack(packet)):
             if (request, number) in self._skipped:
-                results.append(Raised.of(_skipped(call)))
+                results.append(Raised.of(_skipped_error(call)))
                 _cancel_if_due(self._machine, call)
                 continue
             self._begin(request, number)
@@ -83,14 +83,14 @@ def format_call(call: bytes) -> str:
     if type(item) is not bytes:
         return describe_command(call)
     try:
-        _PlainValues(io.BytesIO(item)).load()
+        _PlainValueUnpickler(io.BytesIO(item)).load()
     except Exception:
         names = (value for _, value, _ in pickletools.genops(item) if type(value) is str)
         return f"{next(names, 'a command')}(…)"
     return describe_command(call)
 
 
-class _PlainValues(pickle.Unpickler):
+class _PlainValueUnpickler(pickle.Unpickler):
     """An unpickler that accepts only built-in containers, strings and numbers."""
 
     def find_class(self, module: str, name: str) -> Any:
@@ -104,7 +104,7 @@ def _cancel_if_due(machine: ObjectMachine, call: bytes) -> None:
         machine.services.timers.pop(item[1])
 
 
-def _skipped(call: bytes) -> CommandFailed:
+def _skipped_error(call: bytes) -> CommandFailed:
     # Sessions store this text in the replicated state, so it must be identical in every version.
     return CommandFailed(
         f"{format_call(call)} was skipped by an operator, because it ended the process of every node that applied it: "

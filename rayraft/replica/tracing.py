@@ -11,13 +11,13 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready
 from rayraft.raft.types import AnyMessage, Entry, HardState, NodeId, StepsReport, StepsRequest
-from rayraft.replica.admission import Answer
+from rayraft.replica.admission import ReplyCallback
 from rayraft.storage.protocol import LogStore
 
-SAMPLES, RECENT_SECONDS = 100, 10.0
+MAX_SAMPLES, RECENT_SECONDS = 100, 10.0
 
 
-class Traced:
+class TracedRequest:
     """The timestamps of a traced request.
 
     All come from one clock and never decrease from one phase to the next, even if a phase is skipped.
@@ -28,7 +28,7 @@ class Traced:
         self.reports = 0  # reports from followers that have synced the entry
         self.follower: FollowerSteps | None = None
 
-    def steps(self, answered: float) -> LeaderSteps:
+    def spans(self, answered: float) -> LeaderSteps:
         return LeaderSteps(
             turn=self.sent - self.arrived,
             write=self.written - self.sent,
@@ -51,41 +51,41 @@ class Tracing:
     ) -> None:
         self._raft, self._store, self._clock, self._send = raft, store, clock, send
         self.sample_every = self.next_sample = FOREVER  # the sampling interval, and the time of the next sample
-        self._samples: deque[tuple[float, LeaderSteps]] = deque(maxlen=SAMPLES)  # with the time of each sample
-        self._fresh: list[Traced] = []  # requests whose entries have not been sent yet
-        self._open: list[Traced] = []  # requests whose entries have been sent
-        self._asked: dict[NodeId, float] = {}  # leaders that requested a report on the next entries, and when
+        self._samples: deque[tuple[float, LeaderSteps]] = deque(maxlen=MAX_SAMPLES)  # with the time of each sample
+        self._unsent: list[TracedRequest] = []  # requests whose entries have not been sent yet
+        self._in_flight: list[TracedRequest] = []  # requests whose entries have been sent
+        self._report_requests: dict[NodeId, float] = {}  # leaders that requested a report on the next entries, and when
         self.active = False
-        self._begun = self._written = 0.0  # on a follower, the start and end of the current write
+        self._write_started = self._written = 0.0  # on a follower, the start and end of the current write
 
-    def trace(self, answer: Answer, *, sample: bool = False) -> Answer:
+    def trace(self, answer: ReplyCallback, *, sample: bool = False) -> ReplyCallback:
         """Start tracing a request that has just arrived, and return its wrapped reply callback.
 
         The spans are prepended to the client's reply. For a ``sample``, the leader keeps them instead.
         """
-        traced = Traced(self._clock())
-        self._fresh.append(traced)
+        traced = TracedRequest(self._clock())
+        self._unsent.append(traced)
         self.active = True
         if sample:
             self.next_sample = traced.arrived + self.sample_every
         return partial(self._answer, traced, sample, answer)
 
-    def _answer(self, traced: Traced, sample: bool, answer: Answer, data: bytes) -> None:
-        for requests in (self._fresh, self._open):
+    def _answer(self, traced: TracedRequest, sample: bool, answer: ReplyCallback, data: bytes) -> None:
+        for requests in (self._unsent, self._in_flight):
             if traced in requests:
                 requests.remove(traced)
-        self.active = bool(self._fresh or self._open or self._asked)
-        steps = traced.steps(self._clock())
+        self.active = bool(self._unsent or self._in_flight or self._report_requests)
+        steps = traced.spans(self._clock())
         if sample and traced.synced > traced.arrived:  # otherwise it was rejected
             self._samples.append((traced.committed, steps))
         answer(data if sample else prepend_spans(steps, data))
 
     @property
-    def recent(self) -> LeaderSteps | None:
+    def recent_spans(self) -> LeaderSteps | None:
         """The mean spans of the recent samples, or None if there are none."""
         since = self._clock() - RECENT_SECONDS
-        found = [steps for at, steps in self._samples if at > since]
-        return average(found) if found else None
+        samples = [steps for at, steps in self._samples if at > since]
+        return average(samples) if samples else None
 
     # --- the phases of a turn, in order -------------------------------------------------------------------------------
 
@@ -94,20 +94,20 @@ class Tracing:
         if not ready.entries:
             self._before_applying()
             return self._store
-        if self._fresh:
+        if self._unsent:
             raft, now = self._raft, self._clock()
-            for traced in self._fresh:
+            for traced in self._unsent:
                 traced.sending = now
             followers = [node for node in raft.configuration.voters if node != raft.id]
             self._send([StepsRequest(raft.term, raft.id, node) for node in followers])
         return self
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        self._begun = self._clock()
+        self._write_started = self._clock()
         self._store.write(hard_state, entries)
         self._written = self._clock()
-        for traced in self._fresh:
-            traced.sent = self._begun
+        for traced in self._unsent:
+            traced.sent = self._write_started
             traced.written = traced.synced = traced.committed = self._written
 
     def sync(self, then: Callable[[], None]) -> None:
@@ -116,12 +116,12 @@ class Tracing:
 
     def _synced(self, then: Callable[[], None]) -> None:
         """Send the requested reports ahead of the acknowledgment."""
-        now, raft, begun, written = self._clock(), self._raft, self._begun, self._written
-        for traced in self._fresh:
+        now, raft, begun, written = self._clock(), self._raft, self._write_started, self._written
+        for traced in self._unsent:
             traced.synced = traced.committed = now
-        self._open += self._fresh
-        asked, self._fresh, self._asked = self._asked, [], {}
-        self.active = bool(self._open)
+        self._in_flight += self._unsent
+        asked, self._unsent, self._report_requests = self._report_requests, [], {}
+        self.active = bool(self._in_flight)
         for node, since in asked.items():
             self._send([StepsReport(raft.term, raft.id, node, begun - since, written - begun, now - written)])
         then()
@@ -129,13 +129,13 @@ class Tracing:
     def _before_applying(self) -> None:
         """Record the commit time. The last value wins, which comes from the turn that applies the request."""
         now = self._clock()
-        for traced in self._open:
+        for traced in self._in_flight:
             traced.committed = now
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def on_request(self, message: StepsRequest) -> None:
-        self._asked[message.src] = self._clock()
+        self._report_requests[message.src] = self._clock()
         self.active = True
 
     def on_report(self, message: StepsReport) -> None:
@@ -144,7 +144,7 @@ class Tracing:
         if message.src not in voters:
             return
         now, needed = self._clock(), len(voters) // 2
-        for traced in self._open:
+        for traced in self._in_flight:
             traced.reports += 1
             if traced.reports == needed:
                 stay = message.turn + message.write + message.sync

@@ -11,20 +11,20 @@ from rayraft.raft.types import InstallSnapshot, InstallSnapshotResponse, NodeId,
 from rayraft.storage.protocol import SnapshotStore
 
 CHUNK_BYTES = 512 << 10
-RESEND_AFTER = 1.0  # seconds without a response
-GIVE_UP_AFTER = 10  # resends without progress
-REFUSALS = 2  # checksum failures of the whole snapshot; the first may come from an earlier leader's chunks
-BURST = 0.05  # seconds of unused bandwidth that may be made up, because turns are irregular
+RESEND_AFTER_SECONDS = 1.0  # seconds without a response
+MAX_RESENDS = 10  # resends without progress
+MAX_CHECKSUM_FAILURES = 2  # checksum failures of the whole snapshot; the first may come from an earlier leader's chunks
+BURST_SECONDS = 0.05  # seconds of unused bandwidth that may be made up, because turns are irregular
 
 
 @dataclass(slots=True)
-class Outgoing:
-    order: InstallSnapshot
+class OutgoingSnapshot:
+    request: InstallSnapshot
     total: int
     offset: int = 0
     sent_at: float = 0.0
     resends: int = 0
-    refusals: int = 0
+    checksum_failures: int = 0
 
 
 class SnapshotSender:
@@ -38,18 +38,18 @@ class SnapshotSender:
         self._store = store
         self._chunk_bytes = chunk_bytes
         self._bytes_per_second = bytes_per_second  # average rate; 0 means no limit
-        self._free_at = NEVER  # when the rate limit allows the next chunk
-        self.outgoing: dict[NodeId, Outgoing] = {}
+        self._next_send_at = NEVER  # when the rate limit allows the next chunk
+        self.outgoing: dict[NodeId, OutgoingSnapshot] = {}
         self._ready: dict[NodeId, None] = {}  # followers whose next chunk may be sent, in order
 
-    def start(self, order: InstallSnapshot) -> bool:
+    def start(self, request: InstallSnapshot) -> bool:
         """Start the transfer that the core requested. Return False if the snapshot no longer exists."""
         try:
-            total = self._store.size(order.snapshot)
+            total = self._store.size(request.snapshot)
         except KeyError:
             return False
-        self.outgoing[order.dst] = Outgoing(order, total)
-        self._ready[order.dst] = None
+        self.outgoing[request.dst] = OutgoingSnapshot(request, total)
+        self._ready[request.dst] = None
         return True
 
     def on_response(self, message: InstallSnapshotResponse) -> bool | None:
@@ -58,13 +58,13 @@ class SnapshotSender:
         Return True if it has the whole snapshot, False if the snapshot arrived corrupted too often, and None otherwise.
         """
         outgoing = self.outgoing.get(message.src)
-        if outgoing is None or outgoing.order.snapshot.index != message.index:
+        if outgoing is None or outgoing.request.snapshot.index != message.index:
             return None
         if message.offset >= outgoing.total:
             self._end(message.src)
             return True
-        outgoing.refusals += not message.offset and outgoing.offset + self._chunk_bytes >= outgoing.total
-        if outgoing.refusals >= REFUSALS:
+        outgoing.checksum_failures += not message.offset and outgoing.offset + self._chunk_bytes >= outgoing.total
+        if outgoing.checksum_failures >= MAX_CHECKSUM_FAILURES:
             self._end(message.src)
             return False
         if message.offset != outgoing.offset or not message.offset:  # otherwise the response is a duplicate
@@ -75,19 +75,19 @@ class SnapshotSender:
     def tick(self, now: float) -> tuple[list[InstallSnapshot], list[NodeId]]:
         """Return the chunks to send now, and the followers whose transfers were aborted."""
         chunks: list[InstallSnapshot] = []
-        given_up = [node for node in list(self.outgoing) if not self._still_answers(node, now)]
-        while self._ready and self._free_at <= now:
+        aborted = [node for node in list(self.outgoing) if not self._resend_if_timed_out(node, now)]
+        while self._ready and self._next_send_at <= now:
             node = next(iter(self._ready))
             del self._ready[node]
             chunk = self._chunk(self.outgoing[node], now)
             if chunk is None:
-                given_up.append(node)
+                aborted.append(node)
             else:
                 chunks.append(chunk)
                 self._pace(len(chunk.data), now)
-        for node in given_up:
+        for node in aborted:
             self._end(node)
-        return chunks, given_up
+        return chunks, aborted
 
     def stop_all(self) -> None:
         self.outgoing.clear()
@@ -96,19 +96,19 @@ class SnapshotSender:
     @property
     def next_chunk(self) -> float:
         """Return when the next ready chunk may be sent."""
-        return self._free_at if self._ready else FOREVER
+        return self._next_send_at if self._ready else FOREVER
 
     def _pace(self, size: int, now: float) -> None:
         if self._bytes_per_second:
-            self._free_at = max(self._free_at, now - BURST) + size / self._bytes_per_second
+            self._next_send_at = max(self._next_send_at, now - BURST_SECONDS) + size / self._bytes_per_second
 
-    def _still_answers(self, node: NodeId, now: float) -> bool:
+    def _resend_if_timed_out(self, node: NodeId, now: float) -> bool:
         """Queue a timed-out chunk for resending. Return False if it has been resent too often."""
         outgoing = self.outgoing[node]
-        if node in self._ready or now - outgoing.sent_at < RESEND_AFTER:
+        if node in self._ready or now - outgoing.sent_at < RESEND_AFTER_SECONDS:
             return True
         outgoing.resends += 1
-        if outgoing.resends > GIVE_UP_AFTER:
+        if outgoing.resends > MAX_RESENDS:
             return False
         self._ready[node] = None
         return True
@@ -117,14 +117,16 @@ class SnapshotSender:
         del self.outgoing[node]
         self._ready.pop(node, None)
 
-    def _chunk(self, outgoing: Outgoing, now: float) -> InstallSnapshot | None:
-        order = outgoing.order
+    def _chunk(self, outgoing: OutgoingSnapshot, now: float) -> InstallSnapshot | None:
+        request = outgoing.request
         try:
-            data = self._store.read(order.snapshot, outgoing.offset, self._chunk_bytes)
+            data = self._store.read(request.snapshot, outgoing.offset, self._chunk_bytes)
         except KeyError:  # replaced by a newer snapshot, which the core will request
             return None
         outgoing.sent_at = now
-        return InstallSnapshot(order.term, order.src, order.dst, order.snapshot, outgoing.offset, outgoing.total, data)
+        return InstallSnapshot(
+            request.term, request.src, request.dst, request.snapshot, outgoing.offset, outgoing.total, data
+        )
 
 
 def receive_chunk(store: SnapshotStore, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-BACKOFF = 5  # in multiples of the window
+BACKOFF_WINDOWS = 5  # in multiples of the window
 
 
 class Watchdog:
@@ -28,24 +28,24 @@ class Watchdog:
         self.slow_turns: deque[float] = deque()
         self._backoff_until = 0.0
 
-    def leads(self, now: float, *, handed_over: bool) -> None:
+    def on_became_leader(self, now: float, *, handed_over: bool) -> None:
         """Record that the node became the leader, by a leadership transfer if ``handed_over`` is set."""
         self.slow_turns.clear()
         if handed_over:
-            self.handed_over(now)
+            self.on_leadership_transfer(now)
 
-    def turned(self, now: float, took: float) -> None:
+    def record_turn(self, now: float, took: float) -> None:
         """Record a turn that ended at ``now`` and took ``took`` seconds."""
         if took > self.slow:
             self.slow_turns.append(now)
 
-    def unfit(self, now: float) -> bool:
+    def is_unfit_to_lead(self, now: float) -> bool:
         turns = self.slow_turns
         while turns and turns[0] < now - self._window:
             turns.popleft()
         return len(turns) >= self._strikes and now >= self._backoff_until
 
-    def handed_over(self, now: float) -> None:
+    def on_leadership_transfer(self, now: float) -> None:
         """Record that this node has transferred leadership, or has tried to."""
         self.slow_turns.clear()
-        self._backoff_until = now + BACKOFF * self._window
+        self._backoff_until = now + BACKOFF_WINDOWS * self._window

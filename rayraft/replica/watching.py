@@ -24,11 +24,11 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.replica.admission import Answer
+from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
-from rayraft.replica.due import DueCalls
+from rayraft.replica.due import DueTimers
 from rayraft.replica.liveness import Liveness
-from rayraft.replica.querying import Querying, Question
+from rayraft.replica.querying import PreparedQuery, QueryRunner
 
 HOLD_SECONDS = 30.0  # an idle poll then gets an empty response, which shows the client that it is still served
 
@@ -36,12 +36,12 @@ HOLD_SECONDS = 30.0  # an idle poll then gets an empty response, which shows the
 @dataclass(slots=True, eq=False)
 class WaitingPoll:
     poll: Poll
-    answer: Answer
+    answer: ReplyCallback
     link: object  # the connection that the poll arrived on, if any
     until: float
 
 
-class Watching:
+class WatchHandler:
     """The long polls that are waiting for feed events.
 
     1. Each poll gets one response, with its next events or, after a timeout, with none.
@@ -55,29 +55,29 @@ class Watching:
         raft: Raft,
         machine: ReplicatedMachine,
         clock: TurnClock,
-        querying: Querying,
-        due_calls: DueCalls,
+        querying: QueryRunner,
+        due_timers: DueTimers,
         liveness: Liveness,
         home: str,
     ) -> None:
         """``home`` is the group's ID, which is part of every feed position."""
         self._raft, self._machine, self._services, self._clock = raft, machine, machine.services, clock
-        self._querying, self._due_calls, self._liveness = querying, due_calls, liveness
-        self._home = home
+        self._querying, self._due_timers, self._liveness = querying, due_timers, liveness
+        self._group_id = home
         self.waiting: dict[WaitingPoll, None] = {}  # in arrival order; call `publish` while not empty
         self._published = 0  # number of the last event published to the polls
         self._last_move = 0  # the last key move between shards
-        self._shorter: dict[WaitingPoll, None] = {}  # polls that double as keepalives and expire sooner
+        self._keepalive_polls: dict[WaitingPoll, None] = {}  # polls that double as keepalives and expire sooner
         # The polls by prefix length, then by prefix. Exact topics are stored under the length None.
         self._by_prefix: dict[int | None, dict[str, dict[WaitingPoll, None]]] = {None: {}}
-        self._newest = Newest()
-        self.next_end = FOREVER  # when the next poll times out
+        self._topic_index = TopicIndex()
+        self.next_expiry = FOREVER  # when the next poll times out
 
     @property
     def count(self) -> int:
         return len(self.waiting)
 
-    def subscribe(self, request: bytes, answer: Answer, link: object) -> None:
+    def subscribe(self, request: bytes, answer: ReplyCallback, link: object) -> None:
         """Accept an encoded `Poll`. The response may come before this returns."""
         try:
             poll = decode_poll(request)
@@ -86,59 +86,62 @@ class Watching:
             return
         feed = self._services.feed
         if process := process_of(poll):
-            self._due_calls.process_shows(process, asks=True)
+            self._due_timers.record_keepalive(process, polling=True)
         if not self._services.shard.has_topics_of(poll):
             answer(reply(Status.WRONG_SHARD))
-        elif poll.home != self._home or poll.after < feed.first - 1:
-            self._anew(poll, answer)
-        elif self._newest.has_news(feed, poll):
-            answer(self._news(feed, poll, _wanted(poll, feed.since(poll.after))))
+        elif poll.home != self._group_id or poll.after < feed.first - 1:
+            self._reply_with_state(poll, answer)
+        elif self._topic_index.has_events(feed, poll):
+            answer(self._encode_events(feed, poll, _matching_events(poll, feed.since(poll.after))))
         else:
-            hold = self._liveness.sign_every if process else HOLD_SECONDS
+            hold = self._liveness.keepalive_interval if process else HOLD_SECONDS
             self._add(WaitingPoll(poll, answer, link, self._clock.turn_start + hold))
 
-    def _anew(self, poll: Poll, answer: Answer) -> None:
+    def _reply_with_state(self, poll: Poll, answer: ReplyCallback) -> None:
         """Respond with the current state, for a client whose events are no longer available."""
         if poll.state:
-            self._querying.run(partial(self._question, poll), answer, pieces=poll.pieces)
+            self._querying.run(partial(self._prepare_state_query, poll), answer, pieces=poll.pieces)
         else:
-            answer(self._encode_news(poll, self._services.feed.last, [], b""))
+            answer(self._encode_response(poll, self._services.feed.last, [], b""))
 
-    def _question(self, poll: Poll) -> Question | bytes:
+    def _prepare_state_query(self, poll: Poll) -> PreparedQuery | bytes:
         """Return the query for the current state, together with the matching feed position."""
         position, process = self._services.feed.last, process_of(poll)
         if not self._services.shard.has_topics_of(poll):
             return reply(Status.WRONG_SHARD)
         if not (packet := self._machine.scan_packet(poll.topic, exact=poll.exact)):
-            return self._encode_news(poll, position, [], b"")
-        return Question(
-            packet, around=response_envelope(self._home, position, self._trust(process) if process else None)
+            return self._encode_response(poll, position, [], b"")
+        return PreparedQuery(
+            packet,
+            envelope=response_envelope(self._group_id, position, self._lease_seconds(process) if process else None),
         )
 
-    def _encode_news(self, poll: Poll, position: int, events: list[NumberedEvent], state: bytes | None = None) -> bytes:
+    def _encode_response(
+        self, poll: Poll, position: int, events: list[NumberedEvent], state: bytes | None = None
+    ) -> bytes:
         process = process_of(poll)
-        trust = self._trust(process) if process else None
+        trust = self._lease_seconds(process) if process else None
         old = self._services.feed.old if poll.old else {}
         gone = {number: old[number] for number, _, _ in events if number in old} if old else {}
-        return reply(Status.OK, encode(PollResponse(self._home, position, events, state, trust, gone)))
+        return reply(Status.OK, encode(PollResponse(self._group_id, position, events, state, trust, gone)))
 
-    def _trust(self, process: str) -> float:
+    def _lease_seconds(self, process: str) -> float:
         """Return the liveness lease, in seconds, to grant a polling process."""
         leading = self._raft.leading
         if leading is None or not leading.noop_committed:
             return 0.0
-        return self._liveness.trust(process, self._clock.read() - leading.lease_start())
+        return self._liveness.lease_seconds(process, self._clock.read() - leading.lease_start())
 
-    def _news(self, feed: Feed, poll: Poll, events: Iterable[NumberedEvent]) -> bytes:
+    def _encode_events(self, feed: Feed, poll: Poll, events: Iterable[NumberedEvent]) -> bytes:
         """Encode as many events as fit in one response. The next poll gets the rest."""
-        found: list[NumberedEvent] = []
+        batch: list[NumberedEvent] = []
         size = 0
         for event in events:
             size += len(event[2] or feed.old.get(event[0], b"")) + len(event[1])
-            if found and size > MAX_RESPONSE_BYTES:
-                return self._encode_news(poll, found[-1][0], found)
-            found.append(event)
-        return self._encode_news(poll, feed.last, found)
+            if batch and size > MAX_RESPONSE_BYTES:
+                return self._encode_response(poll, batch[-1][0], batch)
+            batch.append(event)
+        return self._encode_response(poll, feed.last, batch)
 
     def publish(self) -> None:
         """Respond to the polls that have new events. Call this after applying entries."""
@@ -156,7 +159,7 @@ class Watching:
         if published < feed.first - 1:  # more events arrived at once than the feed retains
             for watcher in [*self.waiting]:
                 self._remove(watcher)
-                self._anew(watcher.poll, watcher.answer)
+                self._reply_with_state(watcher.poll, watcher.answer)
             return
         hits: dict[WaitingPoll, list[NumberedEvent]] = {}
         for event in feed.since(published):
@@ -165,21 +168,21 @@ class Watching:
                     hits.setdefault(watcher, []).append(event)
         for watcher, events in hits.items():
             self._remove(watcher)
-            watcher.answer(self._news(feed, watcher.poll, events))
+            watcher.answer(self._encode_events(feed, watcher.poll, events))
 
     def expire_polls(self, now: float) -> None:
         """Send an empty response to the polls that have timed out."""
-        for waiting in (self._shorter, self.waiting):
+        for waiting in (self._keepalive_polls, self.waiting):
             while waiting and (watcher := next(iter(waiting))).until <= now:
                 self._remove(watcher)
-                watcher.answer(self._encode_news(watcher.poll, self._published, []))
+                watcher.answer(self._encode_response(watcher.poll, self._published, []))
 
     def forget(self, link: object) -> None:
         """Drop the polls that arrived over a connection that has closed."""
         for watcher in [watcher for watcher in self.waiting if watcher.link is link]:
             self._remove(watcher)
 
-    def refuse_all(self, data: bytes) -> None:
+    def reject_all(self, data: bytes) -> None:
         for watcher in list(self.waiting):
             self._remove(watcher)
             watcher.answer(data)
@@ -189,22 +192,22 @@ class Watching:
             self._published, self._last_move = self._services.feed.last, self._services.shard.last_move
         self.waiting[watcher] = None
         if process_of(watcher.poll):
-            self._shorter[watcher] = None
-        self._by_prefix.setdefault(_length(watcher.poll), {}).setdefault(watcher.poll.topic, {})[watcher] = None
-        self.next_end = min(self.next_end, watcher.until)
+            self._keepalive_polls[watcher] = None
+        self._by_prefix.setdefault(_prefix_length(watcher.poll), {}).setdefault(watcher.poll.topic, {})[watcher] = None
+        self.next_expiry = min(self.next_expiry, watcher.until)
 
     def _remove(self, watcher: WaitingPoll) -> None:
-        topic, length = watcher.poll.topic, _length(watcher.poll)
+        topic, length = watcher.poll.topic, _prefix_length(watcher.poll)
         prefixes = self._by_prefix[length]
         del self.waiting[watcher], prefixes[topic][watcher]
-        self._shorter.pop(watcher, None)
+        self._keepalive_polls.pop(watcher, None)
         if not prefixes[topic]:
             del prefixes[topic]
         if not prefixes and length is not None:
             del self._by_prefix[length]
-        if watcher.until <= self.next_end:
-            first = [next(iter(waiting)).until for waiting in (self.waiting, self._shorter) if waiting]
-            self.next_end = min(first, default=FOREVER)
+        if watcher.until <= self.next_expiry:
+            first = [next(iter(waiting)).until for waiting in (self.waiting, self._keepalive_polls) if waiting]
+            self.next_expiry = min(first, default=FOREVER)
 
     def check(self) -> None:
         groups = [watchers for prefixes in self._by_prefix.values() for watchers in prefixes.values()]
@@ -220,16 +223,16 @@ def process_of(poll: Poll) -> str:
     return poll.topic[1:] if poll.topic.startswith("@") else ""
 
 
-def _length(poll: Poll) -> int | None:
+def _prefix_length(poll: Poll) -> int | None:
     return None if poll.exact else len(poll.topic)
 
 
-def _wanted(poll: Poll, events: Iterable[NumberedEvent]) -> Iterator[NumberedEvent]:
-    length = _length(poll)
+def _matching_events(poll: Poll, events: Iterable[NumberedEvent]) -> Iterator[NumberedEvent]:
+    length = _prefix_length(poll)
     return (event for event in events if event[1][:length] == poll.topic)
 
 
-class Newest:
+class TopicIndex:
     """An index of the newest event number for each topic.
 
     After a leader change, all clients reconnect at once, mostly for topics with no new events. The index avoids
@@ -243,7 +246,7 @@ class Newest:
         self._names: list[str] = []  # the sorted topics; incomplete if topics were added since the last sort
         self._seen = 0
 
-    def has_news(self, feed: Feed, poll: Poll) -> bool:
+    def has_events(self, feed: Feed, poll: Poll) -> bool:
         """Return whether there is an event for ``poll``."""
         if poll.after >= feed.last:
             return False
@@ -252,8 +255,8 @@ class Newest:
             return self._numbers.get(poll.topic, 0) > poll.after
         if len(self._names) != len(self._numbers):
             self._names = sorted(self._numbers)
-        for place in range(bisect_left(self._names, poll.topic), len(self._names)):
-            name = self._names[place]
+        for position in range(bisect_left(self._names, poll.topic), len(self._names)):
+            name = self._names[position]
             if not name.startswith(poll.topic):
                 return False
             if self._numbers[name] > poll.after:

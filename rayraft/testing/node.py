@@ -130,7 +130,9 @@ class LocalNode:
         """Append the current time to the log, so that queries see it, and run the timers that are due."""
         replica = self._replica
         self._turn()
-        replica.raft.propose([encode_batch(CommandBatch(self._log_time(), [], replica.log_time.founded, opened=True))])
+        replica.raft.propose(
+            [encode_batch(CommandBatch(self._log_time(), [], replica.log_time.bootstrap_time, opened=True))]
+        )
         self._turn()
         self._inbox.put(_nothing)  # the thread's deadline has moved
 
@@ -147,13 +149,13 @@ class LocalNode:
         old = self._replica
         self.catch_up()
         self._keep_entries()
-        old.compaction.order()
+        old.compaction.request_snapshot()
         while old.compaction.saving:  # skip the event loop, where a timer could change the state
             old.compaction.compact_if_due()
         if old.compaction.error:
             raise BadConfiguration(old.compaction.error)
         before = old.machine.digest()
-        old.refuse_all(reply(Status.BUSY))
+        old.reject_all(reply(Status.BUSY))
         try:
             if verify:
                 self.verify()

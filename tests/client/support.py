@@ -298,7 +298,7 @@ class FlakyGroup:
         else:
             for admitted in self.admission.admit(request, lambda answer: self._answer(done, answer)):
                 for key, answer in self.log.commit(admitted):
-                    self.admission.answered(key, answer)
+                    self.admission.deliver_reply(key, answer)
 
     def _answer(self, done: ReplyCallback, answer: bytes) -> None:
         lost = self._chance(0.2)
@@ -325,7 +325,7 @@ class FlakyGroup:
     def _move_leader(self) -> None:
         self.term += 1
         self.leader = self.rng.choice([node for node in NODES if node != self.leader])
-        self.admission.refuse_all(not_leader(self.leader, self.term))
+        self.admission.reject_all(not_leader(self.leader, self.term))
         watching, self._watching = self._watching, []
         for done in watching:
             view = View(self.term, self.leader).encode()

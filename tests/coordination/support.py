@@ -88,7 +88,7 @@ class Solo:
         """Start the node again on its disk. With another id, as after a recovery."""
 
         def again() -> None:
-            self.replica.refuse_all(b"\x04")
+            self.replica.reject_all(b"\x04")
             self.cluster_id = cluster_id or self.cluster_id
             self.replica = self._start()
 

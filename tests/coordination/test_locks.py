@@ -353,7 +353,7 @@ def test_a_process_that_shows_no_sign_is_given_up(
     def is_free_after(seconds: float) -> bool:
         group.pass_time(seconds)
         group.do(lambda: None)
-        group.do(lambda: group.replica.liveness.give_up([name]))
+        group.do(lambda: group.replica.liveness.declare_dead([name]))
         return rayraft.Lock(bob, "nightly").acquire(blocking=False) is not None
 
     assert not any(is_free_after(8) for _ in range(11))  # a leader that stood still for longer would not count that

@@ -18,8 +18,8 @@ from rayraft.raft.repairs import Repair
 from rayraft.ray.node import Node
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
-from rayraft.replica.administration import RepairEntry, encode_order
-from rayraft.replica.applying import MAX_DEATHS
+from rayraft.replica.administration import RepairEntry, encode_admin_request
+from rayraft.replica.applying import MAX_CRASHES
 from tests.ray.support import wait_until
 
 BROKEN = 139
@@ -62,7 +62,7 @@ def fall_over(directory: str) -> None:
 def test_a_node_stays_up_at_the_command_that_has_ended_it(tmp_path: Path) -> None:
     program = f"from tests.disks.test_stuck import fall_over; fall_over({str(tmp_path / 'node-1')!r})"
     said = ""
-    for _ in range(MAX_DEATHS):
+    for _ in range(MAX_CRASHES):
         ended = subprocess.run(
             [sys.executable, "-c", program],
             cwd=Path(__file__).parents[2],
@@ -83,7 +83,7 @@ def test_a_node_stays_up_at_the_command_that_has_ended_it(tmp_path: Path) -> Non
         assert replica.stuck.place == (0, 1)
         assert node.submit(encode_open_session(99, 0))[0] == Status.FAILED
         repair = Repair(replica.stuck.index, skipped=replica.stuck.place)
-        assert node.order(encode_order(RepairEntry(repair)))[0] == Status.OK
+        assert node.order(encode_admin_request(RepairEntry(repair)))[0] == Status.OK
         opened(node)
         answer = node.submit(encode_request(session, 1, 0, []))
         first, broken, last = map(_told, decode_results(answer[1:]))

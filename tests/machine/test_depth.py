@@ -79,7 +79,7 @@ def test_a_copy_of_the_process_saves_and_compares_it(tmp_path: Path) -> None:
     snapshotter.begin(meta, machine.save)
     child = snapshotter._child
     assert child is not None
-    child.copy.wait(60.0)
+    child.process.wait(60.0)
     with store.load(meta) as stream:
         other = ObjectMachine(Chain)
         other.restore(stream)

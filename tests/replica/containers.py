@@ -34,4 +34,4 @@ class Container:
 
     def leave(self, size: int) -> None:
         """Fill the container up to a headroom of ``size`` bytes."""
-        self.write("cgroup/memory.current", headroom.Usage(0, 16 * GB).headroom - size)
+        self.write("cgroup/memory.current", headroom.MemoryUsage(0, 16 * GB).headroom - size)

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from rayraft.machine.requests import NEW_SESSION, RequestKey, Status, encode_request, reply, request_header
 from rayraft.machine.sessions import SessionTable
-from rayraft.replica.admission import MAX_EARLY, Admission
+from rayraft.replica.admission import MAX_OUT_OF_ORDER, Admission
 
 BUSY = reply(Status.BUSY)
 NOT_LEADER = reply(Status.NOT_LEADER)
@@ -45,7 +45,7 @@ class Door:
         if answer is None:
             answer = reply(Status.OK, repr(header.key).encode())
             self.table.record(header, answer)
-        self.admission.answered(header.key, answer)
+        self.admission.deliver_reply(header.key, answer)
         return answer
 
     def logged(self) -> list[RequestKey]:
@@ -72,7 +72,7 @@ def test_everyone_who_asks_for_the_same_request_gets_the_one_answer() -> None:
     door = Door(5)
     first, second = door.arrive(5, 1), door.arrive(5, 1)
     assert door.logged() == [(5, 1)]
-    assert door.admission.open_requests == 1
+    assert door.admission.pending_requests == 1
     door.apply()
     assert first == second == door.arrive(5, 1) == [ok(5, 1)]
 
@@ -88,8 +88,8 @@ def test_an_early_request_that_comes_again_takes_the_place_of_its_first_copy() -
 
 def test_too_many_early_requests_are_sent_back() -> None:
     door = Door(5)
-    held = [door.arrive(5, number) for number in range(2, MAX_EARLY + 2)]
-    assert door.arrive(5, MAX_EARLY + 2) == [BUSY]
+    held = [door.arrive(5, number) for number in range(2, MAX_OUT_OF_ORDER + 2)]
+    assert door.arrive(5, MAX_OUT_OF_ORDER + 2) == [BUSY]
     assert not any(held)
 
 
@@ -114,7 +114,7 @@ def test_two_clients_that_open_sessions_do_not_get_the_same_one() -> None:
 def test_after_leadership_is_lost_a_retry_enters_the_log_again() -> None:
     door = Door(5)
     waiting, early = door.arrive(5, 1), door.arrive(5, 3)
-    door.admission.refuse_all(NOT_LEADER)
+    door.admission.reject_all(NOT_LEADER)
     assert waiting == early == [NOT_LEADER]
     door.log.clear()  # rolled back
     door.arrive(5, 1)
@@ -178,8 +178,8 @@ class DoorStory(RuleBasedStateMachine):
     @rule(kept=st.integers(0, 4))
     def leadership_is_lost_and_won_again(self, kept: int) -> None:
         """Roll back a part of the log or nothing. The next leadership begins when the rest is applied."""
-        self.door.admission.refuse_all(NOT_LEADER)
-        assert self.door.admission.open_requests == 0
+        self.door.admission.reject_all(NOT_LEADER)
+        assert self.door.admission.pending_requests == 0
         assert all(answers for _, answers in self.door.arrivals), "somebody waits at a node that does not lead"
         del self.door.log[kept:]
         self.the_log_is_applied(len(self.door.log) or 1)

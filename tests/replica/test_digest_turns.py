@@ -13,7 +13,7 @@ import pytest
 from rayraft.raft.quorum import UNBOUNDED, majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica import Replica
-from rayraft.replica.divergence_check import FAR_BEHIND, STAGGER
+from rayraft.replica.divergence_check import FAR_BEHIND_ENTRIES, STAGGER_SECONDS
 from tests.replica.support import Caller, Group, ask, result_of
 from tests.replica.test_divergence import compare, healthy, write
 
@@ -24,7 +24,7 @@ def digesting(group: Group) -> list[tuple[float, NodeId]]:
     """Return a list that gets the time and the node of each digest that begins."""
     begun = []
     for node, replica in group.replicas.items():
-        digester = replica.state_check.digester
+        digester = replica.divergence_check.digester
 
         def begin(index: int, digest: Callable[[], bytes], node: NodeId = node, really: Any = digester.begin) -> None:
             begun.append((group.now, node))
@@ -40,10 +40,10 @@ def one_waits(**settings: Any) -> tuple[Group, Caller, Replica]:
     caller = Caller(group, group.elect())
     write(group, caller, 3)
     mark = group.elect().raft.propose_digest()
-    group.until(lambda: all(replica.state_check.marked == mark for replica in group.replicas.values()))
-    last = max(group.replicas.values(), key=lambda replica: replica.state_check._newest.turn or 0.0)
-    assert last.state_check._newest.turn is not None
-    assert last.state_check._newest.turn > group.now
+    group.until(lambda: all(replica.divergence_check.digest_point == mark for replica in group.replicas.values()))
+    last = max(group.replicas.values(), key=lambda replica: replica.divergence_check._comparison.digest_start_at or 0.0)
+    assert last.divergence_check._comparison.digest_start_at is not None
+    assert last.divergence_check._comparison.digest_start_at > group.now
     return group, caller, last
 
 
@@ -62,7 +62,7 @@ def check_turns(voters: tuple[NodeId, ...] = FIVE) -> None:
     assert min(begun)[1] == leader
     assert max(Counter(moment for moment, _ in begun).values()) == len(voters) - majority(len(voters))
     moments = sorted({moment for moment, _ in begun})
-    assert all(later - earlier > STAGGER / 2 for earlier, later in pairwise(moments))
+    assert all(later - earlier > STAGGER_SECONDS / 2 for earlier, later in pairwise(moments))
     assert healthy(group)
 
 
@@ -93,16 +93,16 @@ def test_each_half_of_a_joint_configuration_keeps_a_majority(
 ) -> None:
     group = Group(digest_entries=1000)
     group.elect()
-    check = group[2].state_check
+    check = group[2].divergence_check
     raft = SimpleNamespace(id=2, leader=1, configuration=configuration, log=group[2].raft.log)
     vars(check)["_raft"] = raft
     for raft.id, place in places.items():
-        assert check._turns_before() == place
+        assert check._stagger_slot() == place
 
 
 def check_commits_go_on() -> None:
     group, caller, node = one_waits()
-    mark = node.state_check.marked
+    mark = node.divergence_check.digest_point
     write(group, caller, 5, "behind")
     assert node.raft.log.commit > mark
     assert node.raft.log.applied == mark
@@ -119,7 +119,7 @@ def test_who_waits_for_its_turn_acknowledges_entries_and_applies_none() -> None:
 
 def check_a_new_leader_does_not_wait() -> None:
     group, _, node = one_waits(election_timeout=0.1, heartbeat_interval=0.02)
-    node.state_check._newest.turn = group.now + 1000.0
+    node.divergence_check._comparison.digest_start_at = group.now + 1000.0
     node.raft.report_down(group.elect().raft.id, node.raft.now)
     group.cut = {group.elect().raft.id}
     group.elect(node.raft.id)
@@ -135,7 +135,7 @@ def test_a_new_leader_does_not_wait_for_its_turn() -> None:
 
 def check_a_snapshot_ends_the_turn() -> None:
     group, caller, node = one_waits(snapshot_entries=10, snapshot_trailing=0)
-    node.state_check._newest.turn = group.now + 1000.0
+    node.divergence_check._comparison.digest_start_at = group.now + 1000.0
     group.cut = {node.raft.id}
     for _ in range(8):
         write(group, caller, 10)
@@ -150,20 +150,20 @@ def test_a_snapshot_from_the_leader_ends_the_turn() -> None:
 
 
 def check_nobody_waits_at_old_marks() -> None:
-    group = Group(digest_entries=2 * FAR_BEHIND)
+    group = Group(digest_entries=2 * FAR_BEHIND_ENTRIES)
     caller = Caller(group, group.elect())
     node = group.followers()[0].raft.id
     group.cut = {node}
     for _ in range(2):
-        write(group, caller, 2 * FAR_BEHIND)
+        write(group, caller, 2 * FAR_BEHIND_ENTRIES)
         group.rest(2.0)
     assert group.elect().status().counters.digests >= 2
-    write(group, caller, FAR_BEHIND + FAR_BEHIND // 2)
+    write(group, caller, FAR_BEHIND_ENTRIES + FAR_BEHIND_ENTRIES // 2)
     group.cut = set()
-    group.until(lambda: group[node].raft.log.commit > 5 * FAR_BEHIND)
+    group.until(lambda: group[node].raft.log.commit > 5 * FAR_BEHIND_ENTRIES)
     back = group.now
     group.until(group.all_equal)
-    assert group.now - back < STAGGER
+    assert group.now - back < STAGGER_SECONDS
 
 
 def test_nobody_waits_at_marks_of_the_past() -> None:

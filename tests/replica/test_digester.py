@@ -17,7 +17,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.replica.digester import Digester, ForkDigester
-from rayraft.replica.forked import POLL_EVERY
+from rayraft.replica.forked import POLL_SECONDS
 from tests.storage.helpers import join_threads, open_files
 
 
@@ -134,7 +134,7 @@ def test_one_child_at_a_time_works_on_a_machine(
     with locked(tmp_path) as lock:
         forking.begin(7, lambda: b"seven")
         assert forking._child is not None
-        assert select.select([forking._child.pipe], [], [], 10 * POLL_EVERY)[0] == []
+        assert select.select([forking._child.pipe], [], [], 10 * POLL_SECONDS)[0] == []
         fcntl.flock(lock, fcntl.LOCK_UN)  # the child has inherited the file
     assert outcome(forking) == (7, b"seven")
 
@@ -143,7 +143,7 @@ def test_a_neighbour_that_hangs_does_not_stop_the_others(
     forking: ForkDigester, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr("rayraft.replica.forked.LONGEST_WAIT", 0.0)
+    monkeypatch.setattr("rayraft.replica.forked.MAX_LOCK_WAIT_SECONDS", 0.0)
     with locked(tmp_path):
         forking.begin(7, lambda: b"seven")
         assert outcome(forking) == (7, b"seven")

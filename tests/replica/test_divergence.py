@@ -75,7 +75,7 @@ def compare(group: Group) -> None:
     """Let the leader start a comparison now, and wait for its result."""
     leader = group.elect()
     index = leader.raft.propose_digest()
-    group.until(lambda: any(r.state_check.settled >= index for r in group.replicas.values()))
+    group.until(lambda: any(r.divergence_check.verdict_index >= index for r in group.replicas.values()))
 
 
 def healthy(group: Group) -> bool:
@@ -145,7 +145,9 @@ def check_simulated(seed: int) -> None:
     plan = dataclasses.replace(draw_plan(seed, None, 10.0), digest_entries=3)
     simulation = Simulation(plan)
     simulation.run()  # a divergence breaks an invariant
-    compared = [node.replica.state_check.checked for node in simulation.world.nodes.values() if node.replica]
+    compared = [
+        node.replica.divergence_check.verified_index for node in simulation.world.nodes.values() if node.replica
+    ]
     assert any(compared) or simulation.invariants.committed < 10
 
 
@@ -173,7 +175,7 @@ def test_the_next_leader_brings_a_round_to_its_end() -> None:
     group.lose = lambda message: isinstance(message, StateDigest)
     first = group.elect()
     mark = first.raft.propose_digest()
-    group.until(lambda: all(replica.state_check.marked == mark for replica in group.replicas.values()))
+    group.until(lambda: all(replica.divergence_check.digest_point == mark for replica in group.replicas.values()))
     group.cut = {first.raft.id}
     group.lose = lambda message: False
     second = group.elect()
@@ -505,13 +507,13 @@ def test_a_snapshot_takes_the_place_of_one_that_still_waits() -> None:
     group.lose = lambda message: isinstance(message, StateDigest)
     leader = group.elect()
     for _ in range(2):
-        waiting = leader.compaction.unchecked
+        waiting = leader.compaction.unverified_index
         write(group, caller, 5)
-        leader.compaction.order()
+        leader.compaction.request_snapshot()
         leader.compaction.compact_if_due()
-        leader.compaction.record_for(waiting)
-        group.until(lambda: leader.state_check.settled >= leader.compaction.unchecked > 0)
-    leader.compaction.record_for(waiting + 1)
+        leader.compaction.record_for_recovery(waiting)
+        group.until(lambda: leader.divergence_check.verdict_index >= leader.compaction.unverified_index > 0)
+    leader.compaction.record_for_recovery(waiting + 1)
     assert leader.recorded_snapshot.index > waiting
     group.snapshots[leader.raft.id].load(leader.recorded_snapshot)
 
@@ -592,7 +594,7 @@ def test_a_majority_of_the_voters_decides(
     voters: tuple[int, ...], digests: dict[int, bytes], agreed: bytes | None, suspects: tuple[int, ...]
 ) -> None:
     verdict = Verdict(1, voters, digests)
-    assert verdict.agreed() == agreed
+    assert verdict.majority_digest() == agreed
     assert verdict.suspects() == suspects
 
 
@@ -604,7 +606,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     group = Group(Dice, digest_entries=1000)
     evidence: list[Evidence] = []
     for replica in group.replicas.values():
-        replica.state_check._on_divergence = evidence.append
+        replica.divergence_check._on_divergence = evidence.append
     caller = Caller(group, group.elect())
     for number in range(20):
         caller.run(group.elect(), "keep", number)
@@ -622,7 +624,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     assert found.call == f"{method}({', '.join(map(repr, args))})"
     assert found.index == at
     leader = group.elect()
-    leader.state_check.name(str(found))
+    leader.divergence_check.record_cause(str(found))
     assert f"{method}(" in str(leader.status().divergence)
 
 
@@ -631,7 +633,7 @@ def test_where_replaying_gives_the_same_state_no_command_is_accused() -> None:
     write(group, Caller(group, group.elect()), 5)
     wrong = group.followers()[0]
     evidence: list[Evidence] = []
-    wrong.state_check._on_divergence = evidence.append
+    wrong.divergence_check._on_divergence = evidence.append
     corrupt(group, wrong.raft.id)
     compare(group)
     group.until(lambda: evidence)

@@ -6,7 +6,7 @@ import pytest
 
 from rayraft.machine.marks import command
 from rayraft.replica import divergence_check
-from rayraft.replica.divergence_check import SHARE
+from rayraft.replica.divergence_check import MAX_DIGEST_TIME_SHARE
 from tests.replica.support import Caller, Group
 from tests.replica.test_divergence import Dice, write
 
@@ -49,7 +49,7 @@ def test_a_group_of_few_commands_learns_that_one_is_not_deterministic() -> None:
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> float:
-    monkeypatch.setattr(divergence_check, "AT_LEAST_EVERY", 3.0)
+    monkeypatch.setattr(divergence_check, "CHECK_INTERVAL_SECONDS", 3.0)
     return 3.0
 
 
@@ -75,9 +75,9 @@ def test_a_state_that_takes_long_is_compared_by_time_more_seldom(soon: float) ->
     group.rest(2 * soon)
     known = marks(group)
     for replica in group.replicas.values():
-        check = replica.state_check
-        check._took = 5 * soon * SHARE
-        check._count_from(check._counted_from)
+        check = replica.divergence_check
+        check._last_digest_seconds = 5 * soon * MAX_DIGEST_TIME_SHARE
+        check._schedule_next(check._counted_from)
     write(group, Caller(group, group.elect()), 1, "one more")
     group.rest(2 * soon)
     assert marks(group) == known

@@ -12,10 +12,10 @@ from rayraft.raft.types import Entry, SnapshotMeta
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.digester import Digester
 from rayraft.replica.divergence import Verdict
-from rayraft.replica.divergence_check import Comparison, StateCheck
+from rayraft.replica.divergence_check import Comparison, DivergenceCheck
 from rayraft.replica.halting import Recovery
 from rayraft.replica.health import HaltReason
-from rayraft.replica.reading import Reading
+from rayraft.replica.reading import ReadHandler
 from rayraft.replica.replica import Replica
 from tests.replica import test_digest_turns as turns
 from tests.replica import test_divergence as stories
@@ -25,24 +25,24 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def nothing_is_compared(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StateCheck, "_judge", lambda self, index, verdict: None)
+    patch.setattr(DivergenceCheck, "_evaluate_verdict", lambda self, index, verdict: None)
 
 
 def any_two_that_agree_are_no_majority(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Verdict, "agreed", lambda self: None)
+    patch.setattr(Verdict, "majority_digest", lambda self: None)
 
 
 def as_if_not_halted(patch: pytest.MonkeyPatch, method: str) -> None:
-    real = getattr(Reading, method)
+    real = getattr(ReadHandler, method)
 
-    def mutant(self: Reading, *args: Any) -> Any:
+    def mutant(self: ReadHandler, *args: Any) -> Any:
         halted, self._health.halted = self._health.halted, None
         try:
             return real(self, *args)
         finally:
             self._health.halted = halted
 
-    patch.setattr(Reading, method, mutant)
+    patch.setattr(ReadHandler, method, mutant)
 
 
 def it_goes_on_answering(patch: pytest.MonkeyPatch) -> None:
@@ -55,7 +55,7 @@ def it_goes_on_answering_what_takes_no_turn(patch: pytest.MonkeyPatch) -> None:
 
 
 def it_goes_on_leading(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Recovery, "_make_way", lambda self, halt: None)
+    patch.setattr(Recovery, "_transfer_to_healthy_node", lambda self, halt: None)
 
 
 def it_is_never_rebuilt(patch: pytest.MonkeyPatch) -> None:
@@ -80,13 +80,13 @@ def it_applies_to_its_wrong_state_what_the_snapshot_has(patch: pytest.MonkeyPatc
 
 
 def a_snapshot_is_recorded_unchecked(patch: pytest.MonkeyPatch) -> None:
-    record_if_checked = Compaction._record_if_checked
+    record_if_checked = Compaction._record_if_verified
 
     def mutant(self: Compaction) -> None:
         record_if_checked(self)
         self._record()
 
-    patch.setattr(Compaction, "_record_if_checked", mutant)
+    patch.setattr(Compaction, "_record_if_verified", mutant)
 
 
 def any_snapshot_will_do_for_a_rebuilding(patch: pytest.MonkeyPatch) -> None:
@@ -117,19 +117,19 @@ def the_digest_is_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def digests_are_told_once(patch: pytest.MonkeyPatch) -> None:
-    report = StateCheck._report
+    report = DivergenceCheck._report
 
-    def mutant(self: StateCheck) -> Any:
-        return None if self._newest.reported is not None else report(self)
+    def mutant(self: DivergenceCheck) -> Any:
+        return None if self._comparison.reported is not None else report(self)
 
-    patch.setattr(StateCheck, "_report", mutant)
+    patch.setattr(DivergenceCheck, "_report", mutant)
 
 
 def the_log_is_never_cut_without_a_verdict(patch: pytest.MonkeyPatch) -> None:
     record = Compaction._record
 
     def mutant(self: Compaction) -> None:
-        if self.unchecked <= self._state_check.checked:
+        if self.unverified_index <= self._divergence_check.verified_index:
             record(self)
 
     patch.setattr(Compaction, "_record", mutant)
@@ -138,37 +138,37 @@ def the_log_is_never_cut_without_a_verdict(patch: pytest.MonkeyPatch) -> None:
 def an_old_judgement_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
     """Digests of a state that was replaced are kept, and the new state is judged by them."""
 
-    def forget(self: StateCheck, index: int) -> None:
-        self.checked = max(self.checked, index)
-        self._newest = Comparison(index, self._raft.now, digests={self._raft.id: b"y"})
-        self._newest.verdict = (index, Verdict(index, (1, 2, 3), {1: b"x", 2: b"x", 3: b"x"}))
+    def forget(self: DivergenceCheck, index: int) -> None:
+        self.verified_index = max(self.verified_index, index)
+        self._comparison = Comparison(index, self._raft.now, digests={self._raft.id: b"y"})
+        self._comparison.verdict = (index, Verdict(index, (1, 2, 3), {1: b"x", 2: b"x", 3: b"x"}))
 
-    patch.setattr(StateCheck, "forget", forget)
-    poll = StateCheck._poll
+    patch.setattr(DivergenceCheck, "reset", forget)
+    poll = DivergenceCheck._poll
 
-    def mutant(self: StateCheck) -> None:
-        if self._newest.verdict is not None:
-            waiting, self._newest.verdict = self._newest.verdict, None
-            return self._judge(*waiting)
+    def mutant(self: DivergenceCheck) -> None:
+        if self._comparison.verdict is not None:
+            waiting, self._comparison.verdict = self._comparison.verdict, None
+            return self._evaluate_verdict(*waiting)
         return poll(self)
 
-    patch.setattr(StateCheck, "_poll", mutant)
+    patch.setattr(DivergenceCheck, "_poll", mutant)
 
 
 def all_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StateCheck, "_turns_before", lambda self: 0)
+    patch.setattr(DivergenceCheck, "_stagger_slot", lambda self: 0)
 
 
 def all_followers_at_once(patch: pytest.MonkeyPatch) -> None:
-    place = StateCheck._turns_before
-    patch.setattr(StateCheck, "_turns_before", lambda self: min(place(self), 1))
+    place = DivergenceCheck._stagger_slot
+    patch.setattr(DivergenceCheck, "_stagger_slot", lambda self: min(place(self), 1))
 
 
 def the_state_changes_meanwhile(patch: pytest.MonkeyPatch) -> None:
-    def wait(self: StateCheck, seconds: float) -> None:
-        self._newest.turn = self._raft.now + seconds
+    def wait(self: DivergenceCheck, seconds: float) -> None:
+        self._comparison.digest_start_at = self._raft.now + seconds
 
-    patch.setattr(StateCheck, "_wait", wait)
+    patch.setattr(DivergenceCheck, "_delay_digest", wait)
 
 
 def what_is_behind_a_mark_comes_with_it(patch: pytest.MonkeyPatch) -> None:
@@ -176,39 +176,39 @@ def what_is_behind_a_mark_comes_with_it(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_leader_waits_too(patch: pytest.MonkeyPatch) -> None:
-    begin_if_its_turn = StateCheck._begin_if_its_turn
+    begin_if_its_turn = DivergenceCheck._start_digest_if_due
 
-    def mutant(self: StateCheck) -> None:
-        if self._newest.turn is None or self._raft.now >= self._newest.turn:
+    def mutant(self: DivergenceCheck) -> None:
+        if self._comparison.digest_start_at is None or self._raft.now >= self._comparison.digest_start_at:
             begin_if_its_turn(self)
 
-    patch.setattr(StateCheck, "_begin_if_its_turn", mutant)
+    patch.setattr(DivergenceCheck, "_start_digest_if_due", mutant)
 
 
 def a_turn_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
-    forget = StateCheck.forget
+    forget = DivergenceCheck.reset
 
-    def mutant(self: StateCheck, index: int) -> None:
-        turn, limit = self._newest.turn, self._raft.apply_limit
+    def mutant(self: DivergenceCheck, index: int) -> None:
+        turn, limit = self._comparison.digest_start_at, self._raft.apply_limit
         forget(self, index)
-        self._newest.turn, self._raft.apply_limit = turn, limit
+        self._comparison.digest_start_at, self._raft.apply_limit = turn, limit
 
-    patch.setattr(StateCheck, "forget", mutant)
+    patch.setattr(DivergenceCheck, "reset", mutant)
 
 
 def old_marks_are_waited_at(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("rayraft.replica.divergence_check.FAR_BEHIND", 1 << 60)
+    patch.setattr("rayraft.replica.divergence_check.FAR_BEHIND_ENTRIES", 1 << 60)
 
 
 def a_mark_does_not_wait_until_the_leader_is_prepared(patch: pytest.MonkeyPatch) -> None:
-    due = StateCheck._mark_due
+    due = DivergenceCheck._digest_point_due
 
-    def mutant(self: StateCheck, unchecked: int) -> bool:
+    def mutant(self: DivergenceCheck, unchecked: int) -> bool:
         if due(self, unchecked):
             self._proposed = (self._raft.term, self._raft.propose_digest())
         return False
 
-    patch.setattr(StateCheck, "_mark_due", mutant)
+    patch.setattr(DivergenceCheck, "_digest_point_due", mutant)
 
 
 CAUGHT_BY: list[tuple[Plant, Callable[[], Any]]] = [

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rayraft.replica.durations import BOUNDS, Durations, Timing
+from rayraft.replica.durations import BOUNDS, LatencyHistogram, ReplicaLatencies
 
 
 def test_a_duration_is_in_the_first_bucket_that_holds_it() -> None:
-    durations = Durations()
+    durations = LatencyHistogram()
     for seconds in (0.0, BOUNDS[0], BOUNDS[0] + 1e-9, BOUNDS[-1] + 1):
         durations.add(seconds, 2)
     assert durations.counts == [4, 2, *[0] * (len(BOUNDS) - 2), 2]
@@ -17,16 +17,16 @@ def test_a_duration_is_in_the_first_bucket_that_holds_it() -> None:
 
 def test_a_commit_lasts_until_its_last_entry_is_applied() -> None:
     now = 0.0
-    timing = Timing(lambda: now)
-    timing.under_way.append((5, now, 3))
+    timing = ReplicaLatencies(lambda: now)
+    timing.in_flight.append((5, now, 3))
     now = 1.0
-    timing.under_way.append((6, now, 1))
-    timing.applied(4, begin=1.0)
+    timing.in_flight.append((6, now, 1))
+    timing.on_applied(4, begin=1.0)
     assert timing.commit.sum == 0
     now = 3.0
-    timing.applied(5, begin=2.5)
+    timing.on_applied(5, begin=2.5)
     assert (timing.commit.sum, sum(timing.commit.counts)) == (pytest.approx(9.0), 3)
     assert timing.apply.sum == pytest.approx(0.5)
-    timing.forget()
-    timing.applied(6, begin=3.0)
+    timing.drop_in_flight()
+    timing.on_applied(6, begin=3.0)
     assert sum(timing.commit.counts) == 3

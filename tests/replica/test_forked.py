@@ -43,7 +43,7 @@ def hang() -> bytes:
     return b""
 
 
-def outcome(copy: forked.Copy) -> bytes | None:
+def outcome(copy: forked.ForkedChild) -> bytes | None:
     assert select.select([copy.pipe], [], [], SECONDS)[0], "the copy neither says anything nor ends"
     return copy.result()
 
@@ -100,7 +100,7 @@ def check_that_a_copy_holds_no_connection(directory: Path) -> None:
         assert select.select([theirs], [], [], 1.0)[0], "the copy keeps the connection up"
         assert theirs.recv(1) == b""
     finally:
-        copy.end()
+        copy.kill()
         theirs.close()
 
 
@@ -121,13 +121,13 @@ def test_a_copy_that_keeps_what_was_open_is_caught(monkeypatch: pytest.MonkeyPat
 def test_the_standard_streams_stay_open() -> None:
     copy = forked.fork(lambda: str(len([os.fstat(number) for number in (0, 1, 2)])).encode())
     assert outcome(copy) == b"3"
-    copy.end()
+    copy.kill()
 
 
 def test_a_result_of_nothing_is_one() -> None:
     copy = forked.fork(bytes)
     assert outcome(copy) == b""
-    copy.end()
+    copy.kill()
 
 
 def test_a_copy_whose_pipe_another_process_has_inherited_is_noticed_when_it_ends() -> None:
@@ -135,10 +135,10 @@ def test_a_copy_whose_pipe_another_process_has_inherited_is_noticed_when_it_ends
     os.set_blocking(pipe, False)
     ended = subprocess.Popen(["true"])
     assert ended.wait() == 0
-    copy = forked.Copy(ended.pid, pipe)
-    with pytest.raises(forked.CopyFailed, match="without a result"):
+    copy = forked.ForkedChild(ended.pid, pipe)
+    with pytest.raises(forked.ChildFailed, match="without a result"):
         copy.result()
-    copy.end()
+    copy.kill()
     os.close(pipe_end)
 
 
@@ -157,27 +157,27 @@ def test_a_copy_that_nobody_can_wait_for_gives_its_result() -> None:
     copy = forked.fork(lambda: b"done")
     assert ends(copy.pid)
     assert copy.result() == b"done"
-    copy.end()
-    assert not forked.any_copy()
+    copy.kill()
+    assert not forked.has_live_child()
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
 def test_a_copy_that_nobody_can_wait_for_is_ended() -> None:
     copy = forked.fork(hang)
     assert copy.result() is None
-    copy.end()
+    copy.kill()
     assert ends(copy.pid)
     join_threads("rayraft-reap")
-    assert not forked.any_copy()
+    assert not forked.has_live_child()
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
 def test_a_copy_that_nobody_can_wait_for_is_not_mistaken_for_one_that_is_done_when_it_was_killed() -> None:
     copy = forked.fork(hang)
     os.kill(copy.pid, signal.SIGKILL)
-    with pytest.raises(forked.CopyFailed):
+    with pytest.raises(forked.ChildFailed):
         outcome(copy)
-    copy.end()
+    copy.kill()
 
 
 @pytest.mark.usefixtures("unreaped")
@@ -187,7 +187,7 @@ def test_whoever_has_the_number_of_a_copy_now_is_not_killed() -> None:
     assert ends(copy.pid)
     with subprocess.Popen(["sleep", "600"]) as other:
         copy.pid = other.pid
-        copy.end()
+        copy.kill()
         join_threads("rayraft-reap")
         try:
             assert other.poll() is None

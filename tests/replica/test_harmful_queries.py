@@ -65,7 +65,7 @@ def test_one_that_was_not_noticed_is_named_when_states_are_compared_and_harms_no
     compare(group)
     group.until(lambda: rebuilt(group) == 1 and healthy(group))
     group.until(lambda: leader.status().divergence.culprit)
-    leader.state_check.name("no command was found")
+    leader.divergence_check.record_cause("no command was found")
     told = str(leader.status().divergence)
     assert "the query votes_for of Votes changes the object (counts)" in told
     assert "A command must" not in told

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.replica.headroom import UNLIMITED, Usage, headroom, oom_kills, usage
+from rayraft.replica.headroom import UNLIMITED, MemoryUsage, headroom, oom_kills, usage
 from tests.replica.containers import GB, Container
 
 
@@ -18,7 +18,7 @@ def container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Container:
 def test_the_page_cache_does_not_count_but_shared_memory_does(container: Container) -> None:
     container.write("cgroup/memory.current", 15 * GB)
     container.write("cgroup/memory.stat", f"file {9 * GB}\nshmem {GB}\ninactive_file {5 * GB}\nactive_file {3 * GB}")
-    assert usage() == Usage(7 * GB, 16 * GB)
+    assert usage() == MemoryUsage(7 * GB, 16 * GB)
 
 
 def test_the_tightest_of_nested_cgroups_counts(container: Container) -> None:
@@ -26,10 +26,10 @@ def test_the_tightest_of_nested_cgroups_counts(container: Container) -> None:
     for name, limit, used in (("pod/ray", 4 * GB, GB), ("pod", 8 * GB, 7 * GB)):
         container.write(f"cgroup/{name}/memory.max", limit)
         container.write(f"cgroup/{name}/memory.current", used)
-    assert usage() == Usage(7 * GB, 8 * GB)
+    assert usage() == MemoryUsage(7 * GB, 8 * GB)
     container.write("cgroup/pod/memory.max", "max")
     container.write("cgroup/pod/ray/memory.high", 3 * GB)
-    assert usage() == Usage(GB, 3 * GB)
+    assert usage() == MemoryUsage(GB, 3 * GB)
 
 
 @pytest.mark.parametrize("visible", ["docker/abc/", ""])
@@ -41,13 +41,13 @@ def test_cgroup_v1_is_found_also_at_the_root_of_its_mount(container: Container, 
         f"cgroup/memory/{visible}memory.stat", f"hierarchical_memory_limit {4 * GB}\ntotal_inactive_file {GB}"
     )
     container.write(f"cgroup/memory/{visible}memory.oom_control", "under_oom 0\noom_kill 3")
-    assert usage() == Usage(2 * GB, 4 * GB)
+    assert usage() == MemoryUsage(2 * GB, 4 * GB)
     assert oom_kills() == 3
 
 
 def test_a_full_machine_counts_although_the_container_has_room(container: Container) -> None:
     container.write("proc/meminfo", f"MemTotal: {64 << 20} kB\nMemAvailable: {1 << 20} kB")
-    assert usage() == Usage(63 * GB, 64 * GB)
+    assert usage() == MemoryUsage(63 * GB, 64 * GB)
     assert headroom() < 0
 
 
@@ -58,8 +58,8 @@ def test_a_system_that_reports_nothing_has_no_limit(container: Container) -> Non
 
 
 def test_the_threshold_follows_the_settings_of_ray(container: Container, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert Usage(0, 1000).threshold == 950
+    assert MemoryUsage(0, 1000).threshold == 950
     monkeypatch.setenv("RAY_memory_usage_threshold", "0.5")
-    assert Usage(0, 1000).threshold == 500
+    assert MemoryUsage(0, 1000).threshold == 500
     monkeypatch.setenv("RAY_min_memory_free_bytes", "100")
-    assert Usage(0, 1000).threshold == 900
+    assert MemoryUsage(0, 1000).threshold == 900

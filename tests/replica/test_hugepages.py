@@ -17,9 +17,15 @@ from pathlib import Path
 import pytest
 
 from rayraft.replica import forked, hugepages
-from rayraft.replica.hugepages import LARGE, REFUSALS, LargePages, Region, gather
+from rayraft.replica.hugepages import (
+    HUGE_PAGE_BYTES,
+    MAX_CONSECUTIVE_FAILURES,
+    HugePageCollapser,
+    Region,
+    collapse_memory,
+)
 
-SIZE = 16 * LARGE
+SIZE = 16 * HUGE_PAGE_BYTES
 SECONDS = 60.0
 REGIONS = hugepages._regions
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -28,7 +34,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def gather_in_a_thread() -> None:
     """Gather as a node does, in a thread: it lowers its priority for good, which must not affect other tests."""
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(gather).result()
+        thread.submit(collapse_memory).result()
 
 
 class Memory:
@@ -58,8 +64,8 @@ class Memory:
 
 @pytest.fixture(scope="module", autouse=True)
 def large_pages() -> None:
-    if not hugepages.SETTING.exists() or "[madvise]" not in hugepages.SETTING.read_text():
-        pytest.skip(f"only with 'madvise' in {hugepages.SETTING} it shows who gathered a page")
+    if not hugepages.THP_SETTING_FILE.exists() or "[madvise]" not in hugepages.THP_SETTING_FILE.read_text():
+        pytest.skip(f"only with 'madvise' in {hugepages.THP_SETTING_FILE} it shows who gathered a page")
     memory = Memory(1)
     gather_in_a_thread()
     if not memory.count("AnonHugePages"):
@@ -78,8 +84,8 @@ def a_copy() -> Iterator[int]:
     try:
         yield copy.pid
     finally:
-        copy.end()
-        until(lambda: not forked.any_copy())
+        copy.kill()
+        until(lambda: not forked.has_live_child())
 
 
 def until(condition: Callable[[], bool]) -> None:
@@ -92,10 +98,10 @@ def until(condition: Callable[[], bool]) -> None:
 def check_what_is_in_use_is_gathered() -> None:
     memory = Memory(1)
     before = memory.count("AnonHugePages")
-    large = LargePages()
+    large = HugePageCollapser()
     assert not large.prepare()
     until(large.prepare)
-    assert memory.count("AnonHugePages") - before >= SIZE - 2 * LARGE  # except at both ends
+    assert memory.count("AnonHugePages") - before >= SIZE - 2 * HUGE_PAGE_BYTES  # except at both ends
     assert bytes(memory.map[:: mmap.PAGESIZE]) == b"\1" * (SIZE // mmap.PAGESIZE)
 
 
@@ -104,7 +110,7 @@ def test_what_is_in_use_is_gathered_and_keeps_its_content() -> None:
 
 
 def test_it_is_done_again_after_a_copy_was_made() -> None:
-    large = LargePages()
+    large = HugePageCollapser()
     until(large.prepare)
     assert large.prepare()
     with a_copy():
@@ -119,16 +125,16 @@ def check_no_memory_is_taken() -> None:
     memory = Memory(2)
     before = memory.count("Rss")
     gather_in_a_thread()
-    assert memory.count("Rss") - before < LARGE
+    assert memory.count("Rss") - before < HUGE_PAGE_BYTES
 
 
 def test_a_few_unused_pages_do_not_matter() -> None:
     memory = Memory(1)
-    for page in range(0, SIZE, LARGE // 16):  # a part that is no longer used
+    for page in range(0, SIZE, HUGE_PAGE_BYTES // 16):  # a part that is no longer used
         memory.map.madvise(mmap.MADV_DONTNEED, page, mmap.PAGESIZE)
     before = memory.count("AnonHugePages")
     gather_in_a_thread()
-    assert memory.count("AnonHugePages") - before >= SIZE - 2 * LARGE
+    assert memory.count("AnonHugePages") - before >= SIZE - 2 * HUGE_PAGE_BYTES
 
 
 def test_memory_that_is_half_in_use_is_left_alone() -> None:
@@ -151,25 +157,25 @@ def test_nothing_is_gathered_beside_a_copy() -> None:
 
 def test_a_copy_that_stands_still_is_one() -> None:
     with a_copy() as copy:
-        assert forked.any_copy()
+        assert forked.has_live_child()
         os.kill(copy, signal.SIGSTOP)
-        assert forked.any_copy()
+        assert forked.has_live_child()
 
 
 def test_a_copy_that_ended_is_none_whoever_has_its_number_now() -> None:
     end = subprocess.Popen(["true"])
     assert end.wait() == 0
     with a_copy() as copy:
-        forked._copies.add(forked.Copy(end.pid, -1))  # reaped
-        forked._copies.add(forked.Copy(os.getpid(), -1))  # alive, and no copy
+        forked._children.add(forked.ForkedChild(end.pid, -1))  # reaped
+        forked._children.add(forked.ForkedChild(os.getpid(), -1))  # alive, and no copy
         os.kill(copy, signal.SIGKILL)  # not reaped
-        until(lambda: not forked.any_copy())
+        until(lambda: not forked.has_live_child())
 
 
 def test_nobody_who_asks_later_is_told_that_it_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    large = LargePages()
+    large = HugePageCollapser()
     until(large.prepare)
-    monkeypatch.setattr(hugepages, "FRESH", 0.0)
+    monkeypatch.setattr(hugepages, "STALE_AFTER_SECONDS", 0.0)
     assert not large.prepare()
     until(lambda: large._thread is not None and not large._thread.is_alive())
 
@@ -179,17 +185,17 @@ def test_without_a_thread_to_be_had_it_goes_on_as_it_is(monkeypatch: pytest.Monk
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", start)
-    assert LargePages().prepare()
+    assert HugePageCollapser().prepare()
 
 
 def check_what_was_only_read_is_left_alone() -> None:
     memory = Memory(touched=512)
-    assert not any(memory.map[512 * mmap.PAGESIZE + 1 : 4 * LARGE : 512])
+    assert not any(memory.map[512 * mmap.PAGESIZE + 1 : 4 * HUGE_PAGE_BYTES : 512])
     for page in range(0, SIZE, mmap.PAGESIZE):
         memory.map[page]
     before = memory.count("Rss")
     gather_in_a_thread()
-    assert memory.count("Rss") - before < LARGE
+    assert memory.count("Rss") - before < HUGE_PAGE_BYTES
 
 
 def test_what_was_read_and_never_written_takes_no_memory() -> None:
@@ -199,7 +205,7 @@ def test_what_was_read_and_never_written_takes_no_memory() -> None:
 def test_where_large_pages_are_forbidden_nothing_is_gathered(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     setting = tmp_path / "enabled"
     setting.write_text("always madvise [never]\n")
-    monkeypatch.setattr(hugepages, "SETTING", setting)
+    monkeypatch.setattr(hugepages, "THP_SETTING_FILE", setting)
     asked: list[int] = []
     monkeypatch.setattr(hugepages, "_collapse", asked.append)
     gather_in_a_thread()
@@ -207,17 +213,19 @@ def test_where_large_pages_are_forbidden_nothing_is_gathered(monkeypatch: pytest
 
 
 def test_what_the_kernel_refuses_does_not_end_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
-    first, second, asked = Region(0, 40 * LARGE, 0), Region(50 * LARGE, 52 * LARGE, 0), []
+    first, second, asked = Region(0, 40 * HUGE_PAGE_BYTES, 0), Region(50 * HUGE_PAGE_BYTES, 52 * HUGE_PAGE_BYTES, 0), []
 
     def collapse(page: int) -> bool:
-        asked.append(page // LARGE)
-        return page == 3 * LARGE
+        asked.append(page // HUGE_PAGE_BYTES)
+        return page == 3 * HUGE_PAGE_BYTES
 
     monkeypatch.setattr(hugepages, "_regions", lambda: [first, second])
-    monkeypatch.setattr(hugepages, "_in_use", lambda region: range(region.start, region.end, LARGE))
+    monkeypatch.setattr(
+        hugepages, "_resident_huge_pages", lambda region: range(region.start, region.end, HUGE_PAGE_BYTES)
+    )
     monkeypatch.setattr(hugepages, "_collapse", collapse)
     gather_in_a_thread()
-    assert asked == [*range(4 + REFUSALS), 50, 51]
+    assert asked == [*range(4 + MAX_CONSECUTIVE_FAILURES), 50, 51]
 
 
 # --- bugs planted on purpose ------------------------------------------------------------------------------------------
@@ -225,7 +233,11 @@ def test_what_the_kernel_refuses_does_not_end_the_rest(monkeypatch: pytest.Monke
 
 def everything_is_gathered(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        hugepages, "_in_use", lambda region: range(-(-region.start // LARGE) * LARGE, region.end - LARGE + 1, LARGE)
+        hugepages,
+        "_resident_huge_pages",
+        lambda region: range(
+            -(-region.start // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES, region.end - HUGE_PAGE_BYTES + 1, HUGE_PAGE_BYTES
+        ),
     )
 
 
@@ -234,11 +246,11 @@ def what_was_read_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 def nothing_is_gathered(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(hugepages, "_in_use", lambda region: [])
+    patch.setattr(hugepages, "_resident_huge_pages", lambda region: [])
 
 
 def copies_are_not_looked_for(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(hugepages, "any_copy", lambda: False)
+    patch.setattr(hugepages, "has_live_child", lambda: False)
 
 
 @pytest.mark.parametrize(

@@ -50,17 +50,17 @@ def run(seed: int) -> int:
         if now > silent_until:
             asked = dice.choice([leader for leader in leaders if now - leader.confirmed < 20 or leader is real])
             asked.look(now)
-            asked.liveness.show(ME, awaited=True, asks=True)
-            trust = asked.liveness.trust(ME, (now - asked.confirmed) * asked.rate)
+            asked.liveness.record_keepalive(ME, awaited=True, polling=True)
+            trust = asked.liveness.lease_seconds(ME, (now - asked.confirmed) * asked.rate)
             if (trust and now < trusted) or not trusted:
                 trusted = now + trust
             if dice.random() < 0.1:
                 silent_until = now + dice.uniform(0, 250)
-        real.liveness.give_up([ME])
-        if ME in real.liveness.over:
+        real.liveness.declare_dead([ME])
+        if ME in real.liveness.dead:
             assert now >= trusted, f"seed {seed}: given up at {now:.1f}, trusts until {trusted:.1f}"
             given_up += 1
-            real.liveness.over.clear()  # the calls for its end are made, and it begins anew
+            real.liveness.dead.clear()  # the calls for its end are made, and it begins anew
             trusted = silent_until = 0.0
     return given_up
 
@@ -70,12 +70,12 @@ def test_nobody_is_given_up_who_trusts_that_he_is_not() -> None:
 
 
 def trust_for_too_long(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(liveness, "TRUST", 1.0)
+    patch.setattr(liveness, "LEASE_FRACTION", 1.0)
 
 
 def vouch_after_the_end_of_the_term(patch: pytest.MonkeyPatch) -> None:
-    trust = Liveness.trust
-    patch.setattr(Liveness, "trust", lambda self, process, unsure: trust(self, process, 0.0))
+    trust = Liveness.lease_seconds
+    patch.setattr(Liveness, "lease_seconds", lambda self, process, unsure: trust(self, process, 0.0))
 
 
 @pytest.mark.parametrize("plant", [trust_for_too_long, vouch_after_the_end_of_the_term])
@@ -96,8 +96,8 @@ def led(*, until: float) -> Liveness:
 def test_a_leader_that_stood_still_gives_nobody_up_for_that() -> None:
     found = led(until=50)
     found.tick(1, 5000.0)
-    found.give_up([ME])
-    assert not found.over
+    found.declare_dead([ME])
+    assert not found.dead
     assert found.silent_for(ME) < SILENCE
 
 
@@ -105,41 +105,41 @@ def test_a_leader_counts_from_the_beginning_of_its_term() -> None:
     """Meanwhile the process may have talked to another one."""
     found = led(until=89)
     found.tick(3, 90.0)
-    found.give_up([ME])
-    assert not found.over
+    found.declare_dead([ME])
+    assert not found.dead
 
 
 def test_who_was_given_up_is_trusted_only_when_its_end_is_done() -> None:
     found = led(until=100)
-    found.give_up([ME])
-    found.show(ME, awaited=True, asks=True)
-    assert found.trust(ME, 0.0) == 0
-    found.show(ME, awaited=False, asks=True)
-    assert found.trust(ME, 0.0) > 0
+    found.declare_dead([ME])
+    found.record_keepalive(ME, awaited=True, polling=True)
+    assert found.lease_seconds(ME, 0.0) == 0
+    found.record_keepalive(ME, awaited=False, polling=True)
+    assert found.lease_seconds(ME, 0.0) > 0
 
 
 def test_only_those_who_have_ended_are_over_in_the_next_term() -> None:
     found = led(until=100)
-    found.have_ended(["dead"])
-    found.give_up([ME])
+    found.record_exits(["dead"])
+    found.declare_dead([ME])
     found.tick(2, 101.0)
-    assert [*found.over] == ["dead"]
+    assert [*found.dead] == ["dead"]
 
 
 def test_a_thousand_processes_and_more_are_remembered_as_long_as_they_matter() -> None:
     found = led(until=100)
     for number in range(20_000):
-        found.show(str(number), awaited=True, asks=True)
+        found.record_keepalive(str(number), awaited=True, polling=True)
     assert found.silent_for("0") == 0
-    found.have_ended(map(str, range(5000)))
-    assert len(found.over) == liveness.MAX_ENDED
+    found.record_exits(map(str, range(5000)))
+    assert len(found.dead) == liveness.MAX_DEAD_PROCESSES
 
 
 def test_who_does_not_ask_as_usual_is_looked_for_though_it_is_connected() -> None:
     found = led(until=10)
-    found.show("asks", awaited=True, asks=False)
-    found.show("asks", awaited=True, asks=True)
-    found.show("is connected", awaited=True, asks=False)
+    found.record_keepalive("asks", awaited=True, polling=False)
+    found.record_keepalive("asks", awaited=True, polling=True)
+    found.record_keepalive("is connected", awaited=True, polling=False)
     for second in range(10, 200):
         found.tick(1, float(second))
         assert found.is_overdue("asks") == (second > 30)

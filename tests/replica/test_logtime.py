@@ -9,7 +9,7 @@ import pytest
 import rayraft
 from rayraft.machine.sessions import SessionTable
 from rayraft.replica import Replica
-from rayraft.replica.due import KEPT_SECONDS
+from rayraft.replica.due import LOG_TIME_CHECKPOINT_SECONDS
 from tests.replica.support import Caller, Group
 
 DAY = 86_400.0
@@ -81,7 +81,7 @@ def test_after_a_restart_of_all_nodes_it_goes_on_from_the_newest_time_in_the_log
         group.start(node)
     leader = group.elect()
     group.until(lambda: not guests(leader), 200)
-    assert 100 <= group.now - begin - 1_000 <= 100 + KEPT_SECONDS + 4
+    assert 100 <= group.now - begin - 1_000 <= 100 + LOG_TIME_CHECKPOINT_SECONDS + 4
 
 
 @pytest.mark.parametrize("wrong_by", [DAY, -DAY])

@@ -19,7 +19,7 @@ from rayraft.machine import recursion
 from rayraft.machine.requests import Consistency
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.replica import Replica, compaction, forked, lowmemory, snapshotter
-from rayraft.replica.digester import QUERIES, ForkDigester
+from rayraft.replica.digester import QUERY_SEARCH_INDEX, ForkDigester
 from rayraft.replica.lowmemory import save_in_process
 from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork
 from rayraft.storage.snapshots import FileSnapshotStore
@@ -91,10 +91,10 @@ def write(group: Group, count: int) -> Caller:
 
 
 def test_states_are_compared_and_saved_without_a_fork() -> None:
-    forks, group = forked.copies_made(), Cramped(Tally, digest_entries=5, snapshot_entries=10)
+    forks, group = forked.fork_count(), Cramped(Tally, digest_entries=5, snapshot_entries=10)
     write(group, 25)
     group.until(lambda: all(each.status().checked and each.status().snapshot for each in group.replicas.values()))
-    assert forked.copies_made() == forks
+    assert forked.fork_count() == forks
     assert not any(each.status().divergence for each in group.replicas.values())
     group.kill(1)
     group.start(1)
@@ -106,7 +106,7 @@ def test_a_paused_leader_keeps_its_term_and_commits_but_leaves_the_state_alone()
     caller, leader = write(group, 3), group.elect()
     term, index = leader.raft.term, leader.raft.log.applied
     gate.clear()
-    leader.compaction.order()
+    leader.compaction.request_snapshot()
     group.until(lambda: leader.pause.readers)
     queries = [ask(leader, "get", reads=reads, max_age=60) for reads in Consistency]
     group.rest()
@@ -122,7 +122,7 @@ def test_a_paused_leader_keeps_its_term_and_commits_but_leaves_the_state_alone()
 
 
 def test_a_leader_hands_over_before_it_pauses_for_a_large_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshotter, "LARGE_STATE", 0)
+    monkeypatch.setattr(snapshotter, "LARGE_STATE_BYTES", 0)
     group = Cramped(Tally, snapshot_entries=30)
     caller, first = write(group, 1), group.elect()
     while not first.pause.count:
@@ -181,14 +181,14 @@ def test_a_snapshot_whose_fork_gave_up_is_taken_again_at_once(monkeypatch: pytes
         raise RetryWithoutFork
 
     vars(saver)["poll"] = give_up
-    leader.compaction.order()
+    leader.compaction.request_snapshot()
     group.until(lambda: leader.status().snapshot)
 
 
 def test_the_search_for_harmful_queries_never_runs_on_the_real_state() -> None:
     digester = ForkDigester()
-    assert digester.begin(QUERIES, lambda: b"found") is None
-    assert digester.poll() == (QUERIES, b"")
+    assert digester.begin(QUERY_SEARCH_INDEX, lambda: b"found") is None
+    assert digester.poll() == (QUERY_SEARCH_INDEX, b"")
 
 
 def test_the_search_for_a_command_is_skipped_if_its_copies_do_not_fit(container: Container) -> None:
@@ -197,12 +197,12 @@ def test_the_search_for_a_command_is_skipped_if_its_copies_do_not_fit(container:
     group = Cramped(Tally, digest_entries=5)
     caller = write(group, 1)
     wrong = group.followers()[0]
-    wrong.state_check._on_divergence = evidence.append
+    wrong.divergence_check._on_divergence = evidence.append
     wrong.machine.machine._object.count += 100
     for _ in range(6):
         caller.run(group.elect(), "add")
-    group.until(lambda: wrong.state_check.found)
-    assert "not enough free memory" in str(wrong.state_check.found)
+    group.until(lambda: wrong.divergence_check.divergence)
+    assert "not enough free memory" in str(wrong.divergence_check.divergence)
     assert not evidence
 
 
@@ -225,11 +225,11 @@ class Holder(Tally):
 
 
 def test_the_old_state_is_freed_before_a_large_snapshot_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "LARGE_SNAPSHOT", 0)
+    monkeypatch.setattr(compaction, "LARGE_SNAPSHOT_BYTES", 0)
     group = Group(Holder)
     write(group, 1)
     leader: Replica = group.elect()
-    leader.compaction.order()
+    leader.compaction.request_snapshot()
     group.until(lambda: leader.status().snapshot)
     monkeypatch.setattr(Witnessed, "previous", weakref.ref(leader.machine.machine._object.part))
     leader.compaction.load(leader.recorded_snapshot)
@@ -255,7 +255,7 @@ def test_the_memo_is_compact_only_where_the_fast_one_does_not_fit(
 def test_a_snapshot_that_does_not_fit_at_all_fails_and_leaves_no_file(
     container: Container, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lowmemory, "HARMLESS", -GB)
+    monkeypatch.setattr(lowmemory, "ALWAYS_ALLOWED_BYTES", -GB)
     container.leave(-1)
     store = FileSnapshotStore(tmp_path / "snapshots")
     with pytest.raises(MemoryError, match="Give the node more memory"):

@@ -8,7 +8,7 @@ import pytest
 
 from rayraft.machine.requests import RequestKey
 from rayraft.raft.types import InstallSnapshotResponse, SnapshotMeta
-from rayraft.replica.admission import Admission, Answer
+from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.replica import Replica
 from rayraft.replica.transfer import SnapshotSender
@@ -27,27 +27,27 @@ def numbers_overtake(patch: pytest.MonkeyPatch) -> None:
     """A request that came too early enters the log with the next one, wherever it belongs."""
     admit = Admission.admit
 
-    def impatient(self: Admission, request: bytes, answer: Answer) -> list[bytes]:
+    def impatient(self: Admission, request: bytes, answer: ReplyCallback) -> list[bytes]:
         admitted = admit(self, request, answer)
-        for session, early in self._early.items():
+        for session, early in self._out_of_order.items():
             for number, (held, waiting) in early.items():
                 self.waiting[session, number] = [waiting]
                 admitted.append(held)
-        self._early.clear()
+        self._out_of_order.clear()
         return admitted
 
     patch.setattr(Admission, "admit", impatient)
 
 
 def a_retry_replaces_the_one_who_asked_first(patch: pytest.MonkeyPatch) -> None:
-    answered = Admission.answered
+    answered = Admission.deliver_reply
 
     def only_the_last(self: Admission, key: RequestKey, data: bytes) -> None:
         if key in self.waiting:
             del self.waiting[key][:-1]
         answered(self, key, data)
 
-    patch.setattr(Admission, "answered", only_the_last)
+    patch.setattr(Admission, "deliver_reply", only_the_last)
 
 
 def answers_stay_after_they_were_given(patch: pytest.MonkeyPatch) -> None:
@@ -55,29 +55,29 @@ def answers_stay_after_they_were_given(patch: pytest.MonkeyPatch) -> None:
         for answer in self.waiting.get(key, ()):
             answer(data)
 
-    patch.setattr(Admission, "answered", answered)
+    patch.setattr(Admission, "deliver_reply", answered)
 
 
 def early_ones_are_forgotten_with_leadership(patch: pytest.MonkeyPatch) -> None:
-    refuse_all = Admission.refuse_all
+    refuse_all = Admission.reject_all
 
     def forgetful(self: Admission, data: bytes) -> None:
-        self._early.clear()
+        self._out_of_order.clear()
         refuse_all(self, data)
 
-    patch.setattr(Admission, "refuse_all", forgetful)
+    patch.setattr(Admission, "reject_all", forgetful)
 
 
 def numbers_are_remembered_beyond_leadership(patch: pytest.MonkeyPatch) -> None:
     """A request that was rolled back is never admitted again."""
-    refuse_all = Admission.refuse_all
+    refuse_all = Admission.reject_all
 
     def remembering(self: Admission, data: bytes) -> None:
         proposed = self._proposed
         refuse_all(self, data)
         self._proposed = proposed
 
-    patch.setattr(Admission, "refuse_all", remembering)
+    patch.setattr(Admission, "reject_all", remembering)
 
 
 @pytest.mark.parametrize(
@@ -110,15 +110,15 @@ def test_a_leader_that_takes_requests_before_its_no_op_is_caught(monkeypatch: py
 
 def test_refusing_only_the_reads_at_hand_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_all(self: Replica, data: bytes) -> None:
-        self.admission.refuse_all(data)
+        self.admission.reject_all(data)
         for _, answer in self._requests:
             answer(data)
         arrived, self._reading.arrived = self._reading.arrived, []
         for pending in arrived:
-            self._reading._answer(pending, data)
+            self._reading._reply(pending, data)
         self._requests = []
 
-    monkeypatch.setattr(Replica, "refuse_all", refuse_all)
+    monkeypatch.setattr(Replica, "reject_all", refuse_all)
     caught_by(test_replica.test_when_a_node_stops_everyone_who_waits_is_told_once)
 
 
@@ -142,7 +142,7 @@ def test_chunks_that_are_appended_wherever_they_belong_are_caught(monkeypatch: p
 
 
 def test_a_log_behind_a_snapshot_that_is_bounded_in_entries_alone_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Compaction, "_trailing", lambda self: len(self._sizes))
+    monkeypatch.setattr(Compaction, "_trailing_entry_count", lambda self: len(self._recent_entry_sizes))
     with pytest.raises(AssertionError):
         test_replica.check_the_log_behind_a_snapshot_is_bounded_in_bytes()
 
@@ -152,7 +152,7 @@ def no_pace(patch: pytest.MonkeyPatch) -> None:
 
 
 def unused_time_is_saved_up_for_ever(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("rayraft.replica.transfer.BURST", 1e9)
+    patch.setattr("rayraft.replica.transfer.BURST_SECONDS", 1e9)
 
 
 def one_follower_before_the_others(patch: pytest.MonkeyPatch) -> None:

@@ -35,7 +35,7 @@ def check_the_leader_prepares(**settings: Any) -> None:
     write(group, caller, 12)
     if not settings:
         for replica in group.replicas.values():
-            replica.compaction.order()
+            replica.compaction.request_snapshot()
             assert replica.status().saving
     group.rest()
     leader = group.elect()
@@ -59,10 +59,10 @@ def test_a_leader_whose_snapshot_is_due_prepares_first() -> None:
 
 def check_the_leader_logs_no_mark() -> None:
     group = Group(digest_entries=5)
-    prepared = unprepared(*(replica.state_check.digester for replica in group.replicas.values()))
+    prepared = unprepared(*(replica.divergence_check.digester for replica in group.replicas.values()))
     write(group, Caller(group, group.elect()), 12)
     group.rest()
-    assert not any(replica.state_check.marked for replica in group.replicas.values())
+    assert not any(replica.divergence_check.digest_point for replica in group.replicas.values())
     prepared()
     group.until(lambda: all(replica.status().checked for replica in group.replicas.values()))
 
@@ -75,16 +75,16 @@ def test_a_node_whose_state_is_wrong_saves_none_for_an_order() -> None:
     group = Group(digest_entries=1000)
     write(group, Caller(group, group.elect()), 3)
     wrong = group.followers()[0]
-    wrong.compaction.order()
+    wrong.compaction.request_snapshot()
     corrupt(group, wrong.raft.id)
     group.lose = no_snapshots
     unprepared(*group.snapshotters.values())
     compare(group)
     group.until(lambda: wrong.halted)
     assert not wrong.status().saving
-    wrong.compaction.order()
+    wrong.compaction.request_snapshot()
     assert not wrong.status().saving
-    assert not wrong.compaction._wants()
+    assert not wrong.compaction._needs_snapshot()
 
 
 # --- bugs planted on purpose ------------------------------------------------------------------------------------------

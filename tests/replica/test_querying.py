@@ -79,11 +79,11 @@ class Reports:
 def forking(machine: type, limit: float = PATIENCE) -> Iterator[tuple[Solo, Any]]:
     """Start a node that forks, and interrupts queries after ``limit`` seconds."""
     with solo(machine) as group, group.connect() as handle:
-        group.do(lambda: vars(group.replica.querying).update(_forks=True, _limit=limit))
+        group.do(lambda: vars(group.replica.query_runner).update(_forks=True, _limit=limit))
         try:
             yield group, handle
         finally:
-            group.do(group.replica.querying.close)
+            group.do(group.replica.query_runner.close)
 
 
 def change_between_pieces(group: Solo, monkeypatch: pytest.MonkeyPatch, change: Any) -> list[int]:
@@ -114,7 +114,7 @@ def test_a_large_reply_comes_in_pieces_of_one_state(store: type, method: str, mo
         assert dict(kv.scan() if method == "scan" else kv.get_many(list(ITEMS))) == ITEMS
         assert len(sizes) > 5
         assert max(sizes) == querying.PIECE_BYTES
-        assert not group.do(lambda: group.replica.querying.jobs)
+        assert not group.do(lambda: group.replica.query_runner.jobs)
 
 
 def test_mutable_results_of_a_users_class_are_of_one_state(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +190,7 @@ def test_a_slow_query_holds_up_neither_commands_nor_other_queries(tmp_path: Path
     with forking(Reports, limit=0.05) as (group, reports):
         reports.add(3)
         slow = reports.when_open.remote(str(tmp_path / "gate"))
-        until(lambda: group.do(lambda: group.replica.querying.jobs))
+        until(lambda: group.do(lambda: group.replica.query_runner.jobs))
         reports.add(2)
         assert len(reports.all()) == 5
         assert "half_built" not in vars(group.object)
@@ -202,7 +202,7 @@ def test_a_slow_query_holds_up_neither_commands_nor_other_queries(tmp_path: Path
 
 def test_a_slow_method_runs_in_a_fork_until_it_is_fast(tmp_path: Path) -> None:
     with forking(Reports) as (group, reports):
-        group.replica.querying._slow.add("when_open")
+        group.replica.query_runner._slow_methods.add("when_open")
         assert reports.pid() == os.getpid()
         assert reports.when_open(gate=str(tmp_path))[1] != os.getpid()
         assert reports.when_open(gate=str(tmp_path))[1] == os.getpid()
@@ -225,10 +225,10 @@ def test_a_query_that_another_node_did_not_answer_cannot_crash_this_one() -> Non
 def test_a_query_that_nobody_fetches_is_killed(tmp_path: Path) -> None:
     with forking(Reports, limit=0.05) as (group, reports):
         reports.when_open.remote(str(tmp_path / "never"))
-        until(lambda: group.do(lambda: [job for job in group.replica.querying.jobs.values() if job.spool]))
-        [job] = group.replica.querying.jobs.values()
+        until(lambda: group.do(lambda: [job for job in group.replica.query_runner.jobs.values() if job.spool]))
+        [job] = group.replica.query_runner.jobs.values()
         assert job.spool is not None
-        copy = job.spool._copy
+        copy = job.spool._child
         assert copy is not None
         reports.close()
         until(lambda: group.pass_time(querying.ABANDONED_SECONDS) or group.do(copy.has_ended))  # type: ignore[func-returns-value]
@@ -309,15 +309,15 @@ def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.Monkey
     fetch(group, leader, first)
     group.rest(querying.ABANDONED_SECONDS / 2)
     second = scan_in_pieces(group, leader)
-    assert leader.querying.jobs[second].spool is None
+    assert leader.query_runner.jobs[second].spool is None
     assert result_of(wait_for(ask(leader, "count"), group)) == 200
-    group.until(lambda: first not in leader.querying.jobs)
+    group.until(lambda: first not in leader.query_runner.jobs)
     assert has_data(fetch(group, leader, second)[0])
 
 
 def test_a_turn_defers_the_queries_for_which_it_has_no_time() -> None:
     group, leader = filled()
-    vars(leader.querying).update(_forks=True, _turn=leader._turn_clock.turn_start, _spent=PATIENCE)
+    vars(leader.query_runner).update(_forks=True, _turn=leader._turn_clock.turn_start, _spent=PATIENCE)
     answers = ask(leader, "count")
     group.step(0.0)
     assert not answers

@@ -14,7 +14,7 @@ from rayraft.machine.requests import MONITORING_READ, NEW_SESSION, Consistency, 
 from rayraft.raft.ready import RaftConfig, Role
 from rayraft.raft.types import AppendEntries, InstallSnapshot, SnapshotMeta
 from rayraft.replica import ReplicaConfig
-from rayraft.replica.transfer import GIVE_UP_AFTER, RESEND_AFTER
+from rayraft.replica.transfer import MAX_RESENDS, RESEND_AFTER_SECONDS
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from tests.harness import lead_on
 from tests.replica.support import NODES, Caller, Group, ask, result_of, status_of
@@ -315,7 +315,7 @@ def test_when_a_node_stops_everyone_who_waits_is_told_once() -> None:
     group.step()
     in_the_inbox, read_in_the_inbox = caller.submit(leader, "put", "k", 3), ask(leader, "get", "k")
     gone = bytes([Status.FAILED])
-    leader.refuse_all(gone)
+    leader.reject_all(gone)
     everyone = (logged, early, asked, in_the_inbox, read_in_the_inbox)
     assert [list(each) for each in everyone] == [[gone]] * 5
     group.cut = set()
@@ -336,7 +336,7 @@ def test_when_the_disk_fails_everyone_who_waits_can_be_told(monkeypatch: pytest.
     monkeypatch.setattr(MemoryLogStore, "sync", fail)
     with pytest.raises(DiskFailed):
         leader.turn(group.now)
-    leader.refuse_all(bytes([Status.FAILED]))
+    leader.reject_all(bytes([Status.FAILED]))
     assert [status_of(each) for each in waiting] == [Status.FAILED] * 2
 
 
@@ -387,8 +387,8 @@ def test_a_node_without_room_for_a_snapshot_goes_on_voting_and_takes_it_when_the
     group.start(behind)
     group.until(lambda: store.asked)
     before = store.asked
-    group.rest(3 * GIVE_UP_AFTER * RESEND_AFTER)
-    assert before < store.asked < 4 * GIVE_UP_AFTER, "it is asked again, and not all the time"
+    group.rest(3 * MAX_RESENDS * RESEND_AFTER_SECONDS)
+    assert before < store.asked < 4 * MAX_RESENDS, "it is asked again, and not all the time"
     assert "index" in group[behind].status().snapshot_error
     group.cut = {node for node in NODES if node not in (leader.raft.id, behind)}
     group.kill(leader.raft.id)

@@ -17,7 +17,7 @@ import pytest
 
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica import snapshotter
-from rayraft.replica.forked import LONGEST_WAIT
+from rayraft.replica.forked import MAX_LOCK_WAIT_SECONDS
 from rayraft.replica.snapshotter import ForkSnapshotter, InlineSnapshotter, Save, SnapshotNotSaved, Snapshotter
 from rayraft.storage.memory import MemorySnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
@@ -56,7 +56,7 @@ def wait_for_child(snapshotter: ForkSnapshotter) -> None:
     """Wait until the child has reported its result or has ended."""
     child = snapshotter._child
     assert child is not None
-    assert select.select([child.copy.pipe], [], [], 30)[0], "the child did not end"
+    assert select.select([child.process.pipe], [], [], 30)[0], "the child did not end"
 
 
 def outcome(snapshotter: Snapshotter) -> SnapshotMeta | None:
@@ -133,7 +133,7 @@ def test_a_child_that_is_killed_is_noticed_and_the_next_attempt_is_a_child_again
     forking.begin(META, lambda stream: signal.pause())
     assert forking.poll() is None
     assert forking._child is not None
-    os.kill(forking._child.copy.pid, signal.SIGKILL)
+    os.kill(forking._child.process.pid, signal.SIGKILL)
     with pytest.raises(SnapshotNotSaved, match="killed"):
         outcome(forking)
     forking.begin(META, writes(b"state"))
@@ -191,7 +191,7 @@ def test_waiting_for_the_turn_of_a_copy_is_not_hanging(
     lock = os.open(busy, os.O_RDONLY)
     fcntl.flock(lock, fcntl.LOCK_EX)
     forking.begin(META, writes(b"state"))
-    clock.now = 300.0 + LONGEST_WAIT
+    clock.now = 300.0 + MAX_LOCK_WAIT_SECONDS
     assert forking.poll() is None
     fcntl.flock(lock, fcntl.LOCK_UN)  # which the child has inherited
     os.close(lock)
@@ -207,7 +207,7 @@ def test_a_child_that_gets_on_no_more_leaves_nothing_and_the_parent_saves_only_o
 
     forking.begin(META, hang)
     assert forking._child is not None
-    while not forking._child.saved:
+    while not forking._child.bytes_written:
         assert forking.poll() is None
     clock.step = 301.0
     with pytest.raises(SnapshotNotSaved, match="hung"):
@@ -226,7 +226,7 @@ def test_after_a_child_that_hung_the_state_is_saved_by_the_parent(
     store: FileSnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A lock that another thread held during the fork is never released in the child."""
-    monkeypatch.setattr("rayraft.replica.snapshotter.LONGEST_WAIT", 0.0)
+    monkeypatch.setattr("rayraft.replica.snapshotter.MAX_LOCK_WAIT_SECONDS", 0.0)
     hanging = ForkSnapshotter(store, timeout=0.0)
     lock = threading.Lock()
 
@@ -263,7 +263,7 @@ def test_closing_ends_a_child_that_is_at_work(store: FileSnapshotStore) -> None:
     saving = ForkSnapshotter(store)
     saving.begin(META, lambda stream: signal.pause())
     assert saving._child is not None
-    pid = saving._child.copy.pid
+    pid = saving._child.process.pid
     saving.close()
     saving.close()
     join_threads("rayraft-reap")

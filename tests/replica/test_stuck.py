@@ -21,8 +21,8 @@ from rayraft.machine.requests import Status, unpack
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId, StateDigest
 from rayraft.replica import Replica
-from rayraft.replica.administration import RepairEntry, TryAgain, encode_order
-from rayraft.replica.applying import MAX_DEATHS
+from rayraft.replica.administration import RepairEntry, TryAgain, encode_admin_request
+from rayraft.replica.applying import MAX_CRASHES
 from rayraft.storage.deaths import DeathNotes, Deaths
 from tests.replica.support import Caller, Group, ask, is_transfer, result_of, status_of
 
@@ -106,7 +106,7 @@ class FragileGroup(Group):
             self.until(lambda: self.leader() is not None)
             leader, answers = self.leader(), list[bytes]()
             assert leader is not None
-            leader.order(encode_order(order), answers.append)
+            leader.order(encode_admin_request(order), answers.append)
             self.until(lambda answers=answers: answers)  # type: ignore[misc]
             if answers[0][0] not in (Status.NOT_LEADER, Status.BUSY):
                 return answers[0]
@@ -136,12 +136,12 @@ def retry(group: FragileGroup, caller: Caller, number: int) -> list[bytes]:
 def test_after_a_few_deaths_the_nodes_stay_up_and_name_the_command() -> None:
     group = FragileGroup()
     caller, index = poisoned(group)
-    assert group.deaths == 3 * MAX_DEATHS
+    assert group.deaths == 3 * MAX_CRASHES
     for node in group.logs:
         status = group[node].status()
         assert status.stuck is not None
         assert (status.stuck.index, status.stuck.command) == (index, "put('poison', 2)")
-        assert status.stuck.deaths == MAX_DEATHS
+        assert status.stuck.deaths == MAX_CRASHES
         assert not status.serves
         assert not status.diverged
     for answers in (caller.repeat(group[1], 2), caller.submit(group[1], "put", "b", 1), ask(group[1], "get", "a")):
@@ -189,7 +189,7 @@ def test_a_replay_honours_the_skip_from_the_log_and_from_a_snapshot() -> None:
     deaths = group.deaths
     for snapshot in (False, True):
         if snapshot:
-            group.replicas[1].compaction.order()
+            group.replicas[1].compaction.request_snapshot()
             group.until(lambda: group[1].status().snapshot > index)
         for node in (1, 2, 3):
             group.kill(node)
@@ -198,7 +198,7 @@ def test_a_replay_honours_the_skip_from_the_log_and_from_a_snapshot() -> None:
         group.until(group.all_equal)
     for follower in group.followers():  # its log begins after that decision
         answers: list[bytes] = []
-        follower.order(encode_order(RepairEntry(Repair(index, skipped=(0, 0)))), answers.append)
+        follower.order(encode_admin_request(RepairEntry(Repair(index, skipped=(0, 0)))), answers.append)
         assert status_of(answers) is Status.NOT_LEADER
     assert group.deaths == deaths
 
@@ -238,7 +238,7 @@ def test_a_command_whose_library_was_repaired_is_tried_again() -> None:
     group.until(group.all_stuck)
     for node in (1, 2, 3):
         answers: list[bytes] = []
-        group[node].order(encode_order(TryAgain(index)), answers.append)
+        group[node].order(encode_admin_request(TryAgain(index)), answers.append)
         group.until(lambda answers=answers: answers)  # type: ignore[misc]
         assert status_of(answers) is Status.OK
     assert result_of(retry(group, caller, 2)) is None
@@ -259,8 +259,8 @@ def test_an_older_snapshot_that_nobody_can_confirm_does_not_keep_the_stuck_nodes
     caller = Caller(group, group.elect())
     group.until(lambda: group.elect().raft.id == 2 or _transfer(group, 2))
     group.lose = lambda message: isinstance(message, StateDigest)
-    group[2].compaction.order()
-    group.until(lambda: group[2].compaction.unchecked)
+    group[2].compaction.request_snapshot()
+    group.until(lambda: group[2].compaction.unverified_index)
     caller.submit(group[2], "put", POISON, 2)
     group.until(lambda: all(group[node].stuck is not None for node in (1, 3)))
     group.until(group.all_equal)
@@ -285,7 +285,7 @@ def test_a_stuck_node_whose_state_turns_out_to_be_wrong_does_not_go_on_with_it()
     group.until(lambda: group[3].status().divergence)  # the verdict stands behind the fatal entry
 
     group[3].machine.machine.healthy = True  # type: ignore[attr-defined]
-    group[3].order(encode_order(TryAgain(group[3].stuck.index)), lambda answer: None)  # type: ignore[union-attr]
+    group[3].order(encode_admin_request(TryAgain(group[3].stuck.index)), lambda answer: None)  # type: ignore[union-attr]
     group.step()
     assert group[3].halted
     group.lose = lambda message: False
@@ -311,7 +311,7 @@ def test_what_nobody_is_stuck_at_is_not_repaired() -> None:
     caller.run(group.elect(), "put", "a", 1)
     assert group.order(RepairEntry(Repair(2, skipped=(0, 0))))[0] == Status.REFUSED
     answers: list[bytes] = []
-    group[1].order(encode_order(TryAgain(2)), answers.append)
+    group[1].order(encode_admin_request(TryAgain(2)), answers.append)
     assert status_of(answers) is Status.REFUSED
 
 
@@ -327,7 +327,7 @@ def test_a_node_that_has_applied_what_was_skipped_is_rebuilt() -> None:
     index = group[1].stuck.index  # type: ignore[union-attr]
     leader = next(node for node in (1, 3) if group[node].raft.is_leader)
     done: list[bytes] = []
-    group[leader].order(encode_order(RepairEntry(Repair(index, skipped=(0, 0)))), done.append)
+    group[leader].order(encode_admin_request(RepairEntry(Repair(index, skipped=(0, 0)))), done.append)
     group.until(lambda: done)
     assert status_of(done) is Status.OK
     group.elect(1, 3)

@@ -11,7 +11,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rayraft.raft.types import AnyMessage, AppendEntries, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta
-from rayraft.replica.transfer import BURST, GIVE_UP_AFTER, REFUSALS, RESEND_AFTER, SnapshotSender, receive_chunk
+from rayraft.replica.transfer import (
+    BURST_SECONDS,
+    MAX_CHECKSUM_FAILURES,
+    MAX_RESENDS,
+    RESEND_AFTER_SECONDS,
+    SnapshotSender,
+    receive_chunk,
+)
 from rayraft.storage.memory import MemorySnapshotStore
 from tests.replica.support import Caller, Group
 
@@ -69,7 +76,7 @@ class Journey:
 
     def wait(self) -> None:
         """Wait long enough for the sender to try again."""
-        self.now += RESEND_AFTER
+        self.now += RESEND_AFTER_SECONDS
         self.send()
 
     def be_patient(self) -> None:
@@ -132,9 +139,9 @@ def test_whatever_the_network_does_the_snapshot_arrives_whole(seed: int, events:
 def test_a_follower_that_does_not_answer_is_given_up() -> None:
     journey = Journey()
     journey.begin()
-    for _ in range(GIVE_UP_AFTER):
+    for _ in range(MAX_RESENDS):
         journey.wait()
-    again, given_up = journey.sender.tick(journey.now + RESEND_AFTER)
+    again, given_up = journey.sender.tick(journey.now + RESEND_AFTER_SECONDS)
     assert (again, given_up) == ([], [2])
     assert not journey.sender.outgoing
 
@@ -167,7 +174,7 @@ def test_a_snapshot_that_is_damaged_at_its_source_is_refused_and_not_sent_for_ev
     assert answers[-1] is False
     assert not any(answers), "it never arrives"
     assert not journey.sender.outgoing
-    assert len(answers) == len(range(0, len(data), CHUNK)) * REFUSALS, "it goes again once"
+    assert len(answers) == len(range(0, len(data), CHUNK)) * MAX_CHECKSUM_FAILURES, "it goes again once"
 
 
 def test_answers_about_another_snapshot_or_from_a_stranger_change_nothing() -> None:
@@ -229,7 +236,7 @@ def check_transfers_keep_to_the_pace_and_take_turns() -> None:
             held[chunk.dst], _ = targets[chunk.dst](chunk)
             sender.on_response(response(chunk, held[chunk.dst]))
         assert max(held.values()) - min(held.values()) <= CHUNK, "one is served before another"
-        assert sum(held.values()) <= rate * (now - 50.0 + BURST) + CHUNK, "too fast"
+        assert sum(held.values()) <= rate * (now - 50.0 + BURST_SECONDS) + CHUNK, "too fast"
         assert not sender.outgoing or sender.next_chunk > now, "a turn is missed"
         turns += 1
         now = max(now + 0.004, min(sender.next_chunk, now + 1.0))
@@ -360,7 +367,7 @@ def test_a_transfer_in_a_group_keeps_to_the_pace() -> None:
     group.cut = set()
     group.until(group.all_equal, seconds=60)
     assert group[behind].status().counters.snapshots_installed == 1
-    assert group.now - begin >= (size - 50) / 200 - BURST
+    assert group.now - begin >= (size - 50) / 200 - BURST_SECONDS
 
 
 def test_a_transfer_survives_that_the_follower_dies() -> None:

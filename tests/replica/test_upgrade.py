@@ -218,7 +218,7 @@ def test_a_hook_that_is_not_deterministic_is_found_and_named() -> None:
     found: list[Any] = []
     group, leader, caller = a_group(digest_entries=3)
     for node in NODES:
-        group[node].state_check._on_divergence = found.append
+        group[node].divergence_check._on_divergence = found.append
     caller.run(leader, UPGRADE, 0, pack_class(Dicey))
     for coin in range(8):
         caller.run(leader, "put", coin)

@@ -34,16 +34,16 @@ WINDOW = 10 * TIMEOUT
 def dog(*slow_turns: float) -> Watchdog:
     watchdog = Watchdog(slow=0.3, window=10.0)
     for ended in slow_turns:
-        watchdog.turned(ended, 0.31)
+        watchdog.record_turn(ended, 0.31)
     return watchdog
 
 
 def check_threeslow_turns_within_the_window_make_unfit() -> None:
-    assert not dog(1.0).unfit(1.0)
-    assert not dog(1.0, 2.0).unfit(2.0)
-    assert dog(1.0, 2.0, 3.0).unfit(3.0)
-    assert dog(1.0, 2.0, 11.0).unfit(11.0), "just within the window"
-    assert not dog(1.0, 2.0, 11.5).unfit(11.5), "the first is too long ago"
+    assert not dog(1.0).is_unfit_to_lead(1.0)
+    assert not dog(1.0, 2.0).is_unfit_to_lead(2.0)
+    assert dog(1.0, 2.0, 3.0).is_unfit_to_lead(3.0)
+    assert dog(1.0, 2.0, 11.0).is_unfit_to_lead(11.0), "just within the window"
+    assert not dog(1.0, 2.0, 11.5).is_unfit_to_lead(11.5), "the first is too long ago"
 
 
 def test_threeslow_turns_within_the_window_make_unfit() -> None:
@@ -52,38 +52,38 @@ def test_threeslow_turns_within_the_window_make_unfit() -> None:
 
 def test_old_strikes_are_forgotten_one_by_one() -> None:
     watchdog = dog(1.0, 5.0)
-    watchdog.turned(12.0, 0.5)
-    assert not watchdog.unfit(12.0)
-    watchdog.turned(13.0, 0.5)
-    assert watchdog.unfit(13.0), "5, 12 and 13"
+    watchdog.record_turn(12.0, 0.5)
+    assert not watchdog.is_unfit_to_lead(12.0)
+    watchdog.record_turn(13.0, 0.5)
+    assert watchdog.is_unfit_to_lead(13.0), "5, 12 and 13"
 
 
 def test_a_turn_that_takes_no_longer_than_allowed_is_no_strike() -> None:
     watchdog = dog(1.0, 2.0)
-    watchdog.turned(3.0, 0.3)
-    assert not watchdog.unfit(3.0)
+    watchdog.record_turn(3.0, 0.3)
+    assert not watchdog.is_unfit_to_lead(3.0)
 
 
 def test_after_handing_over_the_count_begins_anew() -> None:
     watchdog = dog(1.0, 2.0, 3.0)
-    watchdog.handed_over(3.0)
-    assert not watchdog.unfit(3.0)
+    watchdog.on_leadership_transfer(3.0)
+    assert not watchdog.is_unfit_to_lead(3.0)
 
 
 def test_neither_node_hands_over_again_for_a_while() -> None:
     old, new = dog(1.0, 2.0, 3.0), dog(1.0, 2.0, 3.0)
-    old.handed_over(3.0)
-    new.leads(3.0, handed_over=True)
+    old.on_leadership_transfer(3.0)
+    new.on_became_leader(3.0, handed_over=True)
     for watchdog in (old, new):
         for second in range(4, 60):
-            watchdog.turned(float(second), 0.5)
-            assert watchdog.unfit(float(second)) == (second >= 53)
+            watchdog.record_turn(float(second), 0.5)
+            assert watchdog.is_unfit_to_lead(float(second)) == (second >= 53)
 
 
 def test_what_a_leader_was_before_does_not_count() -> None:
     watchdog = dog(1.0, 2.0, 3.0)
-    watchdog.leads(3.0, handed_over=False)
-    assert not watchdog.unfit(3.0)
+    watchdog.on_became_leader(3.0, handed_over=False)
+    assert not watchdog.is_unfit_to_lead(3.0)
 
 
 # --- a group with one slow node ---------------------------------------------------------------------------------------
@@ -324,13 +324,13 @@ def test_leadership_is_not_passed_on_and_on_where_all_are_slow() -> None:
 
 @STALLS
 def test_a_watchdog_that_sleeps_is_caught(stall: Stall, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replica, "_watch_over_itself", lambda self: None)
+    monkeypatch.setattr(Replica, "_run_watchdog", lambda self: None)
     with pytest.raises(AssertionError):
         check_threeslow_turns_hand_over(stall)
 
 
 def test_a_watchdog_that_never_rests_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watchdog_module, "BACKOFF", 0)
+    monkeypatch.setattr(watchdog_module, "BACKOFF_WINDOWS", 0)
     with pytest.raises(AssertionError):
         check_leadership_is_not_passed_on_and_on()
 
@@ -341,9 +341,9 @@ def test_a_watchdog_that_looks_at_the_clock_too_early_is_caught(monkeypatch: pyt
 
     def mutant(self: Replica, now: float) -> None:
         self._turn_clock.turn_start = max(self._turn_clock.turn_start, now)
-        self._watch_over_itself()
+        self._run_watchdog()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Replica, "_watch_over_itself", lambda self: None)
+            patch.setattr(Replica, "_run_watchdog", lambda self: None)
             turn(self, now)
 
     monkeypatch.setattr(Replica, "turn", mutant)
@@ -352,7 +352,7 @@ def test_a_watchdog_that_looks_at_the_clock_too_early_is_caught(monkeypatch: pyt
 
 
 def test_strikes_that_are_never_forgotten_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Watchdog, "unfit", lambda self, now: len(self.slow_turns) >= self._strikes)
+    monkeypatch.setattr(Watchdog, "is_unfit_to_lead", lambda self, now: len(self.slow_turns) >= self._strikes)
     with pytest.raises(AssertionError):
         check_threeslow_turns_within_the_window_make_unfit()
     with pytest.raises(AssertionError):
@@ -364,13 +364,13 @@ def test_handing_over_to_nobody_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
 
     def step_down(self: Replica) -> None:
         now = self.clock()
-        self._watchdog.turned(now, now - self._turn_clock.turn_start)
-        if self.raft.is_leader and self._watchdog.unfit(now):
-            self._watchdog.handed_over(now)
+        self._watchdog.record_turn(now, now - self._turn_clock.turn_start)
+        if self.raft.is_leader and self._watchdog.is_unfit_to_lead(now):
+            self._watchdog.on_leadership_transfer(now)
             self.counters.handed_over += 1
             self.raft.become_follower(self.raft.term, 0)
 
-    monkeypatch.setattr(Replica, "_watch_over_itself", step_down)
+    monkeypatch.setattr(Replica, "_run_watchdog", step_down)
     with pytest.raises(AssertionError):
         check_threeslow_turns_hand_over(stall_the_disk)
 

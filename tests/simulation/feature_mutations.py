@@ -28,9 +28,9 @@ from rayraft.raft.reads import ForwardedReads, ReadState
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import Configuration, SnapshotMeta
 from rayraft.replica import Replica
-from rayraft.replica.admission import Admission, Answer
+from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.compaction import Compaction
-from rayraft.replica.reading import PendingRead, Reading
+from rayraft.replica.reading import PendingRead, ReadHandler
 from tests.raft import test_mutations as core
 from tests.simulation.mutations import Patch, mutation
 
@@ -283,22 +283,22 @@ def a_follower_read_before_it_is_applied(patch: Patch) -> None:
     It has not applied the entries up to there.
     """
 
-    def mutant(self: Reading) -> None:
+    def mutant(self: ReadHandler) -> None:
         waiting, self.confirmed = self.confirmed, []
         for pending in [token for state in waiting for token in state.tokens]:
             self._run_pending(pending)
 
-    patch.setattr(Reading, "answer_ready", mutant)
+    patch.setattr(ReadHandler, "serve_confirmed", mutant)
 
 
 @mutation
 def a_stale_read_of_any_age(patch: Patch) -> None:
     """A stale read ignores the limit on the age of the state that the caller has set."""
 
-    def mutant(self: Reading, pending: PendingRead) -> None:
+    def mutant(self: ReadHandler, pending: PendingRead) -> None:
         self._run_pending(pending)
 
-    patch.setattr(Reading, "_answer_stale", mutant)
+    patch.setattr(ReadHandler, "_serve_stale", mutant)
 
 
 @mutation
@@ -353,7 +353,7 @@ def a_session_is_ended_by_its_leader_alone(patch: Patch) -> None:
     """When a client ends its session, the leader drops it without an entry in the log, so the other nodes keep it."""
     admit = Admission.admit
 
-    def mutant(self: Admission, request: bytes, answer: Answer) -> list[bytes]:
+    def mutant(self: Admission, request: bytes, answer: ReplyCallback) -> list[bytes]:
         header = request_header(request)
         if header.number == CLOSE_SESSION:
             self._sessions.close(header.session)
@@ -487,9 +487,9 @@ def a_deposed_leader_waits_for_calls_that_are_due(patch: Patch) -> None:
     turn = Replica.turn
 
     def mutant(self: Replica, now: float) -> None:
-        before = self._due_calls.next_due
+        before = self._due_timers.next_due
         turn(self, now)
         if not self.raft.is_leader:
-            self._due_calls.next_due = before
+            self._due_timers.next_due = before
 
     patch.setattr(Replica, "turn", mutant)

@@ -21,7 +21,7 @@ from rayraft.machine.requests import Status, unpack
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate import repairing
-from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
+from rayraft.replica.administration import AdminRequest, RepairEntry, TryAgain, encode_admin_request
 from rayraft.replica.status import Stuck
 
 ADDRESS: NodeId = -2_000
@@ -123,9 +123,9 @@ class Deadly(Simulation):
         for id, own in repairing.retryable_nodes(statuses, max(status.commit for status in statuses.values())).items():
             self._order(self.world.nodes[id], TryAgain(own.index))
 
-    def _order(self, node: Node, order: Order) -> None:
+    def _order(self, node: Node, order: AdminRequest) -> None:
         self.world.trace.log_fault(f"surgeon: {type(order).__name__}", "{}, at node {}", order, node.id)
-        self.world.send(ADDRESS, node.id, ClientCall(encode_order(order), RequestKind.ADMIN, self._answered))
+        self.world.send(ADDRESS, node.id, ClientCall(encode_admin_request(order), RequestKind.ADMIN, self._answered))
 
     def _answered(self, data: bytes, at: float) -> None:
         self.world.trace.counts[f"surgeon: {Status(data[0]).name.lower()}"] += 1

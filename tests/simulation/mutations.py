@@ -36,7 +36,7 @@ from rayraft.raft.types import (
     SnapshotMeta,
     VoteResponse,
 )
-from rayraft.replica.admission import Admission, Answer
+from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.replica import Replica
@@ -474,7 +474,7 @@ def sessions_expire_by_a_local_clock(patch: Patch) -> None:
 def retry_applied_twice(patch: Patch) -> None:
     """Nodes ignore the numbers of requests, so a command that the client sends again is applied again."""
 
-    def admit(self: Admission, request: bytes, answer: Answer) -> list[bytes]:
+    def admit(self: Admission, request: bytes, answer: ReplyCallback) -> list[bytes]:
         self.waiting.setdefault(request_header(request).key, []).append(answer)
         return [request]
 
@@ -592,7 +592,7 @@ def the_log_follows_the_time_of_day(patch: Patch) -> None:
     """Each leader writes its time of day into the log. If that jumps forward, sessions and leases end too early."""
 
     def read(self: LogTime, now: float) -> int:
-        return int(self._time_of_day() * 1000)
+        return int(self._wall_clock() * 1000)
 
     patch.setattr(LogTime, "read", read)
 
@@ -609,7 +609,7 @@ def the_time_of_a_leader_before_the_last_one(patch: Patch) -> None:
 
     What was ordered under that one ends too early.
     """
-    patch.setattr(LogTime, "_knows_the_newest", lambda self: True)
+    patch.setattr(LogTime, "_has_latest_leader_time", lambda self: True)
 
 
 from tests.simulation import feature_mutations  # noqa: E402, F401  (fills `MUTATIONS` too)

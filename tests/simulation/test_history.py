@@ -11,7 +11,7 @@ from rayraft.lab.simulation import simulate
 from rayraft.lab.simulation.invariants import Invariants
 from rayraft.lab.simulation.record import OPERATIONS_PER_KEY, ClientHistory
 from rayraft.machine.sessions import SessionTable
-from rayraft.replica.reading import Reading
+from rayraft.replica.reading import ReadHandler
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.support import first_failure
 
@@ -21,12 +21,12 @@ LIMIT = 30  # seeds
 def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node answers reads from its own state, and the invariant on reads is switched off."""
 
-    def answer_at_once(self: Reading) -> None:
+    def answer_at_once(self: ReadHandler) -> None:
         reads, self.arrived = self.arrived, []
         for pending in reads:
             self._run_pending(pending)
 
-    monkeypatch.setattr(Reading, "begin", answer_at_once)
+    monkeypatch.setattr(ReadHandler, "begin", answer_at_once)
     monkeypatch.setattr(Invariants, "on_read_reply", lambda self, *given: None)
     failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"

@@ -9,7 +9,7 @@ import pytest
 from rayraft.machine.calls import Raised
 from rayraft.ray.operate import repairing
 from rayraft.replica import stepwise
-from rayraft.replica.applying import Applying
+from rayraft.replica.applying import EntryApplier
 from tests.simulation.killers import Killing, simulate
 from tests.simulation.support import first_failure
 
@@ -45,12 +45,12 @@ def test_a_node_that_is_cut_off_does_not_retry_what_the_others_have_skipped(monk
 
 def forget_repairs(patch: pytest.MonkeyPatch) -> None:
     """A node that applies an entry again ignores the operator's decision about it."""
-    patch.setattr(Applying, "repairs_of", lambda self, index: [])
+    patch.setattr(EntryApplier, "repairs_of", lambda self, index: [])
 
 
 def say_that_it_is_done(patch: pytest.MonkeyPatch) -> None:
     """The caller of a skipped command is told that it succeeded."""
-    patch.setattr(stepwise, "_skipped", lambda call: None)
+    patch.setattr(stepwise, "_skipped_error", lambda call: None)
     patch.setattr(Raised, "of", classmethod(lambda cls, error: error))
 
 

@@ -18,8 +18,8 @@ from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import Feed
 from rayraft.machine.marks import command
 from rayraft.machine.services import Services
-from rayraft.replica.due import DueCalls
-from rayraft.replica.watching import Newest, Watching
+from rayraft.replica.due import DueTimers
+from rayraft.replica.watching import TopicIndex, WatchHandler
 from tests.simulation.support import first_failure
 
 SEEDS = 24
@@ -87,16 +87,18 @@ def an_event_at_the_edge_is_missed(patch: pytest.MonkeyPatch) -> None:
 
 def a_watch_skips_what_came_meanwhile(patch: pytest.MonkeyPatch) -> None:
     """Events between two polls are left out."""
-    patch.setattr(Newest, "has_news", lambda self, feed, poll: False)
+    patch.setattr(TopicIndex, "has_events", lambda self, feed, poll: False)
 
 
 def a_watch_is_told_of_the_last_event_only(patch: pytest.MonkeyPatch) -> None:
-    news = Watching._news
-    patch.setattr(Watching, "_news", lambda self, feed, poll, events: news(self, feed, poll, [*events][-1:]))
+    news = WatchHandler._encode_events
+    patch.setattr(
+        WatchHandler, "_encode_events", lambda self, feed, poll, events: news(self, feed, poll, [*events][-1:])
+    )
 
 
 def nobody_learns_of_the_dead(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(DueCalls, "_of_ended", lambda self, timers: [])
+    patch.setattr(DueTimers, "_due_exit_callbacks", lambda self, timers: [])
 
 
 def the_line_forgets_who_waits(patch: pytest.MonkeyPatch) -> None:

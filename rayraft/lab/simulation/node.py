@@ -312,10 +312,10 @@ class Node:
         """Report that the liveness of the awaited processes is unknown. Return how many were declared dead."""
         assert self.replica is not None
         liveness = self.replica.liveness
-        before = liveness.news
-        liveness.give_up(self.replica.awaited_processes)
+        before = liveness.death_count
+        liveness.declare_dead(self.replica.awaited_processes)
         self._schedule_wake()
-        return liveness.news - before
+        return liveness.death_count - before
 
     # --- event loop ---------------------------------------------------------------------------------------------------
 
@@ -388,7 +388,7 @@ class Node:
         """Stop permanently, because the node has seen its own removal."""
         assert self.replica is not None
         with suppress(Crash):  # the process exits either way
-            self.replica.refuse_all(reply(Status.FAILED, b"removed"))
+            self.replica.reject_all(reply(Status.FAILED, b"removed"))
         self.removed, self.replica = True, None
         self.world.trace.log("node {} stops because it was removed", self.id)
         self.world.invariants.after_stop(self.id)
@@ -411,8 +411,8 @@ class Node:
 
     def _check_turn(self, replica: Replica, now: float, *, completed: bool) -> None:
         world, raft, log = self.world, replica.raft, replica.raft.log
-        if replica.state_check.found is not None:
-            raise world.fail("state machine safety", f"node {self.id}: {replica.state_check.found}")
+        if replica.divergence_check.divergence is not None:
+            raise world.fail("state machine safety", f"node {self.id}: {replica.divergence_check.divergence}")
         if world.invariants.after_turn(raft, completed=completed):
             text = "node {} becomes leader in term {}; last index {}, commit index {}"
             world.trace.log(text, self.id, raft.term, log.last_index(), world.invariants.committed)

@@ -12,7 +12,13 @@ from rayraft.lab.simulation.quorums import MAX_VOTERS
 from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.replica.administration import ChangeMembers, Order, PreferLeaders, TransferLeadership, encode_order
+from rayraft.replica.administration import (
+    AdminRequest,
+    ChangeMembers,
+    PreferLeaders,
+    TransferLeadership,
+    encode_admin_request,
+)
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
@@ -42,19 +48,21 @@ class Operators:
         if self._world.healed:
             return
         what = self._rng.choice(self._world.plan.operations)
-        draw: Callable[[Configuration], Order | None] = getattr(self, f"_{what.name.lower()}")
+        draw: Callable[[Configuration], AdminRequest | None] = getattr(self, f"_{what.name.lower()}")
         request = draw(self._world.invariants.configuration)
         if request is not None:
             self._send(what, request)
         self.schedule()
 
-    def _send(self, what: Operation, request: Order) -> None:
+    def _send(self, what: Operation, request: AdminRequest) -> None:
         world = self._world
         leaders = [node for node in world.usable_nodes if node.is_leader]
         node = self._rng.choice(leaders or world.usable_nodes)
         world.trace.log_fault(f"operator: {what.value}", "{}, at node {}", request, node.id)
         world.send(
-            ADDRESS, node.id, ClientCall(encode_order(request), RequestKind.ADMIN, partial(self._on_reply, what))
+            ADDRESS,
+            node.id,
+            ClientCall(encode_admin_request(request), RequestKind.ADMIN, partial(self._on_reply, what)),
         )
 
     def _on_reply(self, what: Operation, data: bytes, at: float) -> None:
@@ -84,7 +92,7 @@ class Operators:
 
     # --- admin requests -----------------------------------------------------------------------------------------------
 
-    def _add(self, configuration: Configuration) -> Order | None:
+    def _add(self, configuration: Configuration) -> AdminRequest | None:
         learners = self._intact_learners(configuration)
         if learners and self._rng.random() < 0.7:
             return ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, self._rng.choice(learners))])
@@ -94,17 +102,17 @@ class Operators:
         kind = ChangeKind.ADD_LEARNER if self._rng.random() < 0.7 else ChangeKind.ADD_VOTER
         return None if new is None else ChangeMembers([MembershipChange(kind, new)])
 
-    def _add_witness(self, configuration: Configuration) -> Order | None:
+    def _add_witness(self, configuration: Configuration) -> AdminRequest | None:
         if configuration.witnesses or len(configuration.voters) < MIN_FULL_VOTERS:
             return None
         new = self._new_node(witness=True)
         return None if new is None else ChangeMembers([MembershipChange(ChangeKind.ADD_WITNESS, new)])
 
-    def _remove(self, configuration: Configuration) -> Order | None:
+    def _remove(self, configuration: Configuration) -> AdminRequest | None:
         gone = self._pick_member_to_remove(configuration)
         return None if gone is None else ChangeMembers([MembershipChange(ChangeKind.REMOVE, gone)])
 
-    def _replace(self, configuration: Configuration) -> Order | None:
+    def _replace(self, configuration: Configuration) -> AdminRequest | None:
         gone = self._pick_member_to_remove(configuration)
         learners = self._intact_learners(configuration)
         if gone is None or gone in configuration.witnesses:
@@ -114,7 +122,7 @@ class Operators:
             return None
         return ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, new), MembershipChange(ChangeKind.REMOVE, gone)])
 
-    def _reshape(self, configuration: Configuration) -> Order | None:
+    def _reshape(self, configuration: Configuration) -> AdminRequest | None:
         """Add, remove and demote several voters in one change."""
         rng = self._rng
         changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in self._intact_learners(configuration)[:2]]
@@ -126,15 +134,15 @@ class Operators:
             changes.append(MembershipChange(rng.choice((ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)), node))
         return ChangeMembers(changes) if changes else None
 
-    def _demote(self, configuration: Configuration) -> Order | None:
+    def _demote(self, configuration: Configuration) -> AdminRequest | None:
         node = self._pick_member_to_remove(configuration)
         if node is None or node in configuration.witnesses:
             return None
         return ChangeMembers([MembershipChange(ChangeKind.ADD_LEARNER, node)])
 
-    def _transfer(self, configuration: Configuration) -> Order | None:
+    def _transfer(self, configuration: Configuration) -> AdminRequest | None:
         return TransferLeadership(self._rng.choice(list(configuration.members())))
 
-    def _prefer(self, configuration: Configuration) -> Order | None:
+    def _prefer(self, configuration: Configuration) -> AdminRequest | None:
         members = list(configuration.members())
         return PreferLeaders(self._rng.sample(members, min(len(members), self._rng.choice((0, 1, 1, 2)))))

@@ -11,14 +11,14 @@ import msgspec
 
 from rayraft.raft.membership import ChangeRefused, enter_joint, leave_joint, needs_joint, simple_change
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.replica.administration import ChangeMembers, Order
+from rayraft.replica.administration import AdminRequest, ChangeMembers
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.node import Node
 
 MAX_VOTERS = 7
 
-_request_decoder: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
+_request_decoder: msgspec.msgpack.Decoder[AdminRequest] = msgspec.msgpack.Decoder(AdminRequest)
 
 
 def is_survivable(nodes: Mapping[NodeId, Node], current: Configuration, data: bytes) -> bool:

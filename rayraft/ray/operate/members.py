@@ -30,7 +30,7 @@ from rayraft.ray.placement import Machine, Place, eligible_machines, free_machin
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.survey import alive_machines
 from rayraft.ray.survey_tasks import mark_removed, survey
-from rayraft.replica.administration import ChangeMembers, Order, TransferLeadership, encode_order
+from rayraft.replica.administration import AdminRequest, ChangeMembers, TransferLeadership, encode_admin_request
 
 log = logging.getLogger("rayraft")
 LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
@@ -400,12 +400,12 @@ def _change(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
     send_admin_request(cluster, ChangeMembers([MembershipChange(kind, node)], []))
 
 
-def send_admin_request(cluster: GroupActors, request: Order) -> None:
+def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:
     """Send an admin request to the leader, retrying on the new leader if leadership changes.
 
     Admin requests are idempotent: each states the desired result and is rejected if that result has become impossible.
     """
-    data = encode_order(request)
+    data = encode_admin_request(request)
     for _ in poll():
         leader = cluster.leader(seconds_left())
         reply = _call_leader(cluster, leader, data)

@@ -27,7 +27,7 @@ from rayraft.ray.operate.group import (
     serving_leader,
 )
 from rayraft.ray.operate.upgrades import full_members, upgrade_error, with_new_attributes
-from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
+from rayraft.replica.administration import AdminRequest, RepairEntry, TryAgain, encode_admin_request
 from rayraft.replica.status import ReplicaStatus, Stuck, repair_key
 
 CHECK_SECONDS = 2.0  # interval between checks for stuck nodes
@@ -157,7 +157,7 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
             "log entries, possibly including the decision to skip its command. Check that it can reach the other "
             "nodes; it then adopts their state automatically"
         )
-    requests = {node: encode_order(TryAgain(stuck.index)) for node, stuck in retryable.items()}
+    requests = {node: encode_admin_request(TryAgain(stuck.index)) for node, stuck in retryable.items()}
     gather(
         {node: cluster.actor(node).order.remote(request) for node, request in requests.items()}, ADMIN_REQUEST_SECONDS
     )
@@ -227,12 +227,12 @@ def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
     cluster.take_snapshot(seconds_left() / len(cluster.nodes))
 
 
-def _send_to_leader(cluster: GroupActors, request: Order) -> Status | None:
+def _send_to_leader(cluster: GroupActors, request: AdminRequest) -> Status | None:
     """Send an admin request to the leader and return its status: BUSY if there is no leader, None if no reply."""
     leading = newest_leader(cluster.reports())
     if leading is None:
         return Status.BUSY
-    answer = result_of(cluster.actor(leading.leader).order.remote(encode_order(request)), ADMIN_REQUEST_SECONDS)
+    answer = result_of(cluster.actor(leading.leader).order.remote(encode_admin_request(request)), ADMIN_REQUEST_SECONDS)
     return Status(answer[0]) if isinstance(answer, bytes) and answer else None
 
 

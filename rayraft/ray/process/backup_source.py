@@ -83,7 +83,7 @@ class BackupSource:
         sessions = SessionTable()
         sessions.advance(replica.machine.time)
         reader = self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
-        replica.pause.during(reader, index)
+        replica.pause.pause_for(reader, index)
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:

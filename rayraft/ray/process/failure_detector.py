@@ -48,11 +48,11 @@ class FailureDetector:
 
     def connected(self, link: Connection, name: str) -> None:
         self._names[link] = name
-        self._replica.process_shows(name)
+        self._replica.record_keepalive(name)
 
     def disconnected(self, link: Connection) -> None:
         if name := self._names.pop(link, ""):
-            self._replica.process_shows(name)
+            self._replica.record_keepalive(name)
             self.suspects.pop(name, None)
             self.next_probe = 0.0
 
@@ -85,14 +85,14 @@ class FailureDetector:
             else:
                 is_due = (
                     now >= suspect.queried_at + QUERY_INTERVAL_SECONDS
-                    and liveness.silent_for(name) > 1.5 * liveness.sign_every
+                    and liveness.silent_for(name) > 1.5 * liveness.keepalive_interval
                 )
             if is_due:
                 suspect.query_count, suspect.queried_at = suspect.query_count + 1, now
                 asked.append(name)
         if asked:
             self._query(asked)
-        liveness.give_up([name for name in names if now > self.suspects[name].alive_at + ALIVE_TTL_SECONDS])
+        liveness.declare_dead([name for name in names if now > self.suspects[name].alive_at + ALIVE_TTL_SECONDS])
 
     def on_replies(self, answers: Mapping[str, bool], now: float) -> None:
         """Record the replies from other machines, which map each process to whether it has exited."""

@@ -39,7 +39,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
 from rayraft.replica.digester import ForkDigester
-from rayraft.replica.durations import Timing
+from rayraft.replica.durations import ReplicaLatencies
 from rayraft.replica.snapshotter import ForkSnapshotter
 from rayraft.replica.status import Stuck
 from rayraft.storage.deaths import Deaths
@@ -140,7 +140,7 @@ class RaftLoop:
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
             )
-            self._replica.sample_steps(SAMPLE_SECONDS)
+            self._replica.sample_spans(SAMPLE_SECONDS)
         except BaseException:
             store.close()
             self._hub.close()
@@ -237,7 +237,7 @@ class RaftLoop:
         return result
 
     @property
-    def timing(self) -> Timing:
+    def timing(self) -> ReplicaLatencies:
         """The node's latency histograms. Safe to read from any thread."""
         return self._replica.timing
 
@@ -359,7 +359,7 @@ class RaftLoop:
         self._stop_reason = RayraftError(reason)
         self._stopping = True
         self.stopped.set()
-        self._replica.refuse_all(reply(Status.FAILED, encode_node_error(self._stop_reason)))
+        self._replica.reject_all(reply(Status.FAILED, encode_node_error(self._stop_reason)))
         self._replica.close()
         self._transport.close()
         self._watchers.reply_to_all(self.view)
@@ -417,8 +417,10 @@ class RaftLoop:
         threading.Thread(target=ask, name="rayraft-ends", daemon=True).start()
 
     def _find_divergence_cause(self, evidence: Evidence) -> None:
-        check = self._replica.state_check
-        search_for_cause(self._spec, str(check.found), evidence, lambda name: self.post(lambda _: check.name(name)))
+        check = self._replica.divergence_check
+        search_for_cause(
+            self._spec, str(check.divergence), evidence, lambda name: self.post(lambda _: check.record_cause(name))
+        )
 
     # --- the presence call to a leader without a link -----------------------------------------------------------------
 
@@ -452,7 +454,7 @@ class RaftLoop:
             self.stopped.set()
             self._on_failure(error)
             with contextlib.suppress(Exception):
-                self._replica.refuse_all(reply(Status.FAILED, encode_node_error(error)))
+                self._replica.reject_all(reply(Status.FAILED, encode_node_error(error)))
                 self._transport.close_slots()
                 self._transport.close()
                 self._watchers.reply_to_all(self.view)

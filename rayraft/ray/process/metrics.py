@@ -20,7 +20,7 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
-from rayraft.replica.durations import BOUNDS, Durations
+from rayraft.replica.durations import BOUNDS, LatencyHistogram
 from rayraft.storage.space import room
 
 log = logging.getLogger(__name__)
@@ -125,8 +125,8 @@ class Metrics:
             "rayraft_committed": status.commit,
             "rayraft_applied": status.applied,
             "rayraft_log_entries": status.last_index - status.first_index + 1,
-            "rayraft_open_requests": replica.open_requests,
-            "rayraft_watchers": replica.open_polls,
+            "rayraft_open_requests": replica.pending_requests,
+            "rayraft_watchers": replica.pending_polls,
             "rayraft_diverged": status.diverged,
             "rayraft_stuck": status.stuck is not None,
         }
@@ -139,7 +139,7 @@ class Metrics:
         }
         return gauges, counters, {node: status.last_index - match for node, match in status.match.items()}
 
-    def _count_durations(self, name: str, durations: Durations) -> None:
+    def _count_durations(self, name: str, durations: LatencyHistogram) -> None:
         """Export a histogram. Prometheus expects cumulative buckets."""
         for bound, count in zip((*BOUNDS, "+Inf"), accumulate(durations.counts), strict=True):
             self._count(f"{name}_bucket", count, str(bound))

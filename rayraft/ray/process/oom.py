@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import ray
 
-from rayraft.replica.headroom import Usage, heap_bytes, megabytes, oom_kills, usage
+from rayraft.replica.headroom import MemoryUsage, heap_bytes, megabytes, oom_kills, usage
 from rayraft.storage.journal import Journal
 
 PROCESS_FILE: Final = "last-process"
@@ -116,7 +116,7 @@ class MemoryPressureMonitor:
         return longest if self._warned else min(max(free / FILL_RATE, shortest), longest)
 
 
-def _describe_pressure(memory: Usage) -> str:
+def _describe_pressure(memory: MemoryUsage) -> str:
     return (
         f"is low on memory: {megabytes(memory.used)} of {megabytes(memory.limit)} are in use, "
         f"{megabytes(heap_bytes())} by this node, and OOM kills begin at {megabytes(memory.threshold)}. {OOM_ADVICE}"

@@ -28,12 +28,12 @@ from rayraft.ray.operate.members import NewNode
 from rayraft.ray.placement import Machine, Place
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
-from rayraft.replica.administration import ChangeMembers, Order, PreferLeaders
+from rayraft.replica.administration import AdminRequest, ChangeMembers, PreferLeaders
 from rayraft.storage.identity import Identity
 from tests.disks import support as disks
 
 THREE = Configuration(voters=(1, 2, 3), highest_id=3)
-_orders: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
+_orders: msgspec.msgpack.Decoder[AdminRequest] = msgspec.msgpack.Decoder(AdminRequest)
 
 
 class Actor:
@@ -109,7 +109,7 @@ class ScriptedGroup:
         self.ended.append(node)
         return self.actors.pop(node, None)
 
-    def on_order(self, order: Order) -> bytes:
+    def on_order(self, order: AdminRequest) -> bytes:
         if self.meanwhile:
             self.meanwhile.pop(0)()
         try:

@@ -16,11 +16,11 @@ from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.operate import actors, repairing
 from rayraft.ray.operate.repairing import is_stuck, retry_command, skip_command, stuck_command, wait_for_leader
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.replica.administration import Order, RepairEntry, TryAgain
+from rayraft.replica.administration import AdminRequest, RepairEntry, TryAgain
 from rayraft.replica.status import Stuck, repair_key
 
 BROKEN = Stuck(7, (0, 1), "shrink('broken.png')", 3)
-_orders: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
+_orders: msgspec.msgpack.Decoder[AdminRequest] = msgspec.msgpack.Decoder(AdminRequest)
 
 
 class ScriptedGroup:
@@ -30,7 +30,7 @@ class ScriptedGroup:
 
     def __init__(self, stuck: Mapping[NodeId, Stuck | None], absent: tuple[NodeId, ...] = ()) -> None:
         self.stuck, self.absent = dict(stuck), absent
-        self.orders: list[Order] = []
+        self.orders: list[AdminRequest] = []
         self.saved = False
         self.behind: tuple[NodeId, ...] = ()
         self.answers: list[bytes | Exception] = []  # to the next orders, in place of OK
