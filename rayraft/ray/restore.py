@@ -27,7 +27,7 @@ from rayraft.ray.spread.backups import backup_files, single_shard_error, verify_
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.ray.starting import start_object
 from rayraft.ray.startup.options import check_arguments
-from rayraft.spread.resharding import stored
+from rayraft.spread.resharding import decode_stored_table
 from rayraft.storage.backup import BackupHeader, open_backup
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def _require_all_keys(cluster: Cluster, path: Path, header: BackupHeader) -> Non
     """
     leader = cluster.leader()
     part, _ = _gather_or_raise(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]
-    if part and len(stored(part.get("table", b""), part["of"]).joined) > 1:
+    if part and len(decode_stored_table(part.get("table", b""), part["of"]).joined) > 1:
         cluster.shutdown()
         raise DamagedBackup(f"{single_shard_error(path, header)}, after emptying the new group's directories")
 

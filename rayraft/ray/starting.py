@@ -32,7 +32,7 @@ from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.plan import directory_in_use_error, not_sharded_error, survey_when_ready
 from rayraft.ray.supervisor import ensure_supervisor
 from rayraft.spread.handle import ShardedHandle
-from rayraft.spread.resharding import stored
+from rayraft.spread.resharding import decode_stored_table
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
@@ -191,7 +191,7 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
         create_actors(range(existing))
         of = start_shard(0, existing)
         client, _ = started[0]._access.client(options.timeout_s)
-        table = stored(client.query(encode_call(ROUTING_TABLE, (), {}), options.timeout_s).result(), of)
+        table = decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), options.timeout_s).result(), of)
         if shards not in (None, table.groups):
             raise BadConfiguration(
                 f"{name!r} has {table.groups} shards, not {shards}. Start it with shards={table.groups}, then call "

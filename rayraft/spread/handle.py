@@ -22,15 +22,15 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.routes import Route, slot_of, tag_of, values_at_slots
 from rayraft.machine.routing_table import MOVING, Table, decode_table, encode_table
 from rayraft.machine.shards import Elsewhere, encode_broadcast
-from rayraft.spread.router import Divisible, Router, Ways
+from rayraft.spread.router import Router, Routing, SplittableCall
 from rayraft.versions import pickled_as, stored_with
 
-_SAME = "give them a common {tag}"
+_COMMON_TAG_HINT = "give them a common {tag}"
 
 
-def not_one_step(what: str, groups: int) -> BadCall:
+def not_atomic_error(operation: str, groups: int) -> BadCall:
     return BadCall(
-        f"{what}: its keys are in {groups} shards, so it cannot be applied atomically: {_SAME}, or allow each shard "
+        f"{operation}: its keys are in {groups} shards, so it cannot be applied atomically: {_COMMON_TAG_HINT}, or allow each shard "
         "to apply its part independently with handle.options(in_parts=True)"
     )
 
@@ -84,14 +84,14 @@ class ShardedHandle(Handle):
     ) -> None:
         """``settings`` holds the arguments of each `options` call, in order."""
         self._router = router or spread.router(shards, None)
-        self._spread = self._group = spread
+        self._sharded_object = self._group = spread
         self._in_parts = in_parts
         self._settings = settings
-        self._timeout_s = self._handle(self._router.ways, 0)._timeout_s
+        self._timeout_s = self._shard_handle(self._router.routing, 0)._timeout_s
 
-    def _handle(self, ways: Ways, number: int) -> Handle:
+    def _shard_handle(self, routing: Routing, number: int) -> Handle:
         """Return the handle for one shard, with this handle's settings."""
-        handle = ways.handles[number]
+        handle = routing.handles[number]
         for options in self._settings:
             handle = handle.options(**options)
         return handle
@@ -106,17 +106,17 @@ class ShardedHandle(Handle):
 
     def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         router = self._router
-        if not (exact or tag_of(topic)) and len(router.ask().joined) > 1:
+        if not (exact or tag_of(topic)) and len(router.fetch_table().joined) > 1:
             return self
         slot = slot_of(topic)
-        if again and router.ask().owner_of_slots()[slot] != router.ways.owners[slot]:
+        if again and router.fetch_table().owner_of_slots()[slot] != router.routing.owners[slot]:
             router.wake()
         while True:
-            ways = router.ways
-            number = ways.owners[slot]
-            if number != MOVING and not router.client(ways.handles[number]).halted:
-                return self._handle(ways, number)
-            router.wait_beyond(ways, self._timeout_s)
+            routing = router.routing
+            number = routing.owners[slot]
+            if number != MOVING and not router.client(routing.handles[number]).halted:
+                return self._shard_handle(routing, number)
+            router.wait_for_new_routing(routing, self._timeout_s)
 
     def options(self, *, in_parts: bool | None = None, **options: Any) -> ShardedHandle:
         """Return a handle with different settings: those of `Handle.options`, plus ``in_parts``.
@@ -125,31 +125,31 @@ class ShardedHandle(Handle):
         """
         in_parts = self._in_parts if in_parts is None else in_parts
         settings = (*self._settings, options) if options else self._settings
-        return ShardedHandle((), self._spread, in_parts, self._router, settings)
+        return ShardedHandle((), self._sharded_object, in_parts, self._router, settings)
 
     def batch(self) -> ShardedBatch:  # type: ignore[override]
         """Return a `Batch`. All its keys must be in one shard, unless the handle has ``in_parts=True``."""
         return ShardedBatch(self)
 
     def close(self) -> None:
-        for handle in self._router.ways.handles:
+        for handle in self._router.routing.handles:
             handle.close()
 
     def _method(self, name: str) -> ShardedMethod:  # type: ignore[override]
         return ShardedMethod(self, name)
 
     def __repr__(self) -> str:
-        groups = len(self._router.ways.handles)
+        groups = len(self._router.routing.handles)
         return f"<rayraft handle for {self.name!r}, {groups} shard{'s' * (groups > 1)}>"
 
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
         settings = tuple({name: value for name, value in each.items() if name != "trace"} for each in self._settings)
         table = encode_table(self._router.table) if self._router.table.version else b""
-        return _rebuild, (self._router.ways.handles, self._spread, self._in_parts, settings, table)
+        return _rebuild, (self._router.routing.handles, self._sharded_object, self._in_parts, settings, table)
 
 
 _routers: weakref.WeakValueDictionary[tuple[str, ClientConfig], Router] = weakref.WeakValueDictionary()
-_making = threading.Lock()
+_routers_lock = threading.Lock()
 
 
 @pickled_as("rayraft.client.sharded")
@@ -162,7 +162,7 @@ def _rebuild(
 ) -> ShardedHandle:
     """Unpickle a handle from another process. All such handles share their connections and their router."""
     key = spread.name, handles[0]._access.config
-    with _making:
+    with _routers_lock:
         router = _routers.get(key)
         if router is None:
             known = decode_table(table) if table else None
@@ -173,70 +173,70 @@ def _rebuild(
 class ShardedMethod:
     """One command or query of a `ShardedHandle`."""
 
-    __slots__ = ("_handle", "_in_parts", "_key", "_methods", "_name", "_route", "_router")
+    __slots__ = ("_handle", "_in_parts", "_key_position", "_methods", "_name", "_route", "_router")
 
     def __init__(self, handle: ShardedHandle, name: str) -> None:
         self._handle, self._name, self._router = handle, name, handle._router
-        getattr(handle._handle(self._router.ways, 0), name)  # raises AttributeError
-        self._route = route = handle._spread.routes[name]
-        self._key = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
-        self._in_parts = handle._in_parts or name in handle._spread.queries
-        self._methods: dict[int, tuple[Ways, Method]] = {}  # by shard, with the routing it is valid for
+        getattr(handle._shard_handle(self._router.routing, 0), name)  # raises AttributeError
+        self._route = route = handle._sharded_object.routes[name]
+        self._key_position = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
+        self._in_parts = handle._in_parts or name in handle._sharded_object.queries
+        self._methods: dict[int, tuple[Routing, Method]] = {}  # by shard, with the routing it is valid for
 
-    def _method(self, ways: Ways, number: int) -> Method:
+    def _method(self, routing: Routing, number: int) -> Method:
         """Return the method for one shard. Raise Elsewhere if the keys are being moved."""
         if number == MOVING:
             raise Elsewhere
         try:
-            self._router.client(ways.handles[number])
+            self._router.client(routing.handles[number])
         except ClientClosed:
-            if ways is self._router.ways:
+            if routing is self._router.routing:
                 raise
             raise Elsewhere from None  # the shard was shut down and this routing is outdated
-        method: Method = getattr(self._handle._handle(ways, number), self._name)
-        self._methods[number] = ways, method
+        method: Method = getattr(self._handle._shard_handle(routing, number), self._name)
+        self._methods[number] = routing, method
         return method
 
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call and return its `Result` without waiting. A call to several shards returns `AllResults`."""
-        if self._key >= len(args):
-            return self._begin(args, kwargs)
+        if self._key_position >= len(args):
+            return self._send_with_retry(args, kwargs)
         while True:
-            ways = self._router.ways
-            owner = ways.owners[slot_of(args[self._key])]
+            routing = self._router.routing
+            owner = routing.owners[slot_of(args[self._key_position])]
             known = self._methods.get(owner)
             try:
-                method = known[1] if known and known[0] is ways else self._method(ways, owner)
+                method = known[1] if known and known[0] is routing else self._method(routing, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
                 send, encode, name, sealed, timeout_s, reads = method._bound  # `Method.remote`, inlined
                 return send(encode(name, args, kwargs, sealed), timeout_s, reads)
             except Elsewhere:
-                self._router.wait_beyond(ways, self._handle._timeout_s)
+                self._router.wait_for_new_routing(routing, self._handle._timeout_s)
 
-    def _begin(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
+    def _send_with_retry(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
         """Send a call that has no single positional key. ``waits`` means that the caller will block immediately."""
         while True:
-            ways = self._router.ways
+            routing = self._router.routing
             try:
-                return self._send(ways, args, kwargs, waits=waits)
+                return self._send(routing, args, kwargs, waits=waits)
             except Elsewhere:
-                self._router.wait_beyond(ways, self._handle._timeout_s)
+                self._router.wait_for_new_routing(routing, self._handle._timeout_s)
 
-    def _send(self, ways: Ways, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
+    def _send(self, routing: Routing, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
         route = self._route
         keys = route.all_keys(args, kwargs)
         if keys is None:
-            if route.keys and len(ways.handles) > 1:
+            if route.keys and len(routing.handles) > 1:
                 raise BadCall(
-                    f"{self._name}: its keys are in {len(ways.handles)} shards, but it requires a single shard: {_SAME}"
+                    f"{self._name}: its keys are in {len(routing.handles)} shards, but it requires a single shard: {_COMMON_TAG_HINT}"
                 )
-            return EveryGroup(self, args, kwargs)
-        owners = values_at_slots(keys, ways.owners) or {0}
+            return AllShardsResult(self, args, kwargs)
+        owners = values_at_slots(keys, routing.owners) or {0}
         if len(owners) == 1:
-            method = self._method(ways, owners.pop())
+            method = self._method(routing, owners.pop())
             if self._in_parts:  # resharding may separate its keys before it arrives
-                return method.marked(Divisible, args, kwargs, waits=waits)
+                return method.marked(SplittableCall, args, kwargs, waits=waits)
             if waits and type(method) is Method:
                 return method.marked(bytes, args, kwargs, waits=True)
             return method.remote(*args, **kwargs)
@@ -244,37 +244,37 @@ class ShardedMethod:
             raise Elsewhere
         if not route.split:
             raise BadCall(
-                f"{self._name}: its keys are in {len(owners)} shards, but it requires a single shard: {_SAME}"
+                f"{self._name}: its keys are in {len(owners)} shards, but it requires a single shard: {_COMMON_TAG_HINT}"
             )
         if not self._in_parts:
-            raise not_one_step(self._name, len(owners))
-        parts = route.split_by_shard(args, kwargs, ways.owners)
-        methods = {number: self._method(ways, number) for number in parts}
+            raise not_atomic_error(self._name, len(owners))
+        parts = route.split_by_shard(args, kwargs, routing.owners)
+        methods = {number: self._method(routing, number) for number in parts}
         results = [self._send_part(methods[number], *given) for number, given in parts.items()]
         return AllResults(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
 
     def _send_part(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         try:
-            return method.marked(Divisible, args, kwargs)
+            return method.marked(SplittableCall, args, kwargs)
         except Elsewhere:  # other parts were already sent and must not be resent
             _, encode, name, sealed, timeout_s, reads = method._bound
-            return self._router.send(Divisible(encode(name, args, kwargs, sealed)), reads, timeout_s)
+            return self._router.send(SplittableCall(encode(name, args, kwargs, sealed)), reads, timeout_s)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the result."""
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
-        if self._key >= len(args):
-            return self._begin(args, kwargs, waits=True).result()
+        if self._key_position >= len(args):
+            return self._send_with_retry(args, kwargs, waits=True).result()
         while True:
-            ways = self._router.ways
-            owner = ways.owners[slot_of(args[self._key])]
+            routing = self._router.routing
+            owner = routing.owners[slot_of(args[self._key_position])]
             known = self._methods.get(owner)
             try:
-                method = known[1] if known and known[0] is ways else self._method(ways, owner)
+                method = known[1] if known and known[0] is routing else self._method(routing, owner)
                 return method(*args, **kwargs)
             except Elsewhere:
-                self._router.wait_beyond(ways, self._handle._timeout_s)
+                self._router.wait_for_new_routing(routing, self._handle._timeout_s)
 
     def __repr__(self) -> str:
         return f"<rayraft method {self._name}: call it, {self._name}(...), or {self._name}.remote(...)>"
@@ -283,11 +283,11 @@ class ShardedMethod:
 class AllResults:
     """The merged results of a call sent to several shards. Use it like a `Result`."""
 
-    __slots__ = ("_join", "_results")
-    _joined_too: tuple[type[Exception], ...] = ()  # exceptions that are passed to the merge as results
+    __slots__ = ("_merge", "_results")
+    _mergeable_errors: tuple[type[Exception], ...] = ()  # exceptions that are passed to the merge as results
 
     def __init__(self, results: Sequence[Result], join: Callable[[list[Any]], Any]) -> None:
-        self._results, self._join = results, join
+        self._results, self._merge = results, join
 
     def done(self) -> bool:
         """Return True if every shard has replied."""
@@ -299,21 +299,21 @@ class AllResults:
         for result in self._results:
             try:
                 answers.append(result.result(timeout_s))
-            except self._joined_too as error:
+            except self._mergeable_errors as error:
                 answers.append(error)
-        return self._join(answers)
+        return self._merge(answers)
 
     def __await__(self) -> Generator[Any, None, Any]:
         answers: list[Any] = []
         for result in self._results:
             try:
                 answers.append((yield from result.__await__()))
-            except self._joined_too as error:
+            except self._mergeable_errors as error:
                 answers.append(error)
-        return self._join(answers)
+        return self._merge(answers)
 
 
-class EveryGroup(AllResults):
+class AllShardsResult(AllResults):
     """The result of a call to all shards.
 
     No key may be missing from the results or appear twice. The call therefore specifies the latest move that each shard
@@ -321,32 +321,32 @@ class EveryGroup(AllResults):
     """
 
     __slots__ = ("_args", "_kwargs", "_method")
-    _joined_too = (Elsewhere,)
+    _mergeable_errors = (Elsewhere,)
 
     def __init__(self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._method, self._args, self._kwargs = method, args, kwargs
         if self._is_command and method._router.table.version:
-            method._router.ask_when(lambda table: table.settled, method._handle._timeout_s)
-        super().__init__(self._send(), self._joined)
+            method._router.wait_for_table(lambda table: table.settled, method._handle._timeout_s)
+        super().__init__(self._send(), self._merge_results)
 
     @property
     def _is_command(self) -> bool:
-        return self._method._name in self._method._handle._spread.commands
+        return self._method._name in self._method._handle._sharded_object.commands
 
     def _send(self) -> list[Result]:
         method, router = self._method, self._method._router
-        while len((ways := router.ways).handles) < len((table := router.table).joined):
-            router.wait_beyond(ways, method._handle._timeout_s)
+        while len((routing := router.routing).handles) < len((table := router.table).joined):
+            router.wait_for_new_routing(routing, method._handle._timeout_s)
         results: list[Result] = []
         for number, joined in enumerate(table.joined):
-            mark = partial(encode_broadcast, last=0 if method._route.any_time else joined)
+            wrap = partial(encode_broadcast, last=0 if method._route.any_time else joined)
             try:
-                results.append(method._method(ways, number).marked(mark, self._args, self._kwargs))
+                results.append(method._method(routing, number).marked(wrap, self._args, self._kwargs))
             except Elsewhere as error:
                 results.append(Packet(done=True, error=error).add(b"refused", 0.0))
         return results
 
-    def _joined(self, answers: list[Any]) -> Any:
+    def _merge_results(self, answers: list[Any]) -> Any:
         """Return the merged results. Raise Elsewhere if the call must be retried."""
         late = sum(isinstance(answer, Elsewhere) for answer in answers)
         if len(answers) == 1 and not late:
@@ -360,9 +360,9 @@ class EveryGroup(AllResults):
             )
         raise Elsewhere
 
-    def _again(self) -> None:
+    def _retry(self) -> None:
         is_command = self._is_command
-        self._method._router.ask_when(
+        self._method._router.wait_for_table(
             lambda table: table.settled if is_command else table.move is None, self._method._handle._timeout_s
         )
         self._results = self._send()
@@ -373,14 +373,14 @@ class EveryGroup(AllResults):
             try:
                 return super().result(timeout_s)
             except Elsewhere:
-                self._again()
+                self._retry()
 
     def __await__(self) -> Generator[Any, None, Any]:
         while True:
             try:
                 return (yield from super().__await__())
             except Elsewhere:
-                yield from asyncio.to_thread(self._again).__await__()
+                yield from asyncio.to_thread(self._retry).__await__()
 
 
 class ShardedBatch:
@@ -388,7 +388,7 @@ class ShardedBatch:
 
     def __init__(self, handle: ShardedHandle) -> None:
         self._handle = handle
-        self._ways = handle._router.ways
+        self._routing = handle._router.routing
         self._batches: dict[int, Batch] = {}  # by shard
         self._calls: list[Result] = []
 
@@ -402,7 +402,7 @@ class ShardedBatch:
         if error is not None:
             return
         if len(self._batches) > 1 and not self._handle._in_parts:
-            raise not_one_step("a batch", len(self._batches))
+            raise not_atomic_error("a batch", len(self._batches))
         for number, batch in self._batches.items():
             batch._packet.atomic = not self._handle._in_parts
             try:
@@ -417,21 +417,21 @@ class ShardedBatch:
     def __getattr__(self, name: str) -> Callable[..., Result]:
         if name.startswith("_"):
             raise AttributeError(name)
-        handle, ways = self._handle, self._ways
-        route = handle._spread.routes.get(name)
+        handle, routing = self._handle, self._routing
+        route = handle._sharded_object.routes.get(name)
 
         def add(*args: Any, **kwargs: Any) -> Result:
-            shards = route.shards(args, kwargs, ways.owners) if route is not None else {0}
+            shards = route.shards(args, kwargs, routing.owners) if route is not None else {0}
             if len(shards) > 1:
                 raise BadCall(
                     f"{name}: its keys are in {len(shards)} shards, but each command in a batch requires a single "
-                    f"shard: {_SAME}"
+                    f"shard: {_COMMON_TAG_HINT}"
                 )
             shard = next(iter(shards), 0)
             batch = self._batches.get(shard)
             if batch is None:
-                handle._router.client(ways.handles[shard])
-                batch = self._batches[shard] = handle._handle(ways, shard).batch().__enter__()
+                handle._router.client(routing.handles[shard])
+                batch = self._batches[shard] = handle._shard_handle(routing, shard).batch().__enter__()
             result: Result = getattr(batch, name)(*args, **kwargs)
             self._calls.append(result)
             return result

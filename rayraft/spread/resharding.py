@@ -21,13 +21,13 @@ from rayraft.machine.shard_commands import (
     is_exported_data,
 )
 
-SORTED_AT_ONCE: Final = 5_000  # keys; blocks a shard for a few milliseconds
-FIRST_SLOTS: Final = 8
-MOVE_SECONDS: Final = 0.03  # target duration of a move; each move is followed by an equal pause for other work
-SMALL_PART: Final = 64 << 10  # bytes that take a shard a few milliseconds; smaller moves are no faster
+SORT_BATCH_KEYS: Final = 5_000  # keys; blocks a shard for a few milliseconds
+FIRST_MOVE_SLOTS: Final = 8
+TARGET_MOVE_SECONDS: Final = 0.03  # target duration of a move; each move is followed by an equal pause for other work
+SMALL_MOVE_BYTES: Final = 64 << 10  # bytes that take a shard a few milliseconds; smaller moves are no faster
 
 
-class Order(NamedTuple):
+class ShardCommand(NamedTuple):
     """A command for one shard. Its result is sent back into the plan."""
 
     group: int
@@ -35,7 +35,7 @@ class Order(NamedTuple):
     args: tuple[Any, ...]
 
 
-class Start(NamedTuple):
+class StartShards(NamedTuple):
     """Start new shards configured like the existing ones, unless they are already running."""
 
     groups: range
@@ -45,87 +45,87 @@ class Pause(NamedTuple):
     seconds: float
 
 
-Steps: TypeAlias = Generator[Order | Start | Pause, Any, Table]
+ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | Pause, Any, Table]
 OnProgress: TypeAlias = Callable[[Table], None]
 
 
-def stored(data: bytes, groups: int) -> Table:
+def decode_stored_table(data: bytes, groups: int) -> Table:
     """Decode the routing table stored by the first shard. ``groups`` is the initial number of shards."""
     return decode_table(data) if data else Table.first(groups)
 
 
 def reshard(
-    founded: int,
+    initial_shards: int,
     groups: int,
     clock: Callable[[], float],
     on_progress: OnProgress = lambda table: None,
-    first_slots: int = FIRST_SLOTS,
-) -> Steps:
+    first_slots: int = FIRST_MOVE_SLOTS,
+) -> ReshardPlan:
     """Distribute the keys evenly over ``groups`` shards and return the final routing table.
 
     ``initial_shards`` is the number of shards at bootstrap. ``on_progress`` is called after each move, and the first
     move covers ``first_slots`` slots. Raises BadConfiguration if another process requests a different number meanwhile,
     and BadCall if the object cannot hand off keys now.
     """
-    table = yield from _read(founded)
+    table = yield from _read_table(initial_shards)
     for number in range(len(table.joined)):  # first, because this shows whether the class can be split by key
-        while (yield Order(number, INDEX_KEYS, (SORTED_AT_ONCE,))):
+        while (yield ShardCommand(number, INDEX_KEYS, (SORT_BATCH_KEYS,))):
             pass
     if table.groups != groups:  # before starting shards: an empty shard that the table does not need is stopped
-        table = yield from _swap(table, table.resized(groups), founded)
+        table = yield from _swap_table(table, table.resized(groups), initial_shards)
     slots = first_slots
     while True:
         if table.groups != groups:
             raise BadConfiguration(f"another process is resharding the object to {table.groups} shards, not {groups}")
         if len(table.joined) < groups:
-            table = yield from _with_new_groups(table, founded)
+            table = yield from _add_shards(table, initial_shards)
             continue
         move = table.move or table.next_move(slots)
         if move is None:
             break
         begun = clock()
         if table.move is None:
-            table = yield from _swap(table, table.begun(move), founded)
+            table = yield from _swap_table(table, table.begun(move), initial_shards)
             if table.move != move:
                 continue  # another process is also executing this plan
         try:
-            part = yield Order(move.source, EXPORT_SLOTS, (move.number, move.slots))
+            part = yield ShardCommand(move.source, EXPORT_SLOTS, (move.number, move.slots))
         except BadCall:
-            before, table = table, (yield from _read(founded))
+            before, table = table, (yield from _read_table(initial_shards))
             if table.version == before.version:
                 raise
             continue  # another process has finished this move
         if not is_exported_data(part):
-            yield from _swap(table, table.cancelled(), founded)
+            yield from _swap_table(table, table.cancelled(), initial_shards)
             raise BadCall(part.decode())
-        yield Order(move.target, IMPORT_SLOTS, (move.number, move.slots, part))
-        table = yield from _swap(table, table.ended(), founded)
+        yield ShardCommand(move.target, IMPORT_SLOTS, (move.number, move.slots, part))
+        table = yield from _swap_table(table, table.ended(), initial_shards)
         took = clock() - begun
-        factor = 2.0 if len(part) < SMALL_PART else min(2.0, MOVE_SECONDS / max(took, 1e-6))
+        factor = 2.0 if len(part) < SMALL_MOVE_BYTES else min(2.0, TARGET_MOVE_SECONDS / max(took, 1e-6))
         slots = max(1, int(slots * factor))
         on_progress(table)
         yield Pause(took)
     for number in range(len(table.joined)):
-        yield Order(number, FINISH_MOVES, (table.last,))
+        yield ShardCommand(number, FINISH_MOVES, (table.last,))
     if len(table.joined) > groups:
-        table = yield from _swap(table, table.without_the_empty(), founded)
+        table = yield from _swap_table(table, table.without_the_empty(), initial_shards)
     return table
 
 
-def _with_new_groups(table: Table, founded: int) -> Steps:
+def _add_shards(table: Table, initial_shards: int) -> ReshardPlan:
     last_moves, new = [], range(len(table.joined), table.groups)
-    yield Start(new)
+    yield StartShards(new)
     for number in new:
-        last_moves.append((yield Order(number, ASSIGN_SHARD, (number, founded, True)))["last"])
-    return (yield from _swap(table, table.with_groups(last_moves), founded))
+        last_moves.append((yield ShardCommand(number, ASSIGN_SHARD, (number, initial_shards, True)))["last"])
+    return (yield from _swap_table(table, table.with_groups(last_moves), initial_shards))
 
 
-def _read(founded: int) -> Steps:
-    data: bytes = yield Order(0, ROUTING_TABLE, (-1, b""))  # no table has this version, so nothing is stored
-    return stored(data, founded)
+def _read_table(initial_shards: int) -> ReshardPlan:
+    data: bytes = yield ShardCommand(0, ROUTING_TABLE, (-1, b""))  # no table has this version, so nothing is stored
+    return decode_stored_table(data, initial_shards)
 
 
-def _swap(table: Table, new: Table, founded: int) -> Steps:
+def _swap_table(table: Table, new: Table, initial_shards: int) -> ReshardPlan:
     """Compare and swap the routing table. Return the table that is stored afterwards."""
-    data: bytes = yield Order(0, ROUTING_TABLE, (table.version, encode_table(new)))
-    return stored(data, founded)
+    data: bytes = yield ShardCommand(0, ROUTING_TABLE, (table.version, encode_table(new)))
+    return decode_stored_table(data, initial_shards)

@@ -23,27 +23,27 @@ from rayraft.machine.routes import Route, slot_of
 from rayraft.machine.routing_table import MOVING, Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.shards import BROADCAST, Elsewhere
-from rayraft.spread.resharding import stored
+from rayraft.spread.resharding import decode_stored_table
 
 log = logging.getLogger("rayraft")
-FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.2  # seconds between polls while keys are moving
-AT_ONCE = 8  # new shards that a client connects to concurrently
-ANSWER_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
-Find: TypeAlias = Callable[[int], Handle]
+INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving
+MAX_CONCURRENT_CONNECTS = 8  # new shards that a client connects to concurrently
+TABLE_TIMEOUT_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
+ConnectShard: TypeAlias = Callable[[int], Handle]
 
 
-class Divisible(bytes):
+class SplittableCall(bytes):
     """An encoded command that may be split among several shards."""
 
 
-class Ways(NamedTuple):
+class Routing(NamedTuple):
     """The current destination of each slot. It is immutable and replaced atomically."""
 
     owners: Sequence[int]  # the shard of each slot, or `MOVING`
     handles: tuple[Handle, ...]  # one per shard
 
 
-class Refused(NamedTuple):
+class RejectedCalls(NamedTuple):
     """Calls to resend together, and the slots of their keys (None if they go to every shard)."""
 
     reads: Reads | None
@@ -57,7 +57,7 @@ class Refused(NamedTuple):
 _routers: weakref.WeakSet[Router] = weakref.WeakSet()
 
 
-def follow_all(name: str) -> None:
+def refresh_routers(name: str) -> None:
     """Make this process's routers for an object refresh their routing tables."""
     for router in list(_routers):
         if router.name == name:
@@ -65,7 +65,7 @@ def follow_all(name: str) -> None:
 
 
 @lru_cache(maxsize=8)
-def _first_owners(groups: int) -> tuple[int, ...]:
+def _initial_owners(groups: int) -> tuple[int, ...]:
     return tuple(Table.first(groups).owner_of_slots())
 
 
@@ -86,26 +86,26 @@ class Router:
         name: str,
         handles: Sequence[Handle],
         routes: Mapping[str, Route],
-        find: Find,
+        connect: ConnectShard,
         table: Table | None = None,
     ) -> None:
         """``connect`` connects to a shard that is not in ``handles``. ``table`` is None if no key has ever moved."""
         self.name = name  # the object's name
         self.table = table or Table.first(len(handles))
-        owners = _first_owners(len(handles)) if table is None else table.owner_of_slots()
-        self.ways = Ways(owners, tuple(handles))
-        self._routes, self._find = routes, find
-        self._on_elsewhere = partial(_wake_router, weakref.ref(self), name, routes, find)
-        self._asker: tuple[Client, KeepAlive] | None = None
+        owners = _initial_owners(len(handles)) if table is None else table.owner_of_slots()
+        self.routing = Routing(owners, tuple(handles))
+        self._routes, self._connect = routes, connect
+        self._on_elsewhere = partial(_wake_router, weakref.ref(self), name, routes, connect)
+        self._table_client: tuple[Client, KeepAlive] | None = None
         # Only the router thread uses these.
-        self._waiting: list[Refused] = []  # calls whose keys are moving
-        self._order = itertools.count(1)
+        self._waiting: list[RejectedCalls] = []  # calls whose keys are moving
+        self._packet_sequence = itertools.count(1)
         # Protects the fields below. Never block while holding it: clients call `wake` with their own lock held.
         self._changed = threading.Condition()
-        self._refusing: list[Client] = []  # clients whose shards have rejected keys
+        self._halted_clients: list[Client] = []  # clients whose shards have rejected keys
         self._unsent: list[tuple[Reads | None, Packet]] = []  # packets that no client has accepted
-        self._wakes = self._served = 0  # wakeups requested and handled
-        self._callers = 0  # callers waiting for the router thread
+        self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
+        self._waiters = 0  # callers waiting for the router thread
         self._running = False
         _routers.add(self)
 
@@ -118,8 +118,8 @@ class Router:
     def wake(self, *refusing: Client) -> None:
         """Make the router thread refresh the routing table and resend rejected calls."""
         with self._changed:
-            self._refusing += refusing
-            self._wakes += 1
+            self._halted_clients += refusing
+            self._wakeups += 1
             if not self._running:
                 self._running = True
                 threading.Thread(target=self._run, name="rayraft-router", daemon=True).start()
@@ -127,16 +127,16 @@ class Router:
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Call `wake` and wait until ``condition`` is met."""
         with self._changed:
-            self._callers += 1  # increment first: the thread keeps running while there are callers
+            self._waiters += 1  # increment first: the thread keeps running while there are callers
             try:
                 self.wake()
                 return wait_for(partial(self._changed.wait_for, condition), timeout_s)
             finally:
-                self._callers -= 1
+                self._waiters -= 1
 
-    def wait_beyond(self, ways: Ways, timeout_s: float) -> None:
+    def wait_for_new_routing(self, routing: Routing, timeout_s: float) -> None:
         """Wait until ``routing`` is replaced. Raise CommandTimeout."""
-        if not self._wait(lambda: self.ways is not ways, timeout_s):
+        if not self._wait(lambda: self.routing is not routing, timeout_s):
             raise CommandTimeout(
                 f"the call was not sent because its keys were still moving between shards after {timeout_s} s. If "
                 "resharding was interrupted, run it again to resume it",
@@ -148,9 +148,9 @@ class Router:
         packet.close()
         with self._changed:
             self._unsent.append((reads, packet))
-            before = self._wakes
+            before = self._wakeups
             self._wait(
-                lambda: self._served > before, packet.max_timeout
+                lambda: self._wakeups_handled > before, packet.max_timeout
             )  # this thread's later calls must not overtake it
 
     def send(self, call: bytes, reads: Reads | None, timeout_s: float) -> Result:
@@ -162,23 +162,23 @@ class Router:
 
     # --- the routing table --------------------------------------------------------------------------------------------
 
-    def ask(self) -> Table:
+    def fetch_table(self) -> Table:
         """Fetch the routing table from the first shard."""
-        asker = self._asker
+        asker = self._table_client
         if asker is None or asker[0].closed:
-            client = self.ways.handles[0]._access.client(ANSWER_SECONDS)[0].successor(keeps_links=True)
-            asker = self._asker = client, client.hold()
-        data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), ANSWER_SECONDS, waits=True).result()
-        table = stored(data, len(self.ways.handles))
+            client = self.routing.handles[0]._access.client(TABLE_TIMEOUT_SECONDS)[0].successor(keeps_links=True)
+            asker = self._table_client = client, client.hold()
+        data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), TABLE_TIMEOUT_SECONDS, waits=True).result()
+        table = decode_stored_table(data, len(self.routing.handles))
         with self._changed:
             if table.version >= self.table.version:
                 self.table = table
         return table
 
-    def ask_when(self, wanted: Callable[[Table], bool], timeout_s: float) -> Table:
+    def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float) -> Table:
         """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
-        deadline, pause = time.monotonic() + timeout_s, FIRST_PAUSE
-        while not wanted(table := self.ask()):
+        deadline, pause = time.monotonic() + timeout_s, INITIAL_BACKOFF
+        while not condition(table := self.fetch_table()):
             if time.monotonic() > deadline:
                 raise CommandTimeout(
                     "a call to all shards was not sent because keys were still moving between shards after "
@@ -186,104 +186,108 @@ class Router:
                     outcome_known=True,
                 )
             time.sleep(pause)
-            pause = min(2 * pause, LONGEST_PAUSE)
+            pause = min(2 * pause, MAX_BACKOFF)
         return table
 
     # --- the router thread --------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        settled, seen, pause = False, 0, FIRST_PAUSE
+        settled, seen, pause = False, 0, INITIAL_BACKOFF
         while True:
             with self._changed:
-                if settled and seen == self._wakes:
+                if settled and seen == self._wakeups:
                     self._running = False
                     return
-                seen = self._wakes
+                seen = self._wakeups
             version = self.table.version
             try:
-                settled = self._follow(self.ask())
+                settled = self._apply_table(self.fetch_table())
             except ClientClosed as error:
-                self._give_up(error)
+                self._fail_waiting(error)
                 settled = True
             except Exception as error:  # a shard is unavailable, or the Ray head is down
                 log.debug("could not update the routing for %r: %s", self.name, error)
-                settled = not (self._waiting or self._refusing or self._unsent or self._callers)
+                settled = not (self._waiting or self._halted_clients or self._unsent or self._waiters)
             if not settled:
-                pause = min(2 * pause, LONGEST_PAUSE) if self.table.version == version else FIRST_PAUSE
+                pause = min(2 * pause, MAX_BACKOFF) if self.table.version == version else INITIAL_BACKOFF
                 time.sleep(pause)
 
-    def _follow(self, table: Table) -> bool:
+    def _apply_table(self, table: Table) -> bool:
         """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""
-        ways, owners, groups = self.ways, table.owner_of_slots(), len(table.joined)
-        lost = {was for was, now in zip(ways.owners, owners, strict=True) if was not in (now, MOVING)}
+        routing, owners, groups = self.routing, table.owner_of_slots(), len(table.joined)
+        lost = {was for was, now in zip(routing.owners, owners, strict=True) if was not in (now, MOVING)}
         losers = [
             number
-            for number, handle in enumerate(ways.handles)
+            for number, handle in enumerate(routing.handles)
             if number in lost or number >= groups or ((held := handle._access.current_client) and held.halted)
         ]
-        handles = list(ways.handles)
+        handles = list(routing.handles)
         if groups > len(handles):
-            with ThreadPoolExecutor(AT_ONCE, "rayraft-find") as pool:  # concurrently, because calls are waiting
-                handles += pool.map(self._find, range(len(handles), groups))
+            with ThreadPoolExecutor(
+                MAX_CONCURRENT_CONNECTS, "rayraft-find"
+            ) as pool:  # concurrently, because calls are waiting
+                handles += pool.map(self._connect, range(len(handles), groups))
         clients = [self.client(handles[number]) for number in losers]
-        served = self._take_back(clients)
+        served = self._collect_rejected(clients)
         for number in losers:
             if number < groups:  # the other shards have stopped or will stop
-                handles[number] = renewed(handles[number])
-        self._waiting = self._send_again(self._waiting, owners, handles)
+                handles[number] = with_new_client(handles[number])
+        self._waiting = self._resend(self._waiting, owners, handles)
         with self._changed:
-            if owners != ways.owners or losers or len(handles) != len(ways.handles):
-                self.ways = Ways(owners, tuple(handles[:groups]))
-            self._served = served
+            if owners != routing.owners or losers or len(handles) != len(routing.handles):
+                self.routing = Routing(owners, tuple(handles[:groups]))
+            self._wakeups_handled = served
             self._changed.notify_all()
         for handle in handles[groups:]:  # close last: a caller that finds one closed looks for newer routing
             handle.close()
         return table.move is None and not self._waiting
 
-    def _take_back(self, losers: Sequence[Client]) -> int:
+    def _collect_rejected(self, losers: Sequence[Client]) -> int:
         """Move all unexecuted calls to ``_waiting``, where they stay until they are resent.
 
         Return the number of `wake` calls handled so far.
         """
         with self._changed:
-            refusing, unsent, wakes = self._refusing, self._unsent, self._wakes
-            self._refusing, self._unsent = [], []
+            refusing, unsent, wakes = self._halted_clients, self._unsent, self._wakeups
+            self._halted_clients, self._unsent = [], []
         for client in dict.fromkeys([*refusing, *losers]):
             for reads, packet in client.drain():
-                self._waiting += self._opened(reads, packet, client)
+                self._waiting += self._unpack_rejected(reads, packet, client)
         for reads, packet in unsent:
-            self._waiting += self._opened(reads, packet)
+            self._waiting += self._unpack_rejected(reads, packet)
         return wakes
 
-    def _give_up(self, error: ClientClosed) -> None:
+    def _fail_waiting(self, error: ClientClosed) -> None:
         """Fail all calls waiting in this router."""
         with self._changed:
             packets = [one.packet for one in self._waiting] + [packet for _, packet in self._unsent]
-            self._waiting, self._unsent, self._served = [], [], self._wakes
+            self._waiting, self._unsent, self._wakeups_handled = [], [], self._wakeups
             self._changed.notify_all()
         for packet in packets:
             packet.fail(error)
 
-    def _send_again(self, refused: list[Refused], owners: list[int], handles: Sequence[Handle]) -> list[Refused]:
+    def _resend(
+        self, rejected: list[RejectedCalls], owners: list[int], handles: Sequence[Handle]
+    ) -> list[RejectedCalls]:
         """Send calls to the shards that own their keys, and return the calls that must wait.
 
         A call also waits if it shares a key with a waiting call. The slots of all waiting calls are set to `MOVING` in
         ``owners``. Calls that are rejected again after a resend keep their original order.
         """
-        refused.sort(key=lambda one: one.packet.sort_key)
-        held: list[Refused] = []
-        going: list[tuple[Refused, set[int]]] = []
+        rejected.sort(key=lambda one: one.packet.sort_key)
+        held: list[RejectedCalls] = []
+        ready: list[tuple[RejectedCalls, set[int]]] = []
         blocked = {slot for slot, owner in enumerate(owners) if owner == MOVING}
-        for one in refused:
+        for one in rejected:
             slots = one.slots or frozenset()
             if not blocked.isdisjoint(slots):
                 blocked |= slots
                 held.append(one)
                 continue
-            going.append((one, {owners[slot] for slot in slots} or {0}))
+            ready.append((one, {owners[slot] for slot in slots} or {0}))
         # If this raises, all calls are resent later, so nothing may be sent before this line.
-        clients = {number: self.client(handles[number]) for _, groups in going for number in groups}
-        for one, groups in going:
+        clients = {number: self.client(handles[number]) for _, groups in ready for number in groups}
+        for one, groups in ready:
             if one.slots is None:  # the caller retries a call to all shards
                 one.packet.fail(Elsewhere())
             elif len(groups) == 1:
@@ -294,26 +298,33 @@ class Router:
             owners[slot] = MOVING
         return held
 
-    def _send_parts(self, one: Refused, owners: list[int], clients: Mapping[int, Client]) -> None:
+    def _send_parts(self, rejected: RejectedCalls, owners: list[int], clients: Mapping[int, Client]) -> None:
         """Send calls whose keys now belong to several shards."""
-        [call, *others] = one.packet.seal()
+        [call, *others] = rejected.packet.seal()
         name, args, kwargs = decode_call(call)
         route = self._routes.get(name)
-        if others or route is None or not route.split or (one.reads is None and not isinstance(call, Divisible)):
+        if (
+            others
+            or route is None
+            or not route.split
+            or (rejected.reads is None and not isinstance(call, SplittableCall))
+        ):
             what = "of this batch" if others else f"of this {name}"
-            one.packet.fail(BadCall(f"the keys {what} now belong to several shards, so it had no effect"))
+            rejected.packet.fail(BadCall(f"the keys {what} now belong to several shards, so it had no effect"))
             return
         parts = route.split_by_shard(args, kwargs, owners)
-        calls = {number: Divisible(encode_call(name, *given)) for number, given in parts.items()}
-        packets = split(one.packet, calls, lambda answers: route.merge_results(name, answers, args, kwargs))
+        calls = {number: SplittableCall(encode_call(name, *given)) for number, given in parts.items()}
+        packets = split_packet(rejected.packet, calls, lambda answers: route.merge_results(name, answers, args, kwargs))
         for number, packet in packets.items():
-            clients[number].resend(packet, one.reads)
+            clients[number].resend(packet, rejected.reads)
 
     # --- rejected calls -----------------------------------------------------------------------------------------------
 
-    def _opened(self, reads: Reads | None, packet: Packet, client: Client | None = None) -> list[Refused]:
+    def _unpack_rejected(
+        self, reads: Reads | None, packet: Packet, client: Client | None = None
+    ) -> list[RejectedCalls]:
         """Split a packet into calls that can be resent separately, unless they must stay together."""
-        packet.sort_key = packet.sort_key or (next(self._order),)
+        packet.sort_key = packet.sort_key or (next(self._packet_sequence),)
         calls = packet.seal()
         if not calls or (packet.deadline < time.monotonic() and not packet.waiter_count):
             packet.fail(packet.withdrawn_error())
@@ -321,9 +332,11 @@ class Router:
         if packet.atomic or len(calls) == 1:
             slots = [self._slots(call) for call in calls]
             together = None if None in slots else frozenset[int]().union(*filter(None, slots))
-            return [Refused(reads, packet, together, client)]
-        packets = split(packet, dict(enumerate(calls)))
-        return [Refused(reads, packets[position], self._slots(call), client) for position, call in enumerate(calls)]
+            return [RejectedCalls(reads, packet, together, client)]
+        packets = split_packet(packet, dict(enumerate(calls)))
+        return [
+            RejectedCalls(reads, packets[position], self._slots(call), client) for position, call in enumerate(calls)
+        ]
 
     def _slots(self, call: bytes) -> frozenset[int] | None:
         name, args, kwargs = decode_call(call)
@@ -339,7 +352,7 @@ class Router:
             return frozenset()
 
 
-def split(
+def split_packet(
     whole: Packet, calls: Mapping[int, bytes], join: Callable[[list[Any]], Any] | None = None
 ) -> dict[int, Packet]:
     """Return one packet per call, by position, with the deadline of ``whole``, which completes when they all do.
@@ -366,7 +379,7 @@ def split(
     return packets
 
 
-def renewed(handle: Handle) -> Handle:
+def with_new_client(handle: Handle) -> Handle:
     """Return a handle with a new client."""
     return Handle(
         handle._access.with_new_client(), handle._group, handle._timeout_s, handle._reads, handle._fence, handle._trace
@@ -374,12 +387,12 @@ def renewed(handle: Handle) -> Handle:
 
 
 def _wake_router(
-    router: weakref.ref[Router], name: str, routes: Mapping[str, Route], find: Find, refusing: Client
+    router: weakref.ref[Router], name: str, routes: Mapping[str, Route], connect: ConnectShard, refusing: Client
 ) -> None:
     """Wake a client's router. If the application has dropped its handles, a new router sends the remaining calls."""
 
     def replace() -> None:
-        Router(name, [find(0)], routes, find).wake(refusing)
+        Router(name, [connect(0)], routes, connect).wake(refusing)
 
     if (alive := router()) is not None:
         alive.wake(refusing)

@@ -21,7 +21,7 @@ from rayraft.machine.shard_commands import ASSIGN_SHARD
 from rayraft.machine.shards import Shard
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.spread.handle import ShardedHandle, ShardedObject
-from rayraft.spread.resharding import Order, Start, reshard
+from rayraft.spread.resharding import ShardCommand, StartShards, reshard
 from tests.client.support import PATIENCE, FlakyGroup
 from tests.client.test_handle import access_to
 
@@ -96,7 +96,7 @@ class Spread:
         group = FlakyGroup(self._rng.getrandbits(32), machine=self._machine)
         self.groups.append(group)
         self._operators.append(Client(group, CONFIG))
-        self.order(Order(number, ASSIGN_SHARD, (number, of, empty)))
+        self.order(ShardCommand(number, ASSIGN_SHARD, (number, of, empty)))
 
     def connect(self, number: int) -> Handle:
         return Handle(access_to(Client(self.groups[number], CONFIG)), self)  # type: ignore[arg-type]
@@ -114,7 +114,7 @@ class Spread:
         machine: Any = self.groups[number].log.machine.machine
         return machine._object
 
-    def order(self, order: Order) -> Any:
+    def order(self, order: ShardCommand) -> Any:
         call = encode_call(order.method, order.args, {})
         return self._operators[order.group].command(call, PATIENCE, waits=True).result()
 
@@ -129,10 +129,10 @@ class Spread:
                 found: Table = end.value
                 return found
             answer, error = None, None
-            if isinstance(step, Start):
+            if isinstance(step, StartShards):
                 for number in range(len(self.groups), step.groups.stop):
                     self.add(number, self.founded, empty=True)
-            elif isinstance(step, Order):
+            elif isinstance(step, ShardCommand):
                 try:
                     answer = self.order(step)
                 except rayraft.RayraftError as raised:

@@ -18,7 +18,7 @@ from rayraft.machine.marks import marked_methods, route_of
 from rayraft.machine.routes import SLOTS, Route, shard_of, slot_of
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.spread.handle import ShardedHandle, ShardedObject
-from rayraft.spread.router import Ways
+from rayraft.spread.router import Routing
 from tests.client.test_handle import Store, access_to
 
 SHARDS = 4
@@ -66,13 +66,13 @@ def test_a_call_that_meets_an_ended_group_goes_by_the_newer_ways(
 ) -> None:
     """Another thread has followed the keys, and closed the handle of the group, since this call began."""
     kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
-    router, known = kv._router, kv._router.ways
+    router, known = kv._router, kv._router.routing
     newer = tuple(Handle(access_to(Client(store.endpoints)), store) for store in stores)
     find = router.client
 
     def find_closed(handle: Handle) -> Client:
-        if handle is known.handles[2] and router.ways is known:
-            router.ways = Ways(known.owners, newer)
+        if handle is known.handles[2] and router.routing is known:
+            router.routing = Routing(known.owners, newer)
             handle.close()
         return find(handle)
 
@@ -209,10 +209,16 @@ def test_a_mark_without_a_route_is_stored_as_before() -> None:
 
 def test_a_handle_that_an_older_version_has_stored_can_be_used(kv: ShardedHandle) -> None:
     """It does not say how to connect to further groups."""
-    fields = [kv._spread.name, kv._spread.commands, kv._spread.queries, kv._spread.routes, str]
+    fields = [
+        kv._sharded_object.name,
+        kv._sharded_object.commands,
+        kv._sharded_object.queries,
+        kv._sharded_object.routes,
+        str,
+    ]
     old = object.__new__(ShardedObject)
     old.__setstate__(fields)  # type: ignore[attr-defined]
-    again = ShardedHandle(kv._router.ways.handles, old)
+    again = ShardedHandle(kv._router.routing.handles, old)
     again.put("a", 1)
     assert again.get("a") == 1
 

@@ -17,7 +17,7 @@ from rayraft.errors import BadCall, CommandFailed, NoQuorum, RayraftError
 from rayraft.machine.routes import SLOTS, slot_of
 from rayraft.machine.routing_table import MOVING
 from rayraft.machine.timers import Timer
-from rayraft.spread.router import Router, Ways
+from rayraft.spread.router import Router, Routing
 from tests.ray.support import wait_until
 from tests.spread.support import Spread, side_by_side, spread
 
@@ -183,7 +183,7 @@ def sends_new_calls_first(patch: pytest.MonkeyPatch) -> None:
 
     def careless(self: Router, *args: Any) -> None:
         start(self, *args)
-        self._order = itertools.count(-1, -1)
+        self._packet_sequence = itertools.count(-1, -1)
 
     patch.setattr(Router, "__init__", careless)
 
@@ -247,7 +247,7 @@ def test_a_call_waits_for_its_keys_although_nobody_says_at_first_where_they_are(
             return ask()
 
         monkeypatch.setattr(router, "ask", ask_twice)
-        router.ways = Ways([MOVING] * SLOTS, router.ways.handles)
+        router.ways = Routing([MOVING] * SLOTS, router.ways.handles)
         assert kv.note("ann", 0) == 1
 
 

@@ -31,7 +31,7 @@ from rayraft.machine.routing_table import MOVING, Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import Entry
-from rayraft.spread.resharding import Pause, Start, Steps, reshard, stored
+from rayraft.spread.resharding import Pause, ReshardPlan, StartShards, decode_stored_table, reshard
 
 MAX_SHARDS = 4
 INITIAL_SHARDS = 2  # shards that own keys at the start
@@ -198,7 +198,7 @@ class ShardedClient:
         self._sessions[0].send(ShardCall(encode_call(ROUTING_TABLE, (-1, b""), {}), self._on_table))
 
     def _on_table(self, data: bytes) -> None:
-        table = stored(data, INITIAL_SHARDS)
+        table = decode_stored_table(data, INITIAL_SHARDS)
         if table.version > self._table.version:
             self._table = table
         unrouted, self._unrouted = self._unrouted, []
@@ -240,7 +240,7 @@ class Resharder:
         if life == self._incarnation and not self._run.healed:
             self.restart()
 
-    def _advance(self, operations: Steps, life: int, answer: Any) -> None:
+    def _advance(self, operations: ReshardPlan, life: int, answer: Any) -> None:
         if life != self._incarnation:
             return
         spread = self._run
@@ -257,7 +257,7 @@ class Resharder:
             return
         if isinstance(operation, Pause):
             spread.scheduler.after(operation.seconds, partial(self._advance, operations, life, None))
-        elif isinstance(operation, Start):
+        elif isinstance(operation, StartShards):
             self._advance(operations, life, None)
         else:
             call = encode_call(operation.method, operation.args, {})
@@ -281,7 +281,7 @@ class ShardedSimulation(Run):
 
     @property
     def _table(self) -> Table:
-        return stored(self._models[0].shard.table, INITIAL_SHARDS)
+        return decode_stored_table(self._models[0].shard.table, INITIAL_SHARDS)
 
     def open_sessions(self, number: int, on_rejected: Callable[[ShardCall], None]) -> list[ShardSession]:
         return [ShardSession(world, number, on_rejected) for world in self.worlds]

@@ -36,8 +36,8 @@ from rayraft.ray.spread.resharding import reshard
 from rayraft.ray.survey import alive_machines
 from rayraft.ray.survey_tasks import survey
 from rayraft.spread.handle import ShardedHandle, ShardedObject
-from rayraft.spread.resharding import OnProgress, stored
-from rayraft.spread.router import follow_all
+from rayraft.spread.resharding import OnProgress, decode_stored_table
+from rayraft.spread.router import refresh_routers
 from rayraft.storage.backup import BackupHeader
 from rayraft.versions import pickled_as
 
@@ -134,7 +134,7 @@ def _fetch_routing_table(name: str, initial_shards: int, timeout_s: float) -> Ta
     """Fetch the routing table from the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
     client = new_client(GroupActors(shard_name(name, 0)))
     try:
-        return stored(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), initial_shards)
+        return decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), initial_shards)
     finally:
         client.end_session_and_close()
 
@@ -165,7 +165,9 @@ class ShardedCluster:
             nodes = find_nodes(shard_name(self.name, number))
             answers = gather({node: handle.sharding.remote() for node, handle in nodes.items()}, 5.0).values()
             known = [answer for answer in answers if not isinstance(answer, Exception) and answer[0]]
-            tables = [(stored(part.get("table", b""), part["of"]), part["of"], routes) for part, routes in known]
+            tables = [
+                (decode_stored_table(part.get("table", b""), part["of"]), part["of"], routes) for part, routes in known
+            ]
             if tables:
                 table, founded, routes = max(tables, key=lambda found: found[0].version)
                 if len(table.joined) != len(running):  # all nodes may be stale, as during log replay
@@ -250,7 +252,7 @@ class ShardedCluster:
         with deadline(timeout_s):
             reshard(self.name, self._parts[1], shards, on_progress)
             self.refresh()
-            follow_all(self.name)
+            refresh_routers(self.name)
             self._distribute_leaders()
         shut_down_empty_shards(self.name)
 

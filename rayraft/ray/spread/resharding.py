@@ -23,7 +23,7 @@ from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
-from rayraft.spread.resharding import OnProgress, Order, Pause, Start, stored
+from rayraft.spread.resharding import OnProgress, Pause, ShardCommand, StartShards, decode_stored_table
 from rayraft.spread.resharding import reshard as steps_of_resharding
 
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
@@ -38,10 +38,10 @@ def reshard(name: str, initial_shards: int, groups: int, on_progress: OnProgress
     """
     clients: dict[int, Client] = {}
 
-    def execute(operation: Order | Start | Pause) -> Any:
+    def execute(operation: ShardCommand | StartShards | Pause) -> Any:
         if isinstance(operation, Pause):
             return time.sleep(operation.seconds)
-        if isinstance(operation, Start):
+        if isinstance(operation, StartShards):
             return _start_shards(name, operation.groups)
         if operation.group not in clients:
             clients[operation.group] = new_client(GroupActors(shard_name(name, operation.group)))
@@ -49,7 +49,7 @@ def reshard(name: str, initial_shards: int, groups: int, on_progress: OnProgress
         return clients[operation.group].command(call, timeout_s, waits=True).result(timeout_s)
 
     try:
-        table = stored(execute(Order(0, ROUTING_TABLE, (-1, b""))), initial_shards)
+        table = decode_stored_table(execute(ShardCommand(0, ROUTING_TABLE, (-1, b""))), initial_shards)
         # Every shard must be running and every node must support the requests, or the replicas would diverge.
         for number in range(len(table.joined)):
             GroupActors(shard_name(name, number)).reports()  # raises WrongVersion
