@@ -23,7 +23,7 @@ def refuse_if_leased(directory: str | Path) -> None:
     """Raise DirectoryInUse if a node on another host is using ``directory``. Nothing is written."""
     if (lease := _lease_on(directory)).shared:  # on a local disk, RocksDB's lock is enough
         with contextlib.suppress(OSError):
-            lease.wait_until_silent()
+            lease.wait_until_abandoned()
 
 
 def _lease_on(directory: str | Path) -> DirectoryLease:

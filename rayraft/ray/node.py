@@ -38,7 +38,7 @@ from rayraft.replica.forked import POLL_SECONDS, ChildFailed, ForkedChild, OutOf
 from rayraft.replica.headroom import headroom, megabytes, memo_bytes, state_bytes
 from rayraft.replica.pausing import StateReaderThread
 from rayraft.storage.backup import BackupHeader
-from rayraft.storage.journal import read_events
+from rayraft.storage.event_log import read_events
 
 Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])

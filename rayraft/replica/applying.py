@@ -14,7 +14,7 @@ from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call, upgrade
-from rayraft.storage.deaths import Deaths
+from rayraft.storage.crash_marker import CrashMarker
 
 Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
@@ -36,7 +36,7 @@ class EntryApplier:
         self,
         log: RaftLog,
         machine: ReplicatedMachine,
-        crash_marker: Deaths,
+        crash_marker: CrashMarker,
         health: StateHealth,
         state_check: DivergenceCheck,
         halt: Callable[[HaltReason, int], None],
@@ -52,7 +52,7 @@ class EntryApplier:
         self._applied_repairs.clear()
         self._health.stuck = None
         if 0 < self._crash_marker.suspect <= index:
-            self._crash_marker.acquit()
+            self._crash_marker.clear_suspect()
 
     def apply(self, entry: Entry) -> Replies:
         """Process the next committed entry, even on a halted node. Return the replies to its requests."""
@@ -63,16 +63,16 @@ class EntryApplier:
 
     def execute(self, entry: Entry) -> Replies:
         """Apply the next entry to the state, or halt the node if the entry must not be applied."""
-        index, notes = entry.index, self._crash_marker.notes
+        index, notes = entry.index, self._crash_marker.record
         notes.applying = index
         try:
             usual = index != notes.suspect and index < self._log.repairs.first
             outcome = self._machine.apply(entry) if usual else self._apply_suspect_or_repaired(entry)
         except Exception:  # the process survived, so this does not count as a crash
-            self._crash_marker.note_refused()
+            self._crash_marker.record_handled_error()
             raise
         if isinstance(outcome, HaltReason):
-            self._crash_marker.note_refused()
+            self._crash_marker.record_handled_error()
             self._halt(outcome, index)
             return []
         notes.applied = index
@@ -87,7 +87,7 @@ class EntryApplier:
         if entry.kind is not EntryKind.COMMAND or not entry.data or not (repairs or is_suspect):
             return self._machine.apply(entry)
         if is_suspect:
-            self._crash_marker.repaired(len(repairs))
+            self._crash_marker.record_repairs(len(repairs))
             if self._crash_marker.count >= MAX_CRASHES:
                 self._health.stuck = self._describe_stuck(entry)
                 return HaltReason.STUCK
@@ -99,7 +99,7 @@ class EntryApplier:
         self._crash_marker.end_calls()
         self._applied_repairs.update(repairs)
         if is_suspect:
-            self._crash_marker.acquit()
+            self._crash_marker.clear_suspect()
         return replies
 
     def repairs_of(self, index: int) -> list[Repair]:
@@ -114,7 +114,7 @@ class EntryApplier:
     def _describe_stuck(self, entry: Entry) -> Stuck:
         position = self._crash_marker.position
         command = "an unidentified command" if position is None else format_call(call_at(entry, position))
-        return Stuck(entry.index, position, command, self._crash_marker.count, self._crash_marker.reached)
+        return Stuck(entry.index, position, command, self._crash_marker.count, self._crash_marker.highest_applied)
 
     # --- resuming -----------------------------------------------------------------------------------------------------
 
@@ -125,7 +125,7 @@ class EntryApplier:
         index, commit = self._health.stuck.index, self._log.commit
         if self._log.repairs.safe_commit_index(commit, commit) < index:  # a repair is not committed yet
             return False
-        if self._crash_marker.count < MAX_CRASHES or self._crash_marker.is_news(len(self.repairs_of(index))):
+        if self._crash_marker.count < MAX_CRASHES or self._crash_marker.has_new_repair(len(self.repairs_of(index))):
             self._health.stuck = None
         return self._health.stuck is None
 
@@ -136,7 +136,7 @@ class EntryApplier:
         """Allow an operator's retry of the entry at ``index``. Return whether this node was stuck there."""
         if self._health.stuck is None or self._health.stuck.index != index:
             return False
-        self._crash_marker.forgive()
+        self._crash_marker.reset_count()
         return True
 
     @property

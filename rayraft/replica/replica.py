@@ -54,8 +54,8 @@ from rayraft.replica.tracing import Tracing
 from rayraft.replica.transfer import SnapshotSender
 from rayraft.replica.watchdog import Watchdog
 from rayraft.replica.watching import WatchHandler
-from rayraft.storage.deaths import Deaths
-from rayraft.storage.identity import founded_at
+from rayraft.storage.crash_marker import CrashMarker
+from rayraft.storage.identity import created_at
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 
@@ -97,7 +97,7 @@ class Replica:
         clock: Callable[[], float],
         digester: Digester | None = None,
         on_divergence: Callable[[Evidence], None] | None = None,
-        deaths: Deaths | None = None,
+        deaths: CrashMarker | None = None,
         cluster_id: str = "",
         fork_queries: bool = False,
     ) -> None:
@@ -129,7 +129,7 @@ class Replica:
         self.divergence_check = check = DivergenceCheck(
             config, raft, machine, store, snapshots, digester, health, pause, counters, send, self.halt, on_divergence
         )
-        self.applier = applying = EntryApplier(raft.log, machine, deaths or Deaths(), health, check, self.halt)
+        self.applier = applying = EntryApplier(raft.log, machine, deaths or CrashMarker(), health, check, self.halt)
         self.compaction = Compaction(
             config,
             raft,
@@ -149,7 +149,7 @@ class Replica:
         self._recovery = Recovery(raft, health, applying, self.compaction, send)
         self._administration = AdminRequestHandler(raft, applying, health)
 
-        self.log_time = raft.log_time = LogTime(raft, machine, health, clock, wall_clock, founded_at(cluster_id))
+        self.log_time = raft.log_time = LogTime(raft, machine, health, clock, wall_clock, created_at(cluster_id))
         self.liveness = Liveness(config.silence)
         self._due_timers = DueTimers(raft, machine, turn_clock, self.log_time, self.liveness)
         self.query_runner = QueryRunner(raft, machine, turn_clock, health, pause, forks=fork_queries)

@@ -183,7 +183,7 @@ class ForkSnapshotter(InlineSnapshotter):
 
     def _kill_if_hung(self, child: SaveProcess) -> None:
         """Kill a hung child. A large state takes a long time, so only a lack of progress counts as a hang."""
-        saved = self._store.half_saved(child.meta, child.process.pid)
+        saved = self._store.bytes_saved_so_far(child.meta, child.process.pid)
         if saved != child.bytes_written:
             child.bytes_written, child.deadline = saved, time.monotonic() + self._timeout
         elif time.monotonic() > child.deadline:

@@ -22,14 +22,14 @@ import msgspec
 
 from rayraft.errors import DamagedBackup, DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
-from rayraft.storage.files import private, sync_directory
+from rayraft.storage.files import private_opener, sync_directory
 from rayraft.storage.snapshot_format import verify_snapshot
 from rayraft.storage.space import disk_errors
 
 _MAGIC = b"rayraft backup\x01\n"  # the second-to-last byte is the format version
-_WRITING = "writing the backup"
+_WRITE_OPERATION = "writing the backup"
 _PREFIX = struct.Struct(f">{len(_MAGIC)}sII")  # magic, header length, CRC-32 of the header
-_MAX_HEADER = 256 << 20  # a longer header is damaged; it holds the class and its constructor arguments
+_MAX_HEADER_BYTES = 256 << 20  # a longer header is damaged; it holds the class and its constructor arguments
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,8 +58,8 @@ class BackupWriter:
         self._path = path
         # Use a random name: in a container, an earlier backup that was killed may have had the same PID.
         self._temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
-        with disk_errors(path, _WRITING):
-            self._file = open(self._temporary, "xb", opener=private)  # noqa: SIM115
+        with disk_errors(path, _WRITE_OPERATION):
+            self._file = open(self._temporary, "xb", opener=private_opener)  # noqa: SIM115
 
     def __enter__(self) -> BackupWriter:
         return self
@@ -74,12 +74,12 @@ class BackupWriter:
 
     def write(self, data: bytes) -> None:
         """Write the next chunk of the snapshot."""
-        with disk_errors(self._path, _WRITING):
+        with disk_errors(self._path, _WRITE_OPERATION):
             self._file.write(data)
 
     def commit(self) -> BackupHeader:
         """Verify the written file and durably rename it to its final name. Raises DamagedBackup."""
-        with disk_errors(self._path, _WRITING):
+        with disk_errors(self._path, _WRITE_OPERATION):
             self._file.flush()
             os.fsync(self._file.fileno())
             header = verify_backup(self._temporary)
@@ -96,12 +96,12 @@ def verify_backup(path: Path) -> BackupHeader:
         try:
             start = file.tell()
             verify_snapshot(file, header.meta, f"in {path}")
-            found = file.tell() - start
+            size = file.tell() - start
         except DamagedSnapshot as error:
             raise DamagedBackup(f"{error}. This backup cannot be used: take another one") from error
-        if found != header.snapshot_bytes:
+        if size != header.snapshot_bytes:
             raise DamagedBackup(
-                f"{path} is damaged: its snapshot has {found} bytes, but its header specifies "
+                f"{path} is damaged: its snapshot has {size} bytes, but its header specifies "
                 f"{header.snapshot_bytes}. Take another backup"
             )
         return header
@@ -125,7 +125,7 @@ def _read_header(file: BinaryIO, path: Path) -> BackupHeader:
     if len(prefix) < _PREFIX.size:
         raise DamagedBackup(f"{path} is truncated: it has fewer than {_PREFIX.size} bytes. Take another backup")
     _, length, crc = _PREFIX.unpack(prefix)
-    data = file.read(length) if length <= _MAX_HEADER else b""
+    data = file.read(length) if length <= _MAX_HEADER_BYTES else b""
     if len(data) != length or zlib.crc32(data) != crc:
         raise DamagedBackup(f"{path} has a damaged or truncated header. Take another backup")
     try:

@@ -17,9 +17,9 @@ import os
 import secrets
 from pathlib import Path
 
-TEMPORARY = ".tmp"  # suffix of a file that is being written, or whose writer crashed
-PRIVATE_DIRECTORY = 0o700
-PRIVATE_FILE = 0o600
+TEMPORARY_SUFFIX = ".tmp"  # suffix of a file that is being written, or whose writer crashed
+PRIVATE_DIRECTORY_MODE = 0o700
+PRIVATE_FILE_MODE = 0o600
 
 
 def sync_directory(directory: Path) -> None:
@@ -39,13 +39,13 @@ def make_directory(directory: Path) -> None:
     if directory.is_dir():
         return
     make_directory(directory.parent)
-    directory.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+    directory.mkdir(PRIVATE_DIRECTORY_MODE, exist_ok=True)
     sync_directory(directory.parent)
 
 
-def private(path: str, flags: int) -> int:
+def private_opener(path: str, flags: int) -> int:
     """An ``opener`` for `open` that creates files accessible only to their owner."""
-    return os.open(path, flags, PRIVATE_FILE)
+    return os.open(path, flags, PRIVATE_FILE_MODE)
 
 
 def write_file(path: Path, content: bytes) -> None:
@@ -53,9 +53,9 @@ def write_file(path: Path, content: bytes) -> None:
 
     Several processes may write concurrently; one of them wins.
     """
-    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY}")
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY_SUFFIX}")
     try:
-        with open(temporary, "wb", opener=private) as file:
+        with open(temporary, "wb", opener=private_opener) as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
@@ -66,7 +66,7 @@ def write_file(path: Path, content: bytes) -> None:
     sync_directory(path.parent)
 
 
-def forget_temporary(directory: Path) -> None:
+def remove_temporary_files(directory: Path) -> None:
     """Remove partially written files from ``directory``, which must have no active writers. Raises OSError."""
-    for path in directory.glob("*" + TEMPORARY):
+    for path in directory.glob("*" + TEMPORARY_SUFFIX):
         path.unlink(missing_ok=True)

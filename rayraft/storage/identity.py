@@ -24,7 +24,7 @@ from rayraft.storage.space import disk_errors, disk_failed
 
 FORMAT = 1
 IDENTITY_FILE = "identity"
-_TIME, _RANDOM = 8, 6  # a ``cluster_id`` is this many hex digits of time, then this many random bytes
+_TIME_DIGITS, _RANDOM_BYTES = 8, 6  # a ``cluster_id`` is this many hex digits of time, then this many random bytes
 
 
 class FoundingClass(msgspec.Struct, frozen=True):
@@ -66,12 +66,12 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 def new_cluster_id() -> str:
     """Return a new ID for a group that is being bootstrapped, restored or recovered."""
-    return f"{int(time.time()):0{_TIME}x}{secrets.token_hex(_RANDOM)}"
+    return f"{int(time.time()):0{_TIME_DIGITS}x}{secrets.token_hex(_RANDOM_BYTES)}"
 
 
-def founded_at(cluster_id: str) -> int:
+def created_at(cluster_id: str) -> int:
     """Return the Unix time at which an ID was created, or 0 for the older format, which has no timestamp."""
-    return int(cluster_id[:_TIME], 16) if len(cluster_id) == _TIME + 2 * _RANDOM else 0
+    return int(cluster_id[:_TIME_DIGITS], 16) if len(cluster_id) == _TIME_DIGITS + 2 * _RANDOM_BYTES else 0
 
 
 def read_identity(directory: str | Path) -> Identity | None:
@@ -90,8 +90,8 @@ def read_identity(directory: str | Path) -> Identity | None:
         raise disk_failed(directory, error, "reading it") from error
     if content is not None:
         return _decode(content, path)
-    if strangers := sorted(name for name in names if not is_leftover(Path(directory, name))):
-        shown = ", ".join(strangers[:5])
+    if unexpected := sorted(name for name in names if not is_leftover(Path(directory, name))):
+        shown = ", ".join(unexpected[:5])
         raise WrongDirectory(f"{directory} holds other data ({shown}) but no identity file: use an empty directory")
     return None
 
@@ -111,9 +111,9 @@ def create_identity(
     Raises WrongDirectory if the directory already has an identity or holds other data, and DiskFailed if it cannot be
     written.
     """
-    if (found := read_identity(directory)) is not None:
+    if (existing := read_identity(directory)) is not None:
         raise WrongDirectory(
-            f"{directory} already belongs to node {found.node_id} of group {found.group!r}: use an empty directory"
+            f"{directory} already belongs to node {existing.node_id} of group {existing.group!r}: use an empty directory"
         )
     identity = Identity(
         group=group,
@@ -128,39 +128,39 @@ def create_identity(
     return identity
 
 
-def seal(directory: str | Path, founding: FoundingClass | None = None) -> Identity:
+def seal(directory: str | Path, initial_class: FoundingClass | None = None) -> Identity:
     """Durably seal the identity of ``directory`` and return it. This is idempotent.
 
     Once it is sealed, the log may contain commands for the initial class, ``initial_class``.
 
     Raises WrongDirectory if there is no identity, DamagedLog if it is damaged, and DiskFailed if it cannot be written.
     """
-    identity = _existing(directory)
+    identity = _require_identity(directory)
     if identity.awaiting:
         raise WrongDirectory(
             f"restoring a backup to {directory} was interrupted: empty the group's data directories and restore the "
             "backup again"
         )
-    return identity if identity.sealed else _update(directory, sealed=True, founding=founding)
+    return identity if identity.sealed else _update(directory, sealed=True, founding=initial_class)
 
 
-def note_founding(directory: str | Path, founding: FoundingClass) -> Identity:
+def record_initial_class(directory: str | Path, initial_class: FoundingClass) -> Identity:
     """Record the initial class of ``directory`` when it becomes known after sealing. Raises DiskFailed."""
-    return _update(directory, founding=founding)
+    return _update(directory, founding=initial_class)
 
 
-def note_planted(directory: str | Path) -> Identity:
+def record_seeded(directory: str | Path) -> Identity:
     """Durably record that ``directory`` was seeded from a backup, so that it can be sealed."""
     return _update(directory, awaiting=False)
 
 
 def retire(directory: str | Path) -> Identity:
     """Durably flag the node in ``directory`` as removed from its group, so that it does not start again."""
-    identity = _existing(directory)
+    identity = _require_identity(directory)
     return identity if identity.removed else _update(directory, removed=True)
 
 
-def _existing(directory: str | Path) -> Identity:
+def _require_identity(directory: str | Path) -> Identity:
     identity = read_identity(directory)
     if identity is None:
         raise WrongDirectory(f"{directory} is not a node's data directory: it has no identity file")
@@ -168,7 +168,7 @@ def _existing(directory: str | Path) -> Identity:
 
 
 def _update(directory: str | Path, **changes: Any) -> Identity:
-    identity = msgspec.structs.replace(_existing(directory), **changes)
+    identity = msgspec.structs.replace(_require_identity(directory), **changes)
     rewrite_identity(directory, identity)
     return identity
 
@@ -189,14 +189,14 @@ def check_identity(
     A ``cluster_id`` of None matches any cluster.
     """
     expected = {"group": group, "node_id": node_id} | ({"cluster_id": cluster_id} if cluster_id is not None else {})
-    wrong = [
-        f"{name} is {found!r}, expected {wanted!r}"
-        for name, wanted in expected.items()
-        if (found := getattr(identity, name)) != wanted
+    mismatches = [
+        f"{name} is {actual!r}, expected {value!r}"
+        for name, value in expected.items()
+        if (actual := getattr(identity, name)) != value
     ]
-    if wrong:
+    if mismatches:
         raise WrongDirectory(
-            f"{directory} belongs to another node: {'; '.join(wrong)}. Give each node its own directory"
+            f"{directory} belongs to another node: {'; '.join(mismatches)}. Give each node its own directory"
         )
 
 

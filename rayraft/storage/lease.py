@@ -19,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from rayraft.errors import DirectoryInUse, LostDisk, StorageError
-from rayraft.storage.files import private
+from rayraft.storage.files import private_opener
 from rayraft.storage.space import disk_errors
 
 HEARTBEAT_SECONDS = 2.0
@@ -27,9 +27,9 @@ WATCH_SECONDS = 5.0  # time without a heartbeat before a lease is revoked
 LEASE_SECONDS = 5.0  # measured from the start of a renewal
 CLOCK_DRIFT = 1.1  # a successor's clock may run this much faster than the holder's
 POLL_SECONDS = 0.25
-_FILE = re.compile(r"lease-(\d+)")
+_FILE_PATTERN = re.compile(r"lease-(\d+)")
 _PENDING, _RELEASED = b"pending", b"released"  # written in place of the counter
-_WIDTH = 16  # width of the first line, which is overwritten in place
+_HEARTBEAT_WIDTH = 16  # width of the first line, which is overwritten in place
 
 
 class LeaseOwner(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class LeaseOwner(msgspec.Struct, frozen=True):
     ray_address: str = ""
 
 
-class _Stored(LeaseOwner, frozen=True):
+class _StoredOwner(LeaseOwner, frozen=True):
     inode: int = 0  # the lease file's inode when it was created
 
 
@@ -60,7 +60,7 @@ def read_lease(directory: Path) -> LeaseState | None:
         with contextlib.suppress(FileNotFoundError), open(_path(directory, generation), "rb") as file:
             heartbeat, _, rest = file.read().partition(b"\n")
             try:
-                owner = msgspec.json.decode(rest, type=_Stored)
+                owner = msgspec.json.decode(rest, type=_StoredOwner)
             except msgspec.DecodeError:  # still being written, or lost in a power failure
                 return LeaseState(generation, _PENDING, LeaseOwner(), False)
             return LeaseState(generation, heartbeat.strip(), owner, owner.inode != os.fstat(file.fileno()).st_ino)
@@ -93,19 +93,19 @@ class DirectoryLease:
         self._clock, self._sleep = clock, sleep
         self._generation = self._heartbeats = 0
         self._signature = b""  # the content after the heartbeat in this holder's file
-        self._expires = float("-inf")
+        self._expires_at = float("-inf")
         self._released = threading.Event()
-        self._writing = threading.Lock()
+        self._write_lock = threading.Lock()
 
     def acquire(self) -> None:
         """Take the lease. Raises DirectoryInUse if its holder is alive, and DiskFailed."""
         with disk_errors(self._directory, "taking its lease"):
-            previous, may_be_valid = self.wait_until_silent()
+            previous, may_be_valid = self.wait_until_abandoned()
             self._create(previous.generation + 1 if previous is not None else 1)
             for generation in _generations(self._directory):
                 if generation > self._generation:
                     _path(self._directory, self._generation).unlink(missing_ok=True)
-                    raise self._in_use()
+                    raise self._in_use_error()
             for generation in _generations(self._directory):
                 if generation < self._generation:
                     _path(self._directory, generation).unlink(missing_ok=True)
@@ -113,12 +113,12 @@ class DirectoryLease:
             self._sleep(LEASE_SECONDS * CLOCK_DRIFT)
         self.renew()
 
-    def wait_until_silent(self) -> tuple[LeaseState | None, bool]:
+    def wait_until_abandoned(self) -> tuple[LeaseState | None, bool]:
         """Return the newest lease, and whether it may still be valid. Raises DirectoryInUse if its holder is alive."""
         previous = read_lease(self._directory)
         if previous is None or self._is_void(previous):
             return previous, False
-        self._watch(previous)
+        self._watch_heartbeat(previous)
         return previous, True
 
     def _is_void(self, lease: LeaseState) -> bool:
@@ -129,10 +129,10 @@ class DirectoryLease:
             return True
         return not self.shared and (lease.is_copy or lease.owner.boot != self._owner.boot)
 
-    def _watch(self, lease: LeaseState) -> None:
+    def _watch_heartbeat(self, lease: LeaseState) -> None:
         """Raise DirectoryInUse if the holder of ``lease`` is running or sends a heartbeat."""
         if self._has_ended(lease.owner.process) is False and not lease.is_copy:
-            raise self._in_use()
+            raise self._in_use_error()
         end = self._clock() + WATCH_SECONDS
         while self._clock() < end:
             self._sleep(POLL_SECONDS)
@@ -140,21 +140,21 @@ class DirectoryLease:
             if now == lease._replace(heartbeat=_RELEASED):
                 return
             if now != lease:
-                raise self._in_use()
+                raise self._in_use_error()
 
     def _create(self, generation: int) -> None:
         try:
-            with open(_path(self._directory, generation), "xb", opener=private) as file:
-                stored = _Stored(**msgspec.structs.asdict(self._owner), inode=os.fstat(file.fileno()).st_ino)
+            with open(_path(self._directory, generation), "xb", opener=private_opener) as file:
+                stored = _StoredOwner(**msgspec.structs.asdict(self._owner), inode=os.fstat(file.fileno()).st_ino)
                 self._signature = b"\n%s\n" % msgspec.json.encode(stored)
-                file.write(_PENDING.ljust(_WIDTH) + self._signature)
+                file.write(_PENDING.ljust(_HEARTBEAT_WIDTH) + self._signature)
         except FileExistsError:
-            raise self._in_use() from None
+            raise self._in_use_error() from None
         self._generation = generation
 
     def renew(self) -> None:
         """Extend the lease. Raises DirectoryInUse if it was revoked, LostDisk if it is gone, and DiskFailed."""
-        with self._writing, disk_errors(self._directory, "renewing its lease"):
+        with self._write_lock, disk_errors(self._directory, "renewing its lease"):
             if self._released.is_set():
                 return
             begun = self._clock()
@@ -162,12 +162,12 @@ class DirectoryLease:
             try:
                 self._write(b"%d" % self._heartbeats)
             except FileNotFoundError:
-                raise self._lost() from None
-            self._expires = begun + LEASE_SECONDS
+                raise self._lost_error() from None
+            self._expires_at = begun + LEASE_SECONDS
 
     def ensure_valid(self) -> None:
         """Return only if no other process can have taken the directory over. Raises as `renew`."""
-        while self._clock() >= self._expires and not self._released.is_set():
+        while self._clock() >= self._expires_at and not self._released.is_set():
             self.renew()
 
     def keep_alive(self, on_lost: Callable[[StorageError], None]) -> None:
@@ -187,37 +187,37 @@ class DirectoryLease:
 
     def release(self) -> None:
         """Let a successor start immediately. The caller must have closed the log."""
-        with self._writing, contextlib.suppress(OSError):
+        with self._write_lock, contextlib.suppress(OSError):
             if not self._released.is_set():
                 self._released.set()
                 self._write(_RELEASED)
 
     def check(self) -> None:
         """Raise AssertionError unless the invariants hold."""
-        if self._clock() < self._expires and not self._released.is_set():
+        if self._clock() < self._expires_at and not self._released.is_set():
             newest = read_lease(self._directory)
             assert newest is not None, "3: only a successor deletes a lease"
             assert newest.generation == self._generation or newest.heartbeat == _PENDING, "1: one valid lease"
-        assert self._expires <= self._clock() + LEASE_SECONDS, "2: a lease expires"
+        assert self._expires_at <= self._clock() + LEASE_SECONDS, "2: a lease expires"
 
     def _write(self, heartbeat: bytes) -> None:
         # Opened each time: NFS revalidates a file on open and flushes it on close.
         with open(_path(self._directory, self._generation), "r+b", buffering=0) as file:
-            if file.read()[_WIDTH:] != self._signature:  # the directory was emptied, and has a new holder
+            if file.read()[_HEARTBEAT_WIDTH:] != self._signature:  # the directory was emptied, and has a new holder
                 raise FileNotFoundError(file.name)
             file.seek(0)
-            file.write(heartbeat.ljust(_WIDTH))
+            file.write(heartbeat.ljust(_HEARTBEAT_WIDTH))
 
-    def _lost(self) -> StorageError:
+    def _lost_error(self) -> StorageError:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             if max(_generations(self._directory), default=0) > self._generation:
-                return self._in_use()
+                return self._in_use_error()
         return LostDisk(
             f"the data directory {self._directory} was deleted or replaced while its node was running (its lease is "
             "gone). The node is stopping, because any write it acknowledged now would be lost. Replace the node"
         )
 
-    def _in_use(self) -> DirectoryInUse:
+    def _in_use_error(self) -> DirectoryInUse:
         lease = read_lease(self._directory)
         owner = lease.owner if lease is not None else LeaseOwner()
         host = f" on host {owner.host}" if owner.host else ""
@@ -229,7 +229,7 @@ class DirectoryLease:
 
 
 def _generations(directory: Path) -> list[int]:
-    return [int(match[1]) for name in os.listdir(directory) if (match := _FILE.fullmatch(name))]
+    return [int(match[1]) for name in os.listdir(directory) if (match := _FILE_PATTERN.fullmatch(name))]
 
 
 def _path(directory: Path, generation: int) -> Path:

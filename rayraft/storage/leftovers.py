@@ -9,7 +9,7 @@ import os
 import re
 from pathlib import Path
 
-from rayraft.storage.journal import EVENTS_FILE, read_events
+from rayraft.storage.event_log import EVENTS_FILE, read_events
 
 _FILES = "applying|class|events|founding-class|last-process|places"
 _LEFTOVER = re.compile(rf"{_FILES}|lease-\d+|(identity|{_FILES})\..*tmp")

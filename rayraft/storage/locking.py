@@ -16,8 +16,8 @@ from pathlib import Path
 from rayraft.errors import DirectoryInUse
 
 _UNSUPPORTED = {errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
-_held: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
-_no_fork = threading.RLock()  # a child must not inherit a descriptor that `_held` does not list
+_open_locks: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
+_fork_lock = threading.RLock()  # a child must not inherit a descriptor that `_held` does not list
 
 
 class DirectoryLock:
@@ -31,9 +31,9 @@ class DirectoryLock:
 
     def __init__(self, directory: Path) -> None:
         """Raises DirectoryInUse, OSError."""
-        with _no_fork:
+        with _fork_lock:
             self._fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-            _held.add(self)
+            _open_locks.add(self)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -51,7 +51,7 @@ class DirectoryLock:
             self._close()
 
     def _close(self) -> None:
-        with _no_fork:
+        with _fork_lock:
             fd, self._fd = self._fd, -1
             if fd >= 0:
                 os.close(fd)
@@ -69,9 +69,9 @@ def directory_in_use(directory: Path, detail: str = "") -> DirectoryInUse:
 
 def _close_in_child() -> None:
     """Drop the inherited descriptors without unlocking, which would unlock them for the parent too."""
-    _no_fork.release()
-    for lock in list(_held):
+    _fork_lock.release()
+    for lock in list(_open_locks):
         lock._close()
 
 
-os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_in_child)
+os.register_at_fork(before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_close_in_child)

@@ -11,7 +11,7 @@ from rayraft.storage.rules import check_bounds, check_compact, check_install
 from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
 
 Undo: TypeAlias = tuple[int, list[Entry], HardState]
-_Name: TypeAlias = tuple[int, int]
+_SnapshotKey: TypeAlias = tuple[int, int]
 
 
 class MemoryLogStore:
@@ -59,13 +59,13 @@ class MemoryLogStore:
         start, stop = low - self._first, high - self._first
         if start < 0 or stop > len(self._entries):
             raise KeyError(low if start < 0 else high - 1)
-        found = self._entries[start:stop]
+        entries = self._entries[start:stop]
         total = 0
-        for count, entry in enumerate(found):
+        for count, entry in enumerate(entries):
             total += entry.size
             if total > max_bytes and count:
-                return found[:count]
-        return found
+                return entries[:count]
+        return entries
 
     def configuration_indexes(self) -> list[int]:
         return self._indexes_of(EntryKind.CONFIGURATION)
@@ -73,9 +73,9 @@ class MemoryLogStore:
     def repair_indexes(self) -> list[int]:
         return self._indexes_of(EntryKind.REPAIR)
 
-    def _indexes_of(self, wanted: EntryKind) -> list[int]:
+    def _indexes_of(self, kind: EntryKind) -> list[int]:
         covered = self._snapshot.index
-        return [e.index for e in self._entries if e.kind is wanted and e.index > covered]
+        return [e.index for e in self._entries if e.kind is kind and e.index > covered]
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """See `LogStore`. Raises ValueError when the entries do not continue the log."""
@@ -154,56 +154,56 @@ class MemorySnapshotStore:
     """Snapshots stored in a dict. They use the file format, so damage is detected the same way."""
 
     def __init__(self) -> None:
-        self._saved: dict[_Name, bytes] = {}
-        self._parts: dict[_Name, bytearray] = {}
+        self._saved: dict[_SnapshotKey, bytes] = {}
+        self._partial: dict[_SnapshotKey, bytearray] = {}
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
         file = io.BytesIO()
         write_snapshot(file, meta, write)
-        self._saved[_name(meta)] = raw = file.getvalue()
+        self._saved[_snapshot_key(meta)] = raw = file.getvalue()
         return len(raw)
 
     def size(self, meta: SnapshotMeta) -> int:
-        return len(self._saved[_name(meta)])
+        return len(self._saved[_snapshot_key(meta)])
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
-        return self._saved[_name(meta)][offset : offset + length]
+        return self._saved[_snapshot_key(meta)][offset : offset + length]
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
-        file = io.BytesIO(self._saved[_name(meta)])
-        verify_snapshot(file, meta, f"in memory, {_name(meta)}")
+        file = io.BytesIO(self._saved[_snapshot_key(meta)])
+        verify_snapshot(file, meta, f"in memory, {_snapshot_key(meta)}")
         file.seek(HEADER_BYTES)
         return file
 
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
-        name = _name(meta)
+        name = _snapshot_key(meta)
         if name in self._saved:
             return len(self._saved[name])
-        if name not in self._parts:
+        if name not in self._partial:
             if offset:
                 return 0
-            self._parts = {name: bytearray()}
-        part = self._parts[name]
+            self._partial = {name: bytearray()}
+        part = self._partial[name]
         if offset == len(part):
             part += data
         return len(part)
 
     def finish(self, meta: SnapshotMeta) -> None:
-        name = _name(meta)
+        name = _snapshot_key(meta)
         if name in self._saved:
             return
-        raw = bytes(self._parts.pop(name))
+        raw = bytes(self._partial.pop(name))
         verify_snapshot(io.BytesIO(raw), meta, f"in memory, {name}")
         self._saved[name] = raw
 
     def discard_except(self, keep: SnapshotMeta) -> None:
-        self._saved = {name: raw for name, raw in self._saved.items() if name == _name(keep)}
-        self._parts = {name: part for name, part in self._parts.items() if name > _name(keep)}
+        self._saved = {name: raw for name, raw in self._saved.items() if name == _snapshot_key(keep)}
+        self._partial = {name: part for name, part in self._partial.items() if name > _snapshot_key(keep)}
 
     def crash(self) -> None:
         """Simulate a power loss, which drops partially received snapshots."""
-        self._parts.clear()
+        self._partial.clear()
 
 
-def _name(meta: SnapshotMeta) -> _Name:
+def _snapshot_key(meta: SnapshotMeta) -> _SnapshotKey:
     return meta.index, meta.term

@@ -58,7 +58,7 @@ class StoredState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return HardState(self.term, self.vote, self.commit)
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EntryHeader(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The leading fields of an `Entry`, which can be decoded without copying its data."""
 
     index: int
@@ -73,7 +73,7 @@ class BadRecord(Exception):
 decode_anchor = msgspec.msgpack.Decoder(Anchor).decode
 decode_stored_state = msgspec.msgpack.Decoder(StoredState).decode
 decode_entry = msgspec.msgpack.Decoder(Entry).decode
-decode_head = msgspec.msgpack.Decoder(Head).decode
+decode_entry_header = msgspec.msgpack.Decoder(EntryHeader).decode
 
 
 def log_number(owner: str) -> int:

@@ -49,7 +49,7 @@ class RecoveryPlan:
     survivors: Sequence[Survivor]
     unreadable: Mapping[Path, str]
     best: Survivor
-    lost: Sequence[NodeId]  # voters without a readable disk
+    lost_voters: Sequence[NodeId]  # voters without a readable disk
 
     @property
     def configuration(self) -> Configuration:
@@ -63,14 +63,14 @@ class RecoveryPlan:
         return Configuration(voters=voters, witnesses=witnesses, highest_id=highest)
 
     @property
-    def left_out(self) -> Sequence[Survivor]:
+    def excluded(self) -> Sequence[Survivor]:
         """The survivors that have a readable disk but are not voters in this plan."""
         return [survivor for survivor in self.survivors if survivor.node not in self.configuration.voters]
 
     def explain(self) -> str:
         """Describe what is kept and what may be lost, so that an operator can decide."""
-        best, used = self.best, ", ".join(str(s.directory) for s in self.survivors if s not in self.left_out)
-        left_out = [survivor.node for survivor in self.left_out]
+        best, used = self.best, ", ".join(str(s.directory) for s in self.survivors if s not in self.excluded)
+        left_out = [survivor.node for survivor in self.excluded]
         not_used = (
             f"NOT USED: nodes {left_out}. That log does not list them as members, or there would be more witnesses "
             "than nodes with data.\n"
@@ -80,7 +80,7 @@ class RecoveryPlan:
             f"(term {best.last_term}); its first {best.hard_state.commit} entries are known to be committed.\n"
             "KEPT: every entry of that log, including those that were never acknowledged.\n"
             f"MAY BE LOST: acknowledged commands after index {best.last_index}, which only the lost nodes "
-            f"{list(self.lost)} had. There is no way to tell how many there were.\n"
+            f"{list(self.lost_voters)} had. There is no way to tell how many there were.\n"
             f"{not_used if left_out else ''}"
             f"The voters will be {list(self.configuration.voters)}. The lost nodes can never rejoin: even if their "
             "disks are found, their directories will be rejected.\n"
@@ -106,7 +106,7 @@ def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
             "to recover from. Specify the other disks, or restore a backup with `rayraft restore`"
         )
     _common_cluster(survivors)
-    _refuse_twins(survivors)
+    _reject_duplicates(survivors)
     best = max(data, key=lambda survivor: (survivor.last_term, survivor.last_index, -survivor.node))
     return RecoveryPlan(survivors, unreadable, best, _lost_voters(best.configuration, survivors))
 
@@ -117,8 +117,8 @@ def _read_all(directories: Iterable[Path]) -> tuple[list[Survivor], dict[Path, s
     unreadable: dict[Path, str] = {}
     for directory in dict.fromkeys(path.resolve() for path in directories):  # a disk listed twice is still one vote
         try:
-            with ExitStack() as held:
-                survivor, _ = _open(directory, held)
+            with ExitStack() as stack:
+                survivor, _ = _open_survivor(directory, stack)
             survivors.append(survivor)
         except DirectoryInUse:
             raise
@@ -129,10 +129,10 @@ def _read_all(directories: Iterable[Path]) -> tuple[list[Survivor], dict[Path, s
 
 def _lost_voters(configuration: Configuration, survivors: Sequence[Survivor]) -> Sequence[NodeId]:
     """Return the voters without a disk. Raise BadConfiguration if the others still form a quorum."""
-    here = {survivor.node for survivor in survivors}
+    surviving = {survivor.node for survivor in survivors}
     voters = configuration.all_voters()
-    lost = sorted(voters - here)
-    if vote_result(configuration, {voter: voter in here for voter in voters}) is VoteResult.WON:
+    lost = sorted(voters - surviving)
+    if vote_result(configuration, {voter: voter in surviving for voter in voters}) is VoteResult.WON:
         raise BadConfiguration(
             f"{len(voters) - len(lost)} of {len(voters)} voters have their disks, so no recovery is needed. Start "
             f"the group as usual, then use replace_node to replace the nodes that lost their disks ({lost})"
@@ -146,10 +146,10 @@ def recover(plan: RecoveryPlan) -> None:
     Raises DirectoryInUse if a node is running, and BadConfiguration if one has run since the plan was made; nothing is
     changed in either case. Also raises StorageError and DiskFailed.
     """
-    with ExitStack() as held:
-        stores = _hold(plan, held)
+    with ExitStack() as stack:
+        stores = _lock_and_verify(plan, stack)
         old, new = _common_cluster(plan.survivors), new_cluster_id()  # the lost nodes' disks keep the old ID
-        left_out = plan.left_out
+        left_out = plan.excluded
         # Retire these first: a retried recovery recognizes the other nodes by their new identities, which omit these.
         for directory in [*plan.unreadable, *(survivor.directory for survivor in left_out)]:
             with suppress(StorageError):  # without a usable identity the node cannot start anyway
@@ -195,7 +195,7 @@ def _common_cluster(survivors: Sequence[Survivor]) -> str:
     )
 
 
-def _refuse_twins(survivors: Sequence[Survivor]) -> None:
+def _reject_duplicates(survivors: Sequence[Survivor]) -> None:
     """Raise BadConfiguration if two directories belong to the same node.
 
     A copy of a disk is not a second voter, and there is no reliable way to tell which of the two the group used last.
@@ -203,10 +203,11 @@ def _refuse_twins(survivors: Sequence[Survivor]) -> None:
     by_node: dict[NodeId, list[Survivor]] = {}
     for survivor in survivors:
         by_node.setdefault(survivor.node, []).append(survivor)
-    for node, twins in by_node.items():
-        if len(twins) > 1:
+    for node, duplicates in by_node.items():
+        if len(duplicates) > 1:
             listed = "; ".join(
-                f"{twin.directory} ends at index {twin.last_index} (term {twin.last_term})" for twin in twins
+                f"{duplicate.directory} ends at index {duplicate.last_index} (term {duplicate.last_term})"
+                for duplicate in duplicates
             )
             raise BadConfiguration(
                 f"several directories belong to node {node}: {listed}. Specify only the one that the group used "
@@ -214,20 +215,20 @@ def _refuse_twins(survivors: Sequence[Survivor]) -> None:
             )
 
 
-def _hold(plan: RecoveryPlan, held: ExitStack) -> dict[NodeId, RocksLogStore]:
+def _lock_and_verify(plan: RecoveryPlan, stack: ExitStack) -> dict[NodeId, RocksLogStore]:
     """Lock every disk so that no node can start on it, and verify that it is unchanged since planning."""
     stores: dict[NodeId, RocksLogStore] = {}
     for survivor in plan.survivors:
-        found, stores[survivor.node] = _open(survivor.directory, held)
-        if found != survivor:
-            raise _changed(survivor.directory)
+        current, stores[survivor.node] = _open_survivor(survivor.directory, stack)
+        if current != survivor:
+            raise _changed_error(survivor.directory)
     readable, _ = _read_all(plan.unreadable)
     if readable:
-        raise _changed(readable[0].directory)
+        raise _changed_error(readable[0].directory)
     return stores
 
 
-def _open(directory: Path, held: ExitStack) -> tuple[Survivor, RocksLogStore]:
+def _open_survivor(directory: Path, stack: ExitStack) -> tuple[Survivor, RocksLogStore]:
     """Open the log of a sealed node and keep it locked until ``stack`` exits. Raises StorageError."""
     identity = read_identity(directory)
     if identity is None or not identity.sealed:
@@ -242,10 +243,10 @@ def _open(directory: Path, held: ExitStack) -> tuple[Survivor, RocksLogStore]:
             "recovery: replace its lost nodes with replace_node. Otherwise stop it with `rayraft shutdown` on every "
             "Ray cluster where it runs, and try again"
         ) from error
-    held.callback(store.close)
+    stack.callback(store.close)
     last, members = store.last_index(), RaftLog(store).configurations.newest
     return Survivor(identity.node_id, directory, identity, store.hard_state(), last, store.term(last), members), store
 
 
-def _changed(directory: Path) -> BadConfiguration:
+def _changed_error(directory: Path) -> BadConfiguration:
     return BadConfiguration(f"{directory} has changed since the plan was made, so nothing was done. Try again")

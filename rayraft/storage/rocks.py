@@ -14,13 +14,12 @@ from rayraft.errors import DamagedLog, DiskFailed, LostDisk, StorageError, Wrong
 from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage import records
 from rayraft.storage.files import make_directory
-from rayraft.storage.guard import Guard, SyncPoint
 from rayraft.storage.locking import DirectoryLock
 from rayraft.storage.records import ANCHOR, HARD_STATE, Anchor, BadRecord, StoredState, entry_key, pack, unpack
 from rayraft.storage.rocks_open import (
-    LOOKED_UP,
-    Scan,
-    Untrusted,
+    INDEXED_KINDS,
+    DamagedEntry,
+    ScanResult,
     damaged_log,
     extend_wal,
     is_damage,
@@ -28,11 +27,12 @@ from rayraft.storage.rocks_open import (
     scan,
 )
 from rayraft.storage.rules import check_bounds, check_compact, check_install
-from rayraft.storage.space import disk_errors, disk_failed, is_there
+from rayraft.storage.space import disk_errors, disk_failed, path_exists
+from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
 
 T = TypeVar("T")
 _CLOSED = "the store is closed"
-EXTEND_EVERY = 128  # writes between checks for a new write-ahead log (`extend_wal`)
+WAL_CHECK_INTERVAL = 128  # writes between checks for a new write-ahead log (`extend_wal`)
 
 
 class RocksLogStore:
@@ -83,26 +83,28 @@ class RocksLogStore:
         self._anchor = Anchor(records.FORMAT, owner, SnapshotMeta(configuration=initial), 1, 0)
         self._last = 0
         self._hard_state = HardState()
-        self._looked_up: list[tuple[int, int]] = []  # (index, kind) of entries of `INDEXED_KINDS`, including old ones
-        self._mark = self._synced = SyncPoint(0, 1, 0)
+        self._indexed_entries: list[
+            tuple[int, int]
+        ] = []  # (index, kind) of entries of `INDEXED_KINDS`, including old ones
+        self._written = self._synced = SyncPoint(0, 1, 0)
         self._sequence = 0  # RocksDB's latest sequence number; may exceed ``_written`` after a power loss
         self._writes = 0
-        guard_path, database = self._path / "acknowledged", self._path / "rocksdb"
+        watermark_path, database = self._path / "acknowledged", self._path / "rocksdb"
         with ExitStack() as undo:
-            with disk_errors(guard_path):
+            with disk_errors(watermark_path):
                 self._lock = self._lock_directory(create)  # lock before reading: another store may be writing
                 undo.callback(self._lock.release)
-                self._guard = self._open_guard(guard_path, database, create)
-                undo.callback(self._guard.close)
+                self._watermark = self._open_watermark(watermark_path, database, create)
+                undo.callback(self._watermark.close)
             with disk_errors(self._path):
-                promised = self._guard.read()
-                fresh = create and promised is not None and promised.number == 0
+                watermark = self._watermark.read()
+                fresh = create and watermark is not None and watermark.number == 0
                 if fresh:
                     make_directory(database)
-                self._db: Rdict = open_database(database, owner, promised, create=fresh)
+                self._db: Rdict = open_database(database, owner, watermark, create=fresh)
             undo.pop_all()
         try:
-            self._load(promised, fresh)
+            self._load(watermark, fresh)
         except BaseException:
             self._failure = "the log was rejected"
             self.close()
@@ -128,9 +130,9 @@ class RocksLogStore:
             return self._anchor.base_term
         if not self._anchor.first <= index <= self._last:
             raise KeyError(index)
-        head = self._get(entry_key(index), records.decode_head, index)
+        head = self._get(entry_key(index), records.decode_entry_header, index)
         if head is None:
-            raise self._damaged(index, f"entry {index} is missing")
+            raise self._damage_error(index, f"entry {index} is missing")
         return head.term
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
@@ -139,7 +141,7 @@ class RocksLogStore:
             return []
         if low < self._anchor.first or high - 1 > self._last:
             raise KeyError(low if low < self._anchor.first else high - 1)
-        found: list[Entry] = []
+        entries: list[Entry] = []
         index, total = low, 0
         cursor = None
         try:
@@ -152,16 +154,16 @@ class RocksLogStore:
                     raise BadRecord(f"entry {index} is missing")
                 entry = records.decode_entry(unpack(key, cursor.value()))
                 total += entry.size
-                if total > max_bytes and found:
+                if total > max_bytes and entries:
                     break
-                found.append(entry)
+                entries.append(entry)
                 index += 1
                 cursor.next()
         except Exception as error:
-            raise self._unreadable(index, error) from error
+            raise self._read_error(index, error) from error
         finally:
             del cursor  # a traceback would keep the cursor alive, and with it the directory lock
-        return found
+        return entries
 
     def configuration_indexes(self) -> list[int]:
         return self._indexes_of(EntryKind.CONFIGURATION)
@@ -169,11 +171,11 @@ class RocksLogStore:
     def repair_indexes(self) -> list[int]:
         return self._indexes_of(EntryKind.REPAIR)
 
-    def _indexes_of(self, wanted: EntryKind) -> list[int]:
-        return [index for index, kind in self._above_snapshot(self._looked_up) if kind == wanted]
+    def _indexes_of(self, entry_kind: EntryKind) -> list[int]:
+        return [index for index, kind in self._above_snapshot(self._indexed_entries) if kind == entry_kind]
 
-    def _above_snapshot(self, found: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        return [item for item in found if item[0] > self._anchor.snapshot.index]
+    def _above_snapshot(self, indexed: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        return [item for item in indexed if item[0] > self._anchor.snapshot.index]
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -186,11 +188,11 @@ class RocksLogStore:
             return
         batch = WriteBatch(raw_mode=True)
         last = low - 1
-        looked_up = self._looked_up and [item for item in self._looked_up if item[0] < low]
+        indexed = self._indexed_entries and [item for item in self._indexed_entries if item[0] < low]
         for entry in entries:
             last += 1
-            if entry.kind in LOOKED_UP:
-                looked_up.append((last, entry.kind))
+            if entry.kind in INDEXED_KINDS:
+                indexed.append((last, entry.kind))
             if entry.index != last:
                 raise ValueError(f"expected entry {last}, got {entry.index}")
             key = entry_key(last)
@@ -201,12 +203,12 @@ class RocksLogStore:
         if state.commit > last or (entries and entries[-1].term > state.term):
             raise ValueError(f"{state} does not allow a log that ends at {entries[-1:] or last}")
         self._put(batch, state, low, last)
-        self._last, self._looked_up = last, looked_up
+        self._last, self._indexed_entries = last, indexed
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
         if self._failure is not None:
-            self._refuse()
-        mark = self._mark
+            self._raise_failure()
+        written = self._written
         try:
             if self._fsync:
                 self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
@@ -217,10 +219,10 @@ class RocksLogStore:
         if then is not None:  # callers wait only for the log sync, not for the watermark
             then()
         try:
-            self._guard.store(mark)
+            self._watermark.store(written)
         except OSError as error:
             raise self._fail("sync", error) from error
-        self._synced = mark
+        self._synced = written
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
         """See `LogStore`. Raises DiskFailed, or ValueError if this would leave a gap or move backward."""
@@ -243,7 +245,7 @@ class RocksLogStore:
         batch.put(ANCHOR, pack(ANCHOR, anchor))
         self._put(batch, state, min(last, self._last) + 1, last)
         self._anchor, self._last = anchor, last
-        self._looked_up = [item for item in self._above_snapshot(self._looked_up) if item[0] <= last]
+        self._indexed_entries = [item for item in self._above_snapshot(self._indexed_entries) if item[0] <= last]
         self.sync()
 
     def close(self) -> None:
@@ -251,7 +253,7 @@ class RocksLogStore:
         if self._failure == _CLOSED:
             return
         failed, self._failure = self._failure, _CLOSED
-        self._guard.close()
+        self._watermark.close()
         try:
             self._db.close()
         except Exception as error:
@@ -262,64 +264,64 @@ class RocksLogStore:
 
     def check(self) -> None:
         """Raise AssertionError or DamagedLog unless the invariants hold. Reads the whole log."""
-        found = self._scan()
-        assert found.last == self._last, f"the log ends at {found.last}, not at {self._last} (3)"
-        known = self._above_snapshot(self._looked_up)
-        assert self._above_snapshot(found.looked_up) == known, "the configurations or repairs differ (3)"
+        result = self._scan()
+        assert result.last == self._last, f"the log ends at {result.last}, not at {self._last} (3)"
+        known = self._above_snapshot(self._indexed_entries)
+        assert self._above_snapshot(result.indexed_entries) == known, "the configurations or repairs differ (3)"
         assert self._get(ANCHOR, records.decode_anchor, 1) == self._anchor, "the anchor differs (3)"
         stored = self._get(HARD_STATE, records.decode_stored_state, 1)
         assert stored is not None, "the hard state is missing (3)"
         assert stored.hard_state == self._hard_state, f"the hard state is {stored}, not {self._hard_state} (3)"
-        assert stored.number in (0, self._mark.number), f"the last write is {stored.number}, not {self._mark} (3)"
-        promised = self._guard.read()
+        assert stored.number in (0, self._written.number), f"the last write is {stored.number}, not {self._written} (3)"
+        watermark = self._watermark.read()
         assert self._sequence == self._db.latest_sequence_number(), "RocksDB's sequence number differs (3)"
-        assert promised is not None, "the watermark is damaged (4)"
-        assert promised.number <= self._mark.number, "the watermark is ahead of the log (4)"
-        check_bounds(self, found.term)
+        assert watermark is not None, "the watermark is damaged (4)"
+        assert watermark.number <= self._written.number, "the watermark is ahead of the log (4)"
+        check_bounds(self, result.term)
 
-    def check_heads(self) -> None:
+    def verify_metadata(self) -> None:
         """Reread the anchor, hard state and watermark. Raises DamagedLog if they have changed on disk (3)."""
         if (anchor := self._get(ANCHOR, records.decode_anchor, 1)) != self._anchor:
-            raise self._damaged(1, f"the record of where the log begins is {anchor} instead of {self._anchor}")
+            raise self._damage_error(1, f"the record of where the log begins is {anchor} instead of {self._anchor}")
         state = self._get(HARD_STATE, records.decode_stored_state, self._last + 1)
         if state is None or state.hard_state != self._hard_state:
-            raise self._damaged(self._last + 1, f"term and vote are {state} instead of {self._hard_state}")
+            raise self._damage_error(self._last + 1, f"term and vote are {state} instead of {self._hard_state}")
         with disk_errors(self._path, "reading the watermark file"):
-            promised = self._guard.read()
-        if promised is None:
-            raise self._damaged(self._last + 1, "the watermark file fails its checksum")
+            watermark = self._watermark.read()
+        if watermark is None:
+            raise self._damage_error(self._last + 1, "the watermark file fails its checksum")
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
     def _lock_directory(self, create: bool) -> DirectoryLock:
-        if not is_there(self._path):
+        if not path_exists(self._path):
             if not create:
-                raise self._lost()
+                raise self._lost_error()
             make_directory(self._path)
         return DirectoryLock(self._path)
 
-    def _open_guard(self, path: Path, database: Path, create: bool) -> Guard:
+    def _open_watermark(self, path: Path, database: Path, create: bool) -> SyncWatermark:
         """Open the watermark file. It is created before the database, so an existing database must have one."""
-        if is_there(path):
-            return Guard(path)
-        if is_there(database):
-            raise self._damaged(1, f"the watermark file {path.name} is missing")
+        if path_exists(path):
+            return SyncWatermark(path)
+        if path_exists(database):
+            raise self._damage_error(1, f"the watermark file {path.name} is missing")
         if not create:
-            raise self._lost()
-        return Guard.create(path)
+            raise self._lost_error()
+        return SyncWatermark.create(path)
 
-    def _lost(self) -> LostDisk:
+    def _lost_error(self) -> LostDisk:
         return LostDisk(
             f"the log {self._path} is gone, but its node was a member of the group. The node must not vote without "
             "its log: restore the directory, or replace the node (replace_node)"
         )
 
-    def _load(self, promised: SyncPoint | None, fresh: bool) -> None:
+    def _load(self, watermark: SyncPoint | None, fresh: bool) -> None:
         self._sequence = self._db.latest_sequence_number()
         anchor = self._get(ANCHOR, records.decode_anchor, 1)
         if anchor is None:
             if not fresh:
-                raise self._damaged(1, "the record of where the log begins is missing")
+                raise self._damage_error(1, "the record of where the log begins is missing")
             self._put_anchor(self._anchor, self._hard_state, drop_below=1, last=0)
             return
         if anchor.format != records.FORMAT:
@@ -333,38 +335,40 @@ class RocksLogStore:
                 "another data directory. Move it back"
             )
         self._anchor = anchor
-        found = self._scan()
-        self._last, self._looked_up = found.last, found.looked_up
+        result = self._scan()
+        self._last, self._indexed_entries = result.last, result.indexed_entries
         stored = self._get(HARD_STATE, records.decode_stored_state, self._last + 1)
         if stored is None:
-            raise self._damaged(self._last + 1, "the record of term and vote is missing")
+            raise self._damage_error(self._last + 1, "the record of term and vote is missing")
         self._hard_state = stored.hard_state
-        held = stored.number or self._sequence
-        self._check_promise(promised, held)
+        last_write = stored.number or self._sequence
+        self._check_watermark(watermark, last_write)
         try:
-            check_bounds(self, found.term)
+            check_bounds(self, result.term)
         except AssertionError as error:
-            raise self._damaged(self._last + 1, str(error)) from error
+            raise self._damage_error(self._last + 1, str(error)) from error
         # RocksDB flushes recovered writes to a synced table while opening, so everything read is durable.
-        self._mark = SyncPoint(held, self._last + 1, self._last)
+        self._written = SyncPoint(last_write, self._last + 1, self._last)
         self.sync()
 
-    def _check_promise(self, promised: SyncPoint | None, held: int) -> None:
+    def _check_watermark(self, watermark: SyncPoint | None, last_write: int) -> None:
         """Raise DamagedLog if a synced write is missing."""
-        if promised is None:
-            raise self._damaged(self._last + 1, "the watermark file fails its checksum: synced entries may be missing")
-        if held < promised.number:
-            raise self._damaged(
-                min(promised.low, self._last + 1),
-                f"writes {held + 1}..{promised.number} had been synced but are missing; the log was acknowledged up "
-                f"to index {promised.last} but ends at {self._last}",
+        if watermark is None:
+            raise self._damage_error(
+                self._last + 1, "the watermark file fails its checksum: synced entries may be missing"
+            )
+        if last_write < watermark.number:
+            raise self._damage_error(
+                min(watermark.lowest_index, self._last + 1),
+                f"writes {last_write + 1}..{watermark.number} had been synced but are missing; the log was acknowledged up "
+                f"to index {watermark.last_index} but ends at {self._last}",
             )
 
-    def _scan(self) -> Scan:
+    def _scan(self) -> ScanResult:
         try:
             return scan(self._db, self._anchor)
-        except Untrusted as bad:
-            raise self._damaged(bad.index, str(bad)) from bad
+        except DamagedEntry as bad:
+            raise self._damage_error(bad.index, str(bad)) from bad
         except Exception as error:
             raise disk_failed(self._path, error, "reading") from error
 
@@ -376,15 +380,15 @@ class RocksLogStore:
             value: bytes | None = self._db.get(key)
             return None if value is None else decode(unpack(key, value))
         except Exception as error:
-            raise self._unreadable(index, error) from error
+            raise self._read_error(index, error) from error
 
     def _put(self, batch: WriteBatch, state: HardState, low: int, last: int) -> None:
         """Write ``batch`` with ``state`` as its last record, which `tail` looks for."""
         if self._failure is not None:
-            self._refuse()
+            self._raise_failure()
         if self._fence is not None:
             self._fence()
-        mark = self._mark
+        written = self._written
         number = self._sequence + len(batch) + 1
         stored = StoredState(state.term, state.vote, state.commit, number, self._synced.number, self._log_number)
         batch.put(HARD_STATE, pack(HARD_STATE, stored))
@@ -393,24 +397,24 @@ class RocksLogStore:
         except Exception as error:
             raise self._fail("write", error) from error
         self._sequence = number
-        self._mark = SyncPoint(number, low if mark is self._synced else min(low, mark.low), last)
+        self._written = SyncPoint(number, low if written is self._synced else min(low, written.lowest_index), last)
         self._hard_state = state
         self._writes += 1
-        if not self._writes % EXTEND_EVERY:
+        if not self._writes % WAL_CHECK_INTERVAL:
             extend_wal(self._path / "rocksdb")
 
-    def _refuse(self) -> NoReturn:
+    def _raise_failure(self) -> NoReturn:
         raise DiskFailed(f"{self._path}: {self._failure}; no further writes are accepted")
 
-    def _fail(self, what: str, error: Exception) -> DiskFailed:
-        self._failure = f"{what} failed: {error}"
-        return disk_failed(self._path, error, what)
+    def _fail(self, operation: str, error: Exception) -> DiskFailed:
+        self._failure = f"{operation} failed: {error}"
+        return disk_failed(self._path, error, operation)
 
-    def _unreadable(self, index: int, error: Exception) -> StorageError:
+    def _read_error(self, index: int, error: Exception) -> StorageError:
         """Return the exception to raise for an ``error`` that occurred while reading ``index``."""
         if self._failure == _CLOSED:
             return StorageError(f"{self._path}: {_CLOSED}")
-        return self._damaged(index, str(error)) if is_damage(error) else disk_failed(self._path, error, "reading")
+        return self._damage_error(index, str(error)) if is_damage(error) else disk_failed(self._path, error, "reading")
 
-    def _damaged(self, index: int, reason: str) -> DamagedLog:
+    def _damage_error(self, index: int, reason: str) -> DamagedLog:
         return damaged_log(self._path, index, reason)

@@ -10,15 +10,15 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-BLOCK = 32 << 10
-_SECTOR = 512  # the smallest unit that a disk writes atomically
+BLOCK_BYTES = 32 << 10
+_SECTOR_BYTES = 512  # the smallest unit that a disk writes atomically
 _HEADER = struct.Struct("<IHB")  # checksum, length, kind
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
-_WORD = (1 << 32) - 1
+_UINT32_MASK = (1 << 32) - 1
 _POLYNOMIAL = 0x82F63B78  # CRC-32C, reflected
-_BATCH = struct.Struct("<QI")  # a WAL record starts with its first sequence number and its operation count
+_BATCH_HEADER = struct.Struct("<QI")  # a WAL record starts with its first sequence number and its operation count
 # Tags of the leading fields of a MANIFEST record; the file lists follow them.
-_NUMBERS, _TEXTS, _MIN_LOG = {2, 3, 4, 9, 10, 203}, {1, 8193}, 10
+_NUMBER_TAGS, _STRING_TAGS, _MIN_LOG_TAG = {2, 3, 4, 9, 10, 203}, {1, 8193}, 10
 
 
 class Record(NamedTuple):
@@ -33,12 +33,12 @@ class Record(NamedTuple):
         return b"".join(self.parts)
 
     @property
-    def operations(self) -> tuple[int, int] | None:
+    def sequence_range(self) -> tuple[int, int] | None:
         """The record's half-open range of sequence numbers, or None if it is not a WAL record."""
-        head = self.parts[0] if len(self.parts[0]) >= _BATCH.size else self.content
-        if len(head) < _BATCH.size:
+        head = self.parts[0] if len(self.parts[0]) >= _BATCH_HEADER.size else self.content
+        if len(head) < _BATCH_HEADER.size:
             return None
-        first, count = _BATCH.unpack_from(head)
+        first, count = _BATCH_HEADER.unpack_from(head)
         return first, first + count
 
 
@@ -48,24 +48,24 @@ class _Fragment(NamedTuple):
     end: int
 
 
-def _fragment(data: memoryview, at: int, checked: bool) -> _Fragment | None:
+def _read_fragment(data: memoryview, at: int, checked: bool) -> _Fragment | None:
     """Return the fragment whose header is at ``at``, or None if it is not intact."""
     if at + _HEADER.size > len(data):
         return None
     checksum, length, kind = _HEADER.unpack_from(data, at)
     begin = at + _HEADER.size
     end = begin + length
-    if not kind or end > len(data) or at % BLOCK + _HEADER.size + length > BLOCK:
+    if not kind or end > len(data) or at % BLOCK_BYTES + _HEADER.size + length > BLOCK_BYTES:
         return None
     # RocksDB loops forever on some kinds that a damaged header can contain. A valid checksum vouches for the kind.
-    whole = _checksum(data[begin - 1 : end]) == checksum if checked else kind <= _LAST
-    return _Fragment(kind, begin, end) if whole else None
+    intact = _checksum(data[begin - 1 : end]) == checksum if checked else kind <= _LAST
+    return _Fragment(kind, begin, end) if intact else None
 
 
-def _header_from(at: int) -> int:
+def _next_header(at: int) -> int:
     """Return the offset of the next header, skipping the padding at the end of a block."""
-    room = BLOCK - at % BLOCK
-    return at if room >= _HEADER.size else at + room
+    remaining = BLOCK_BYTES - at % BLOCK_BYTES
+    return at if remaining >= _HEADER.size else at + remaining
 
 
 def read_records(data: bytes, *, checked: bool) -> Iterator[Record]:
@@ -73,38 +73,38 @@ def read_records(data: bytes, *, checked: bool) -> Iterator[Record]:
     view = memoryview(data)
     start = at = 0
     parts: list[memoryview] = []
-    while (found := _fragment(view, at := _header_from(at), checked)) is not None:
-        if (found.kind in (_MIDDLE, _LAST)) != bool(parts):
+    while (fragment := _read_fragment(view, at := _next_header(at), checked)) is not None:
+        if (fragment.kind in (_MIDDLE, _LAST)) != bool(parts):
             return
         if not parts:
             start = at
-        at = found.end
-        if found.kind <= _LAST:  # other kinds are internal to RocksDB
-            parts.append(view[found.begin : found.end])
-            if found.kind in (_FULL, _LAST):
+        at = fragment.end
+        if fragment.kind <= _LAST:  # other kinds are internal to RocksDB
+            parts.append(view[fragment.begin : fragment.end])
+            if fragment.kind in (_FULL, _LAST):
                 yield Record(start, at, tuple(parts))
                 parts = []
 
 
-def is_end(data: bytes, end: int) -> bool:
+def is_end_of_file(data: bytes, end: int) -> bool:
     """Return whether only block padding follows the last record, which ends at ``end``."""
-    return end == len(data) or (len(data) == _header_from(end) and not any(data[end:]))
+    return end == len(data) or (len(data) == _next_header(end) and not any(data[end:]))
 
 
-def fragments_behind(data: bytes, end: int) -> int:
+def count_later_fragments(data: bytes, end: int) -> int:
     """Count the intact fragments, at any offset, after the first damaged one.
 
     ``end`` is the end of the last intact record.
     """
-    view, found = memoryview(data), 0
-    at = _first_bad(view, end) + 1
+    view, count = memoryview(data), 0
+    at = _first_damaged_offset(view, end) + 1
     while at < len(view):
-        fragment = _fragment(view, at, False)
-        if fragment is not None and fragment.kind <= _LAST and _fragment(view, at, True) is not None:
-            found, at = found + 1, fragment.end
+        fragment = _read_fragment(view, at, False)
+        if fragment is not None and fragment.kind <= _LAST and _read_fragment(view, at, True) is not None:
+            count, at = count + 1, fragment.end
         else:
             at += 1
-    return found
+    return count
 
 
 def has_flipped_bit(data: bytes, end: int) -> bool:
@@ -113,49 +113,49 @@ def has_flipped_bit(data: bytes, end: int) -> bool:
     ``end`` is the end of the last intact record. A power loss affects whole sectors, so it cannot cause this.
     """
     view = memoryview(data)
-    at = _first_bad(view, end)
+    at = _first_damaged_offset(view, end)
     if at + _HEADER.size > len(view):
         return False
     checksum, length, _ = _HEADER.unpack_from(view, at)
     begin = at + _HEADER.size
-    room = min(BLOCK - at % BLOCK - _HEADER.size, len(view) - begin)
+    max_length = min(BLOCK_BYTES - at % BLOCK_BYTES - _HEADER.size, len(view) - begin)
     changed = None
     for bit in range(16):
         fixed = length ^ 1 << bit
-        if fixed <= room and _checksum(view[begin - 1 : begin + fixed]) == checksum:
+        if fixed <= max_length and _checksum(view[begin - 1 : begin + fixed]) == checksum:
             changed, length = at + 4 + bit // 8, fixed
             break
     else:
-        if length > room:
+        if length > max_length:
             return False
         actual = _checksum(view[begin - 1 : begin + length])
         if (difference := actual ^ checksum).bit_count() == 1:
             changed = at + (difference.bit_length() - 1) // 8
-        elif (distance := _changed_bit(actual, checksum, length + 1)) is not None:
+        elif (distance := _find_flipped_bit(actual, checksum, length + 1)) is not None:
             changed = begin + length - 1 - distance // 8
     if changed is None:
         return False
-    sector = changed - changed % _SECTOR
-    return any(view[max(at, sector) : min(begin + length, sector + _SECTOR)])  # all zeros: a lost sector
+    sector = changed - changed % _SECTOR_BYTES
+    return any(view[max(at, sector) : min(begin + length, sector + _SECTOR_BYTES)])  # all zeros: a lost sector
 
 
-def _first_bad(data: memoryview, at: int) -> int:
+def _first_damaged_offset(data: memoryview, at: int) -> int:
     """Return the offset of the first damaged fragment at or after ``at``."""
-    while (found := _fragment(data, at := _header_from(at), True)) is not None:
-        at = found.end
+    while (fragment := _read_fragment(data, at := _next_header(at), True)) is not None:
+        at = fragment.end
     return at
 
 
-def _changed_bit(actual: int, stored: int, size: int) -> int | None:
+def _find_flipped_bit(actual: int, stored: int, size: int) -> int | None:
     """Return which bit of ``size`` bytes, counted from the end, turns one checksum into the other if flipped.
 
     A bit's effect on a CRC depends only on the number of bits that follow it.
     """
-    difference, made = _unmasked(actual) ^ _unmasked(stored), _POLYNOMIAL
+    difference, effect = _unmasked(actual) ^ _unmasked(stored), _POLYNOMIAL
     for distance in range(8 * size):
-        if made == difference:
+        if effect == difference:
             return distance
-        made = made >> 1 ^ (_POLYNOMIAL if made & 1 else 0)
+        effect = effect >> 1 ^ (_POLYNOMIAL if effect & 1 else 0)
     return None
 
 
@@ -163,12 +163,12 @@ def _checksum(data: memoryview) -> int:
     from google_crc32c import value  # only needed after a crash
 
     crc = int(value(bytes(data)))
-    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & _WORD  # RocksDB stores masked checksums
+    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & _UINT32_MASK  # RocksDB stores masked checksums
 
 
 def _unmasked(checksum: int) -> int:
-    crc = (checksum - 0xA282EAD8) & _WORD
-    return (crc >> 17 | crc << 15) & _WORD
+    crc = (checksum - 0xA282EAD8) & _UINT32_MASK
+    return (crc >> 17 | crc << 15) & _UINT32_MASK
 
 
 def oldest_wal(edit: bytes) -> int:
@@ -178,11 +178,11 @@ def oldest_wal(edit: bytes) -> int:
         while at < len(edit):
             tag, at = _varint(edit, at)
             value, at = _varint(edit, at)
-            if tag == _MIN_LOG:
+            if tag == _MIN_LOG_TAG:
                 return value
-            if tag in _TEXTS:
+            if tag in _STRING_TAGS:
                 at += value
-            elif tag not in _NUMBERS:
+            elif tag not in _NUMBER_TAGS:
                 break
     except IndexError:
         pass

@@ -12,17 +12,17 @@ from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMod
 from rayraft.errors import DamagedLog, StorageError
 from rayraft.raft.types import EntryKind
 from rayraft.storage import records
-from rayraft.storage.guard import SyncPoint
 from rayraft.storage.locking import directory_in_use
 from rayraft.storage.records import ANCHOR, ENTRY_PREFIX, Anchor, entry_key, unpack
-from rayraft.storage.rules import SyncedDataGone
+from rayraft.storage.rules import SyncedDataLost
 from rayraft.storage.space import disk_failed
-from rayraft.storage.tail import is_whole, truncate_torn_tail, whole_part
+from rayraft.storage.sync_watermark import SyncPoint
+from rayraft.storage.tail import has_intact_tail, open_intact_prefix, truncate_torn_tail
 
 MIB = 1 << 20
-WRITE_BUFFER = 8 * MIB  # RocksDB starts a new write-ahead log after about this many bytes
-LOOKED_UP = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})  # kinds that take effect before they are applied
-BESIDE_TABLES = 4 << 10  # records of at least this size go to blob files instead of tables
+WRITE_BUFFER_BYTES = 8 * MIB  # RocksDB starts a new write-ahead log after about this many bytes
+INDEXED_KINDS = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})  # kinds that take effect before they are applied
+MIN_BLOB_BYTES = 4 << 10  # records of at least this size go to blob files instead of tables
 
 
 def is_damage(error: Exception) -> bool:
@@ -34,21 +34,21 @@ def is_damage(error: Exception) -> bool:
     if isinstance(error, (OSError, MemoryError)):
         return False
     # RocksDB raises plain Exception; subclasses mean bad records.
-    return type(error) is not Exception or _says_damage(str(error))
+    return type(error) is not Exception or _indicates_damage(str(error))
 
 
-def _says_damage(words: str) -> bool:
+def _indicates_damage(message: str) -> bool:
     """Return whether RocksDB's ``message`` indicates damage.
 
     RocksDB reports corruption whenever it cannot read its MANIFEST to the end, so the underlying file system error
     takes precedence. A missing file is permanent.
     """
-    if "No such file" in words or "does not exist" in words:
+    if "No such file" in message or "does not exist" in message:
         return True
-    return words.startswith("Corruption:") and "IO error:" not in words
+    return message.startswith("Corruption:") and "IO error:" not in message
 
 
-class Untrusted(Exception):
+class DamagedEntry(Exception):
     """The log cannot be trusted from the entry at ``index`` on."""
 
     def __init__(self, index: int, reason: str) -> None:
@@ -67,7 +67,7 @@ def options(*, create: bool = False) -> Options:
     o.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
     # Buffers are small because log syncs wait while one is flushed to a table (on ext4, for the entire flush). There
     # are many because a write that stalls on a flush holds the GIL.
-    o.set_write_buffer_size(WRITE_BUFFER)
+    o.set_write_buffer_size(WRITE_BUFFER_BYTES)
     o.set_max_write_buffer_number(16)
     o.set_max_total_wal_size(128 * MIB)
     o.set_max_manifest_file_size(16 * MIB)
@@ -77,7 +77,7 @@ def options(*, create: bool = False) -> Options:
     # its records is needed.
     o.set_compression_type(DBCompressionType.none())
     o.set_enable_blob_files(True)
-    o.set_min_blob_size(BESIDE_TABLES)
+    o.set_min_blob_size(MIN_BLOB_BYTES)
     o.set_max_bytes_for_level_base(256 * MIB)
     o.set_level_zero_file_num_compaction_trigger(12)
     o.set_level_zero_slowdown_writes_trigger(48)
@@ -93,31 +93,31 @@ def options(*, create: bool = False) -> Options:
     return o
 
 
-def open_database(path: Path, owner: str, promised: SyncPoint | None, *, create: bool) -> Rdict:
+def open_database(path: Path, owner: str, watermark: SyncPoint | None, *, create: bool) -> Rdict:
     """Open and lock RocksDB at ``path``, truncating any torn tail left by a power loss.
 
     The caller holds the `DirectoryLock`. ``watermark`` is the last synced write, or None if the watermark file is
     damaged, in which case nothing is truncated. Raises DirectoryInUse, DiskFailed, DamagedLog or OSError.
     """
-    if is_whole(path) or promised is None:
+    if has_intact_tail(path) or watermark is None:
         try:
             return _open(path, options(create=create))
         except Exception as error:
-            if promised is None or not _says_damage(str(error)):
-                raise _why(path, str(error)) from error
+            if watermark is None or not _indicates_damage(str(error)):
+                raise _open_error(path, str(error)) from error
     _refuse_if_in_use(path)
     try:
-        truncate_torn_tail(path, records.log_number(owner), promised.number)
+        truncate_torn_tail(path, records.log_number(owner), watermark.number)
         return _open(path, options(create=create))
-    except SyncedDataGone as gone:
-        index = _first_untrusted(path)
-        if gone.held is not None and gone.held < promised.number:
-            index = min(index, promised.low)
-        raise damaged_log(path.parent, index, str(gone)) from gone
+    except SyncedDataLost as loss:
+        index = _first_damaged_index(path)
+        if loss.last_intact is not None and loss.last_intact < watermark.number:
+            index = min(index, watermark.lowest_index)
+        raise damaged_log(path.parent, index, str(loss)) from loss
     except OSError:
         raise
     except Exception as error:
-        raise _why(path, str(error)) from error
+        raise _open_error(path, str(error)) from error
 
 
 def _open(path: Path, o: Options) -> Rdict:
@@ -136,8 +136,8 @@ def extend_wal(path: Path) -> None:
     with contextlib.suppress(OSError):  # the next write detects a full disk
         newest = max((name for name in os.listdir(path) if name.endswith(".log")), key=lambda name: (len(name), name))
         with open(path / newest, "r+b", buffering=0) as file:
-            if file.seek(0, os.SEEK_END) < WRITE_BUFFER:
-                os.posix_fallocate(file.fileno(), WRITE_BUFFER - 1, 1)  # unlike truncate, never shrinks the file
+            if file.seek(0, os.SEEK_END) < WRITE_BUFFER_BYTES:
+                os.posix_fallocate(file.fileno(), WRITE_BUFFER_BYTES - 1, 1)  # unlike truncate, never shrinks the file
 
 
 def _refuse_if_in_use(path: Path) -> None:
@@ -150,68 +150,68 @@ def _refuse_if_in_use(path: Path) -> None:
     try:
         _open(path, o).close()
     except Exception as error:
-        if _says_in_use(str(error)):
-            raise _why(path, str(error)) from error
+        if _indicates_in_use(str(error)):
+            raise _open_error(path, str(error)) from error
 
 
 @dataclass(frozen=True, slots=True)
-class Scan:
+class ScanResult:
     """The result of a full scan: the last index and term, and (index, kind) for entries of `INDEXED_KINDS`."""
 
     last: int
     term: int
-    looked_up: list[tuple[int, int]]
+    indexed_entries: list[tuple[int, int]]
 
 
-def scan(db: Rdict, anchor: Anchor) -> Scan:
+def scan(db: Rdict, anchor: Anchor) -> ScanResult:
     """Read every entry record. Raises `DamagedEntry` at the first gap or corrupt record; other errors propagate.
 
     The scan starts with a seek to skip the tombstones that compaction left before the first entry. It uses an iterator
     because ``items()`` stops silently at an unreadable block.
     """
     index, term = anchor.first, anchor.base_term
-    looked_up: list[tuple[int, int]] = []
+    indexed: list[tuple[int, int]] = []
     cursor = None
     try:
         cursor = db.iter()
         cursor.seek(entry_key(index))
         while cursor.valid():
             key = entry_key(index)
-            if (found := cursor.key()) != key:
-                if found.startswith(ENTRY_PREFIX):
-                    raise Untrusted(index, f"entry {index} is missing, but later entries exist")
+            if (actual_key := cursor.key()) != key:
+                if actual_key.startswith(ENTRY_PREFIX):
+                    raise DamagedEntry(index, f"entry {index} is missing, but later entries exist")
                 break
-            head = records.decode_head(unpack(key, cursor.value()))
+            head = records.decode_entry_header(unpack(key, cursor.value()))
             if head.index != index or head.term < term:
-                raise Untrusted(index, f"the record of entry {index} has index {head.index}, term {head.term}")
-            if head.kind in LOOKED_UP:
-                looked_up.append((index, head.kind))
+                raise DamagedEntry(index, f"the record of entry {index} has index {head.index}, term {head.term}")
+            if head.kind in INDEXED_KINDS:
+                indexed.append((index, head.kind))
             index, term = index + 1, head.term
             cursor.next()
         cursor.status()
-    except Untrusted:
+    except DamagedEntry:
         raise
     except Exception as error:
         if not is_damage(error):
             raise
-        raise Untrusted(index, str(error)) from error
+        raise DamagedEntry(index, str(error)) from error
     finally:
         del cursor  # a traceback would keep the cursor alive, and with it the directory lock
-    return Scan(index - 1, term, looked_up)
+    return ScanResult(index - 1, term, indexed)
 
 
-def _says_in_use(words: str) -> bool:
-    return "lock hold by current process" in words or "While lock file" in words
+def _indicates_in_use(message: str) -> bool:
+    return "lock hold by current process" in message or "While lock file" in message
 
 
-def _why(path: Path, words: str) -> StorageError:
+def _open_error(path: Path, message: str) -> StorageError:
     directory = path.parent
-    if _says_in_use(words):
-        return directory_in_use(directory, f". RocksDB says: {words}")
-    if not _says_damage(words):
-        return disk_failed(directory, words, "opening")
-    index = _first_untrusted(path)
-    return damaged_log(directory, index, f"RocksDB says: {words}")
+    if _indicates_in_use(message):
+        return directory_in_use(directory, f". RocksDB says: {message}")
+    if not _indicates_damage(message):
+        return disk_failed(directory, message, "opening")
+    index = _first_damaged_index(path)
+    return damaged_log(directory, index, f"RocksDB says: {message}")
 
 
 def damaged_log(directory: Path, index: int, reason: str) -> DamagedLog:
@@ -222,13 +222,13 @@ def damaged_log(directory: Path, index: int, reason: str) -> DamagedLog:
     return DamagedLog(message, directory=str(directory), index=index)
 
 
-def _first_untrusted(path: Path) -> int:
+def _first_damaged_index(path: Path) -> int:
     """Return the index after the last readable entry of a database that fails to open, or 1 if there is none."""
     try:
-        with whole_part(path) as db:
+        with open_intact_prefix(path) as db:
             anchor = records.decode_anchor(unpack(ANCHOR, db.get(ANCHOR)))
             return scan(db, anchor).last + 1
-    except Untrusted as bad:
+    except DamagedEntry as bad:
         return bad.index
     except Exception:
         return 1

@@ -8,23 +8,23 @@ from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.protocol import LogStore
 
 
-class SyncedDataGone(Exception):
+class SyncedDataLost(Exception):
     """A synced write is no longer readable. ``last_intact`` is the last readable write, if known."""
 
-    def __init__(self, reason: str, held: int | None = None) -> None:
+    def __init__(self, reason: str, last_intact: int | None = None) -> None:
         super().__init__(reason)
-        self.held = held
+        self.last_intact = last_intact
 
 
-def last_to_keep(held: int, promised: int, behind: Iterable[int]) -> int:
+def last_write_to_keep(last_intact: int, watermark: int, later_synced: Iterable[int]) -> int:
     """Return the last write to keep after a power loss, given the last write before the first lost one.
 
     ``watermark`` is the last synced write according to the watermark file, and ``later_synced`` holds the same
     according to later writes. See `tail` for the reasoning. Raises SyncedDataGone.
     """
-    if (synced := max([promised, *behind])) > held:
-        raise SyncedDataGone(f"writes {held + 1} to {synced} had been synced but cannot be read", held)
-    return held
+    if (synced := max([watermark, *later_synced])) > last_intact:
+        raise SyncedDataLost(f"writes {last_intact + 1} to {synced} had been synced but cannot be read", last_intact)
+    return last_intact
 
 
 def check_compact(store: LogStore, snapshot: SnapshotMeta, first_index: int) -> None:

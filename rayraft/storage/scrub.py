@@ -8,7 +8,7 @@ SLICE_ENTRIES = 512
 SLICE_BYTES = 256 << 10  # reading this much blocks the log's thread for about 1 ms
 
 
-class Scrub:
+class Scrubber:
     """Repeatedly reads one log, a slice at a time, on the thread that writes it.
 
     Every entry that stays in the log long enough is read once per round. The write-ahead log is read only when a log is
@@ -17,15 +17,15 @@ class Scrub:
 
     def __init__(self, store: RocksLogStore) -> None:
         self._store = store
-        self._next = 0
+        self._next_index = 0
         self.rounds = 0
 
-    def step(self) -> None:
+    def read_slice(self) -> None:
         """Read the next slice. Raises DamagedLog."""
         store = self._store
-        low, last = max(self._next, store.first_index()), store.last_index()
-        found = store.entries(low, min(low + SLICE_ENTRIES, last + 1), SLICE_BYTES)
-        self._next = low + len(found)
-        if self._next > last:
-            store.check_heads()
-            self._next, self.rounds = 0, self.rounds + 1
+        low, last = max(self._next_index, store.first_index()), store.last_index()
+        entries = store.entries(low, min(low + SLICE_ENTRIES, last + 1), SLICE_BYTES)
+        self._next_index = low + len(entries)
+        if self._next_index > last:
+            store.verify_metadata()
+            self._next_index, self.rounds = 0, self.rounds + 1

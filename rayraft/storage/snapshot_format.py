@@ -18,7 +18,7 @@ _MAGIC = b"rayraft\x01"  # the last byte is the format version
 _FIELDS = struct.Struct(">8sQQQI")  # magic, index, term, content length, CRC-32 of the content
 _CRC = struct.Struct(">I")  # CRC-32 of the fields
 HEADER_BYTES = _FIELDS.size + _CRC.size
-_CHUNK = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 class _Header(NamedTuple):
@@ -33,7 +33,7 @@ class _Header(NamedTuple):
         return fields + _CRC.pack(zlib.crc32(fields))
 
 
-class _Summing(io.RawIOBase):
+class _ChecksumWriter(io.RawIOBase):
     """Forwards writes to ``target`` and tracks their length and checksum. Closing it leaves ``target`` open."""
 
     def __init__(self, target: BinaryIO) -> None:
@@ -56,18 +56,18 @@ class _Summing(io.RawIOBase):
 def write_snapshot(file: BinaryIO, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
     """Call ``write`` to fill the empty, seekable ``file``, and return its size in bytes. Nothing is synced."""
     file.write(bytes(HEADER_BYTES))
-    summing = _Summing(file)
-    content = io.BufferedWriter(summing, _CHUNK)  # avoids a checksum update for every small write
+    writer = _ChecksumWriter(file)
+    content = io.BufferedWriter(writer, _CHUNK_BYTES)  # avoids a checksum update for every small write
     try:
         write(content)
         if not content.closed:
             content.close()
     except BaseException:
-        summing.close()  # otherwise the buffer would flush to ``file`` when garbage-collected
+        writer.close()  # otherwise the buffer would flush to ``file`` when garbage-collected
         raise
     file.seek(0)
-    file.write(_Header(_MAGIC, meta.index, meta.term, summing.length, summing.crc).pack())
-    return HEADER_BYTES + summing.length
+    file.write(_Header(_MAGIC, meta.index, meta.term, writer.length, writer.crc).pack())
+    return HEADER_BYTES + writer.length
 
 
 def verify_snapshot(file: BinaryIO, meta: SnapshotMeta, name: str) -> None:
@@ -79,10 +79,10 @@ def verify_snapshot(file: BinaryIO, meta: SnapshotMeta, name: str) -> None:
     if head != header.pack() or header.magic != _MAGIC:
         raise DamagedSnapshot(f"snapshot {name} has a damaged header or a different format")
     if (header.last_index, header.term) != (meta.index, meta.term):
-        found = f"index {header.last_index}, term {header.term}"
-        raise DamagedSnapshot(f"snapshot {name} has {found}, but expected index {meta.index}, term {meta.term}")
+        actual = f"index {header.last_index}, term {header.term}"
+        raise DamagedSnapshot(f"snapshot {name} has {actual}, but expected index {meta.index}, term {meta.term}")
     length = crc = 0
-    while chunk := file.read(_CHUNK):
+    while chunk := file.read(_CHUNK_BYTES):
         length += len(chunk)
         crc = zlib.crc32(chunk, crc)
     if length != header.length:

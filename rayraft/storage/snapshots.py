@@ -13,44 +13,44 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from rayraft.errors import DamagedSnapshot, DiskFull
 from rayraft.raft.types import SnapshotMeta
-from rayraft.storage.files import make_directory, private, sync_directory
+from rayraft.storage.files import make_directory, private_opener, sync_directory
 from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
-from rayraft.storage.space import check_room, disk_errors
+from rayraft.storage.space import check_free_space, disk_errors
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 _SUFFIX = ".snapshot"
-_PART = ".part"  # partially received
-_TEMPORARY = ".tmp"  # partially saved
-_BUFFER = 1 << 20
-_SYNC_EVERY = 4 << 20  # bytes; delays a log sync by 10 ms (40 ms for 16 MiB, 140 ms for 300 MB)
-_FREED_AT_ONCE = 2 << 20  # bytes; delays a log sync by 8 ms (20 ms for 8 MiB, 60 to 140 ms for a whole file)
-_FREE_PAUSE = 0.02  # seconds
+_PARTIAL_SUFFIX = ".part"  # partially received
+_TEMPORARY_SUFFIX = ".tmp"  # partially saved
+_BUFFER_BYTES = 1 << 20
+_SYNC_INTERVAL_BYTES = 4 << 20  # bytes; delays a log sync by 10 ms (40 ms for 16 MiB, 140 ms for 300 MB)
+_TRUNCATE_CHUNK_BYTES = 2 << 20  # bytes; delays a log sync by 8 ms (20 ms for 8 MiB, 60 to 140 ms for a whole file)
+_TRUNCATE_DELAY_SECONDS = 0.02  # seconds
 
 
 class NoSnapshot(KeyError):
     """The snapshot's file does not exist."""
 
 
-class _GivingWay(io.BufferedWriter):
+class _LowPriorityWriter(io.BufferedWriter):
     """Writes a snapshot at lower priority than the log on the same disk.
 
-    It raises DiskFull rather than use the disk's reserve. It also syncs every ``_SYNC_EVERY`` bytes, because a file
+    It raises DiskFull rather than use the disk's reserve. It also syncs every ``_SYNC_INTERVAL_BYTES`` bytes, because a file
     system may flush all dirty data, however much, before it completes a log sync.
     """
 
     def __init__(self, path: Path) -> None:
-        super().__init__(io.FileIO(path, "wb", opener=private), _BUFFER)
+        super().__init__(io.FileIO(path, "wb", opener=private_opener), _BUFFER_BYTES)
         self._directory = path.parent
         self._unsynced = 0
 
     def write(self, data: ReadableBuffer, /) -> int:
         size = memoryview(data).nbytes
-        check_room(self._directory, size)
+        check_free_space(self._directory, size)
         written = super().write(data)
         self._unsynced += size
-        if self._unsynced >= _SYNC_EVERY:
+        if self._unsynced >= _SYNC_INTERVAL_BYTES:
             self._unsynced = 0
             self.flush()
             getattr(os, "fdatasync", os.fsync)(self.fileno())
@@ -72,7 +72,7 @@ class FileSnapshotStore:
         with disk_errors(self._directory):
             make_directory(self._directory)
             for path in self._directory.iterdir():
-                if path.suffix == _TEMPORARY:
+                if path.suffix == _TEMPORARY_SUFFIX:
                     path.unlink(missing_ok=True)
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
@@ -81,10 +81,10 @@ class FileSnapshotStore:
         Exceptions from ``write`` other than OSError propagate unchanged.
         """
         final = self._path(meta)
-        temporary = self._temporary(meta, os.getpid())
+        temporary = self._temporary_path(meta, os.getpid())
         with disk_errors(final):
             try:
-                with _GivingWay(temporary) as file:
+                with _LowPriorityWriter(temporary) as file:
                     size = write_snapshot(file, meta, write)
                     _sync(file)
                 os.replace(temporary, final)
@@ -94,15 +94,15 @@ class FileSnapshotStore:
             sync_directory(self._directory)
         return size
 
-    def half_saved(self, meta: SnapshotMeta, process: int) -> int | None:
+    def bytes_saved_so_far(self, meta: SnapshotMeta, process: int) -> int | None:
         """Return how many bytes a forked child has saved so far, or None if it has not started or has finished."""
         with disk_errors(self._directory):
-            return _size(self._temporary(meta, process))
+            return _size(self._temporary_path(meta, process))
 
     def abandon(self, meta: SnapshotMeta, process: int) -> None:
         """Remove the partially saved snapshot of a forked child that has exited."""
-        if self.half_saved(meta, process) is not None:
-            _remove_beside([self._temporary(meta, process)])
+        if self.bytes_saved_so_far(meta, process) is not None:
+            _remove_in_background([self._temporary_path(meta, process)])
 
     def size(self, meta: SnapshotMeta) -> int:
         size = _size(self._path(meta))
@@ -141,26 +141,26 @@ class FileSnapshotStore:
         whole = _size(self._path(meta))
         if whole is not None:
             return whole
-        part = self._part(meta)
-        with self._receiving(part):
-            held = _size(part) or 0
-            if offset != held:
-                return held
-            if not held:
-                self.forget_received()
-            check_room(self._directory, max(total - held, len(data)))
-            with open(part, "ab", opener=private) as file:
+        part = self._partial_path(meta)
+        with self._discard_if_full(part):
+            stored = _size(part) or 0
+            if offset != stored:
+                return stored
+            if not stored:
+                self.discard_partial()
+            check_free_space(self._directory, max(total - stored, len(data)))
+            with open(part, "ab", opener=private_opener) as file:
                 file.write(data)
-            return held + len(data)
+            return stored + len(data)
 
     def finish(self, meta: SnapshotMeta) -> None:
         """See `SnapshotStore`. Does nothing if the snapshot exists. Raises KeyError if nothing was received."""
-        part = self._part(meta)
+        part = self._partial_path(meta)
         if _size(self._path(meta)) is not None:
             return
         if _size(part) is None:
             raise KeyError(f"nothing received for {self._path(meta)}")
-        with self._receiving(part):
+        with self._discard_if_full(part):
             try:
                 with open(part, "r+b") as file:
                     verify_snapshot(file, meta, str(part))
@@ -174,39 +174,39 @@ class FileSnapshotStore:
     def discard_except(self, keep: SnapshotMeta) -> None:
         """See `SnapshotStore`. Keeps a snapshot that a forked child is still saving. Raises DiskFailed."""
         with disk_errors(self._directory):
-            kept, old = self._path(keep), []
+            keep_path, old = self._path(keep), []
             for path in self._directory.iterdir():
-                newer = path.suffix == _PART and path.stem > kept.stem
-                if path.suffix in (_SUFFIX, _PART) and path != kept and not newer:
-                    old.append(path.rename(path.with_name(f"{path.name}.old{_TEMPORARY}")))
+                newer = path.suffix == _PARTIAL_SUFFIX and path.stem > keep_path.stem
+                if path.suffix in (_SUFFIX, _PARTIAL_SUFFIX) and path != keep_path and not newer:
+                    old.append(path.rename(path.with_name(f"{path.name}.old{_TEMPORARY_SUFFIX}")))
         if old:
-            _remove_beside(old)
+            _remove_in_background(old)
 
-    def forget_received(self) -> None:
+    def discard_partial(self) -> None:
         """Remove partially received snapshots to free space. Raises DiskFailed."""
         with disk_errors(self._directory):
             for path in self._directory.iterdir():
-                if path.suffix == _PART:
+                if path.suffix == _PARTIAL_SUFFIX:
                     path.unlink(missing_ok=True)
 
     @contextlib.contextmanager
-    def _receiving(self, part: Path) -> Iterator[None]:
+    def _discard_if_full(self, part: Path) -> Iterator[None]:
         try:
             with disk_errors(part):
                 yield
         except DiskFull:
-            self.forget_received()
+            self.discard_partial()
             raise
 
     def _path(self, meta: SnapshotMeta) -> Path:
         return self._directory / f"{meta.index:020d}-{meta.term:020d}{_SUFFIX}"
 
-    def _temporary(self, meta: SnapshotMeta, process: int) -> Path:
+    def _temporary_path(self, meta: SnapshotMeta, process: int) -> Path:
         """Return the temporary path. It includes the PID, so that a forked child and its parent never share one."""
-        return self._path(meta).with_suffix(f"{_SUFFIX}.{process}{_TEMPORARY}")
+        return self._path(meta).with_suffix(f"{_SUFFIX}.{process}{_TEMPORARY_SUFFIX}")
 
-    def _part(self, meta: SnapshotMeta) -> Path:
-        return self._path(meta).with_suffix(_PART)
+    def _partial_path(self, meta: SnapshotMeta) -> Path:
+        return self._path(meta).with_suffix(_PARTIAL_SUFFIX)
 
     def _open(self, meta: SnapshotMeta) -> BinaryIO:
         try:
@@ -215,7 +215,7 @@ class FileSnapshotStore:
             raise NoSnapshot(f"no snapshot {self._path(meta)}") from None
 
 
-def _remove_beside(files: Sequence[Path]) -> None:
+def _remove_in_background(files: Sequence[Path]) -> None:
     threading.Thread(target=_remove, args=(files,), name="rayraft-discard", daemon=True).start()
 
 
@@ -226,9 +226,9 @@ def _remove(files: Sequence[Path]) -> None:
     """
     for path in files:
         with contextlib.suppress(OSError):
-            for size in range(path.stat().st_size - _FREED_AT_ONCE, 0, -_FREED_AT_ONCE):
+            for size in range(path.stat().st_size - _TRUNCATE_CHUNK_BYTES, 0, -_TRUNCATE_CHUNK_BYTES):
                 os.truncate(path, size)
-                time.sleep(_FREE_PAUSE)
+                time.sleep(_TRUNCATE_DELAY_SECONDS)
             path.unlink(missing_ok=True)
 
 

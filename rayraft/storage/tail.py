@@ -48,30 +48,30 @@ from rocksdict import AccessType, Options, Rdict
 from rayraft.storage.files import sync_directory
 from rayraft.storage.records import HARD_STATE, BadRecord, StoredState, decode_stored_state, unpack
 from rayraft.storage.rocks_logs import (
-    fragments_behind,
+    count_later_fragments,
     has_flipped_bit,
-    is_end,
+    is_end_of_file,
     oldest_wal,
     read_records,
 )
-from rayraft.storage.rules import SyncedDataGone, last_to_keep
+from rayraft.storage.rules import SyncedDataLost, last_write_to_keep
 
 # Prefix of the batch operation that puts the hard state; its length and value follow.
-_STATE = re.compile(rb"\x01\x01" + HARD_STATE)
+_HARD_STATE_PUT = re.compile(rb"\x01\x01" + HARD_STATE)
 
 
 @dataclass(frozen=True, slots=True)
-class _End:
+class _IntactEnd:
     """The end of the intact writes when more data follows: offset ``at`` in the file ``path``."""
 
     path: Path
     at: int
-    following: int | None  # the expected next sequence number; None if no file has an intact write
-    later: Sequence[Path]
-    bad: bool  # True: the next record is damaged. False: it is intact, but writes are missing before it
+    next_sequence: int | None  # the expected next sequence number; None if no file has an intact write
+    later_files: Sequence[Path]
+    next_is_damaged: bool  # True: the next record is damaged. False: it is intact, but writes are missing before it
 
 
-def is_whole(database: Path) -> bool:
+def has_intact_tail(database: Path) -> bool:
     """Return whether the files end with intact records. Checksums are left for RocksDB to verify.
 
     Raises OSError.
@@ -80,12 +80,15 @@ def is_whole(database: Path) -> bool:
         if (manifest := _manifest(database)) is None:
             return True
         data = manifest.read_bytes()
-        return _whole_part(data, checked=False) is None and _find_end(_wals(database, data), checked=False) is None
+        return (
+            _intact_length(data, checked=False) is None
+            and _find_end(_unflushed_wals(database, data), checked=False) is None
+        )
     except FileNotFoundError:  # a process has the database open and has just removed an old file
         return True
 
 
-def truncate_torn_tail(database: Path, log: int, promised: int) -> None:
+def truncate_torn_tail(database: Path, log: int, watermark: int) -> None:
     """Truncate everything after the last intact write. The database must not be in use.
 
     ``log`` is its `log_number`, and ``watermark`` is the last synced write according to the watermark file. Raises
@@ -95,50 +98,50 @@ def truncate_torn_tail(database: Path, log: int, promised: int) -> None:
     if manifest is None:
         return
     data = manifest.read_bytes()
-    if (whole := _whole_part(data, checked=True)) is not None:
-        if has_flipped_bit(data, whole) or fragments_behind(data, whole) > 1:
-            raise SyncedDataGone(f"{manifest.name}, RocksDB's list of files, is damaged")
-        _cut(manifest, whole)
-        data = data[:whole]
-    wals = _wals(database, data)
+    if (intact_bytes := _intact_length(data, checked=True)) is not None:
+        if has_flipped_bit(data, intact_bytes) or count_later_fragments(data, intact_bytes) > 1:
+            raise SyncedDataLost(f"{manifest.name}, RocksDB's list of files, is damaged")
+        _truncate(manifest, intact_bytes)
+        data = data[:intact_bytes]
+    wals = _unflushed_wals(database, data)
     for path in wals:
-        _cut_zeros(path)
+        _truncate_zeros(path)
     end = _find_end(wals, checked=True)
     if end is not None:
-        _refuse_damage(database, end, log, promised)
-        for later in reversed(end.later):
+        _check_no_synced_loss(database, end, log, watermark)
+        for later in reversed(end.later_files):
             _remove(later)
-        _cut(end.path, end.at)
+        _truncate(end.path, end.at)
 
 
-def _cut_zeros(wal: Path) -> None:
+def _truncate_zeros(wal: Path) -> None:
     """Truncate a file's tail if it is all zeros (8)."""
     data = wal.read_bytes()
-    whole = _whole_part(data, checked=False)
-    if whole is not None and data.count(0, whole) == len(data) - whole:
-        _cut(wal, whole)
+    intact_bytes = _intact_length(data, checked=False)
+    if intact_bytes is not None and data.count(0, intact_bytes) == len(data) - intact_bytes:
+        _truncate(wal, intact_bytes)
 
 
-def _refuse_damage(database: Path, end: _End, log: int, promised: int) -> None:
-    with whole_part(database) as db:
+def _check_no_synced_loss(database: Path, end: _IntactEnd, log: int, watermark: int) -> None:
+    with open_intact_prefix(database) as db:
         value = db.get(HARD_STATE)
         try:
-            held = 0 if value is None else decode_stored_state(unpack(HARD_STATE, value)).number
+            last_intact = 0 if value is None else decode_stored_state(unpack(HARD_STATE, value)).number
         except (BadRecord, msgspec.DecodeError) as error:
-            raise SyncedDataGone(str(error)) from error
-        if not held:  # written by an older version of rayraft
-            held = end.following - 1 if end.following is not None else int(db.latest_sequence_number())
+            raise SyncedDataLost(str(error)) from error
+        if not last_intact:  # written by an older version of rayraft
+            last_intact = end.next_sequence - 1 if end.next_sequence is not None else int(db.latest_sequence_number())
     rest = end.path.read_bytes()
-    if end.bad and has_flipped_bit(rest, end.at):
-        raise SyncedDataGone(f"a bit of write {held + 1} has changed in {end.path.name}", held)
-    behind = list(_states(rest[end.at :]))
-    for path in end.later:
-        behind += _states(path.read_bytes())
-    last_to_keep(held, promised, [state.synced for state in behind if state.log == log])
+    if end.next_is_damaged and has_flipped_bit(rest, end.at):
+        raise SyncedDataLost(f"a bit of write {last_intact + 1} has changed in {end.path.name}", last_intact)
+    later_states = list(_scan_hard_states(rest[end.at :]))
+    for path in end.later_files:
+        later_states += _scan_hard_states(path.read_bytes())
+    last_write_to_keep(last_intact, watermark, [state.synced for state in later_states if state.log == log])
 
 
 @contextlib.contextmanager
-def whole_part(database: Path) -> Iterator[Rdict]:
+def open_intact_prefix(database: Path) -> Iterator[Rdict]:
     """Open a read-only view of the tables and the writes before the first damaged one.
 
     The rest is hidden from RocksDB, which loops forever on some damaged logs. Raises SyncedDataGone, OSError and
@@ -146,9 +149,9 @@ def whole_part(database: Path) -> Iterator[Rdict]:
     """
     manifest = _manifest(database)
     data = b"" if manifest is None else manifest.read_bytes()
-    if not data or _whole_part(data, checked=True) is not None:
-        raise SyncedDataGone("RocksDB's list of files is damaged")
-    wals = _wals(database, data)
+    if not data or _intact_length(data, checked=True) is not None:
+        raise SyncedDataLost("RocksDB's list of files is damaged")
+    wals = _unflushed_wals(database, data)
     end = _find_end(wals, checked=True)
     with tempfile.TemporaryDirectory() as directory:
         for path in wals:
@@ -175,43 +178,43 @@ def _manifest(database: Path) -> Path | None:
     return path if path.is_file() else None
 
 
-def _whole_part(data: bytes, *, checked: bool) -> int | None:
+def _intact_length(data: bytes, *, checked: bool) -> int | None:
     """Return the offset at which the intact records end, or None if they reach the end of the file."""
     end = 0
     for record in read_records(data, checked=checked):
         end = record.end
-    return None if is_end(data, end) else end
+    return None if is_end_of_file(data, end) else end
 
 
-def _wals(database: Path, manifest: bytes) -> list[Path]:
+def _unflushed_wals(database: Path, manifest: bytes) -> list[Path]:
     """Return the write-ahead logs whose writes have not been flushed to a table, oldest first."""
     oldest = max((oldest_wal(record.content) for record in read_records(manifest, checked=False)), default=0)
     numbers = {int(path.stem): path for path in database.glob("*.log") if path.stem.isdecimal()}
     return [numbers[number] for number in sorted(numbers) if number >= oldest]
 
 
-def _find_end(wals: Sequence[Path], *, checked: bool) -> _End | None:
+def _find_end(wals: Sequence[Path], *, checked: bool) -> _IntactEnd | None:
     """Return where the consecutive writes end, or None if nothing follows."""
-    following = None
+    next_sequence = None
     for number, path in enumerate(wals):
         data, at = path.read_bytes(), 0
         for record in read_records(data, checked=checked):
-            if (operations := record.operations) is None:
+            if (operations := record.sequence_range) is None:
                 break
-            if following not in (None, operations[0]):
-                return _End(path, at, following, wals[number + 1 :], bad=False)
-            following, at = operations[1], record.end
-        if not is_end(data, at):
-            return _End(path, at, following, wals[number + 1 :], bad=True)
-        if following is None and any(later.stat().st_size for later in wals[number + 1 :]):
-            return _End(path, 0, following, wals[number + 1 :], bad=False)
+            if next_sequence not in (None, operations[0]):
+                return _IntactEnd(path, at, next_sequence, wals[number + 1 :], next_is_damaged=False)
+            next_sequence, at = operations[1], record.end
+        if not is_end_of_file(data, at):
+            return _IntactEnd(path, at, next_sequence, wals[number + 1 :], next_is_damaged=True)
+        if next_sequence is None and any(later.stat().st_size for later in wals[number + 1 :]):
+            return _IntactEnd(path, 0, next_sequence, wals[number + 1 :], next_is_damaged=False)
     return None
 
 
-def _states(data: bytes) -> Iterator[StoredState]:
+def _scan_hard_states(data: bytes) -> Iterator[StoredState]:
     """Yield every intact hard state record in a write-ahead log's bytes, regardless of surrounding damage."""
-    for found in _STATE.finditer(data):
-        length, value = data[found.end() : found.end() + 1], data[found.end() + 1 : found.end() + 128]
+    for match in _HARD_STATE_PUT.finditer(data):
+        length, value = data[match.end() : match.end() + 1], data[match.end() + 1 : match.end() + 128]
         try:
             yield decode_stored_state(unpack(HARD_STATE, value[: length[0]]))
         except (BadRecord, msgspec.DecodeError, IndexError):
@@ -223,7 +226,7 @@ def _remove(path: Path) -> None:
     sync_directory(path.parent)
 
 
-def _cut(path: Path, size: int) -> None:
+def _truncate(path: Path, size: int) -> None:
     with open(path, "r+b") as file:
         file.truncate(size)
         os.fsync(file.fileno())

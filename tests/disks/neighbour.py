@@ -19,7 +19,7 @@ from pathlib import Path
 from rayraft.lab.chaos.disks import LoopDisk
 from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.tail import is_whole
+from rayraft.storage.tail import has_intact_tail
 
 GROUP = Configuration(voters=(1,))
 DOUBTFUL = "doubtful"
@@ -38,7 +38,7 @@ def use(path: Path, turn: int, synced: int, say: Callable[[object], None]) -> No
     ``synced`` is the last index that was said to be synced, and so is each that this says. Also says whether the end of
     the log was in doubt. Now and then the end of the log is replaced.
     """
-    if turn > 1 and not is_whole(path / "rocksdb"):
+    if turn > 1 and not has_intact_tail(path / "rocksdb"):
         say(DOUBTFUL)
     log = RocksLogStore(path, GROUP, owner="disk", create=turn == 1)
     last = log.last_index()

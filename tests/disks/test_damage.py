@@ -147,7 +147,7 @@ def test_a_scrub_reads_every_entry(disk: Path, tmp_path: Path, monkeypatch: pyte
             monkeypatch.setattr(replica._store, "entries", reading)
             rounds = loop.scrub.rounds
             while loop.scrub.rounds < rounds + 2:
-                loop.scrub.step()
+                loop.scrub.read_slice()
             return set(range(replica._store.first_index(), replica._store.last_index() + 1))
 
         everything = loop.run(record)

@@ -12,7 +12,7 @@ from rayraft.errors import DiskFull
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.node import Node
 from rayraft.ray.spec import NodeState
-from rayraft.storage.space import check_room, room
+from rayraft.storage.space import check_free_space, free_space
 from tests.disks.support import Order, fill, node_on, numbers_of, small_disk, solo
 
 MIB = 1 << 20
@@ -63,7 +63,7 @@ def test_a_snapshot_leaves_room_for_the_log(tmp_path: Path) -> None:
         with node_on(order) as node:
             loop = node._running()
             node.campaign()
-            ballast = fill(mount, leave=room(mount)[1] - MIB)
+            ballast = fill(mount, leave=free_space(mount)[1] - MIB)
             node.take_snapshot()
             wait_for(lambda: "is full" in status(node).snapshot_error, "the snapshot's error")
             assert not list((mount / "node-1" / "snapshots").iterdir()), "nothing is left of the attempt"
@@ -91,7 +91,7 @@ def test_what_is_half_received_does_not_keep_a_node_from_coming_up(
         snapshots = node._running().snapshots
     snapshots.receive(SnapshotMeta(1000, 1), 0, b"half")
     (part,) = tmp_path.rglob("*.part")
-    monkeypatch.setattr("rayraft.storage.space.room", lambda directory: (0, 1) if part.exists() else (2, 1))
+    monkeypatch.setattr("rayraft.storage.space.free_space", lambda directory: (0, 1) if part.exists() else (2, 1))
     with node_on(order) as node:
         assert node.report().state is NodeState.RUNNING, node.report().error
 
@@ -108,8 +108,8 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypat
         assert node._disk_monitor is not None
         node._disk_monitor.check_disk()
         assert not handed
-        monkeypatch.setattr("rayraft.storage.space.MAX_RESERVE", 1 << 62)
-        monkeypatch.setattr("rayraft.storage.space.RESERVE_PART", 1)
+        monkeypatch.setattr("rayraft.storage.space.MAX_RESERVE_BYTES", 1 << 62)
+        monkeypatch.setattr("rayraft.storage.space.RESERVE_DIVISOR", 1)
         node._disk_monitor.check_disk()
         node._disk_monitor.check_disk()
         assert len(handed) == 1, "and not again at every look"
@@ -117,7 +117,7 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypat
 
 def test_the_error_names_the_directory_and_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(DiskFull, match="Free up space") as caught:
-        check_room(tmp_path / "not" / "there", 1 << 60)
+        check_free_space(tmp_path / "not" / "there", 1 << 60)
     assert caught.value.directory == str(tmp_path / "not" / "there")
 
 

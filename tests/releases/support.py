@@ -23,8 +23,8 @@ from rayraft.ray.founding import founding_machine, make_initial_machine
 from rayraft.replica import Replica
 from rayraft.storage.backup import open_backup, verify_backup
 from rayraft.storage.identity import Identity, create_identity, read_identity, seal
-from rayraft.storage.planting import finish_planting, plant_chunk
 from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.seeding import finish_seeding, seed_chunk
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.releases.calls import HERE, PROGRAMS, outcome_of, shown
 from tests.replica.support import Group, ask, result_of
@@ -212,8 +212,8 @@ def plant(backup: Path, data_dir: Path) -> Founding:
     meta = SnapshotMeta(header.index, header.term, Configuration(voters=(1,)))
     identity = create_identity(directory, group="restored", cluster_id="c", node_id=1, voters=(1,), awaiting=True)
     with open_backup(backup) as (_, file):
-        plant_chunk(directory, meta, 0, file.read())
-    finish_planting(directory, identity, meta, None)
+        seed_chunk(directory, meta, 0, file.read())
+    finish_seeding(directory, identity, meta, None)
     seal(directory)
     founding: Founding = cloudpickle.loads(header.machine)
     return founding

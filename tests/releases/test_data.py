@@ -20,7 +20,7 @@ from rayraft.ray.process.hosting.tombstones import has_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import read_locations
-from rayraft.storage.journal import EVENTS_FILE, read_events
+from rayraft.storage.event_log import EVENTS_FILE, read_events
 from tests.releases.calls import HERE, outcome_of, without_words
 from tests.releases.support import Disk, Founding, Sample, StoredGroup, plant, replayed, samples, users_code
 from tests.replica.support import Caller

@@ -23,7 +23,7 @@ from rayraft.raft.types import NodeId, StateDigest
 from rayraft.replica import Replica
 from rayraft.replica.administration import RepairEntry, TryAgain, encode_admin_request
 from rayraft.replica.applying import MAX_CRASHES
-from rayraft.storage.deaths import DeathNotes, Deaths
+from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from tests.replica.support import Caller, Group, ask, is_transfer, result_of, status_of
 
 POISON = "poison"
@@ -66,7 +66,7 @@ class FragileGroup(Group):
         super().__init__(**settings)
 
     def start(self, node: NodeId, **more: Any) -> None:
-        super().start(node, deaths=Deaths(self.cells.setdefault(node, DeathNotes())), **more)
+        super().start(node, deaths=CrashMarker(self.cells.setdefault(node, CrashRecord())), **more)
 
     def make_machine(self, node: NodeId) -> ReplicatedMachine:
         return ReplicatedMachine(Fragile(self.machine, node in self.healthy))

@@ -97,7 +97,7 @@ def log_cut_where_the_guard_ends(patch: Patch) -> None:
 
     That file is not synced itself, so it may be older than the log.
     """
-    patch.setattr(disk, "last_to_keep", lambda held, promised, behind: promised)
+    patch.setattr(disk, "last_write_to_keep", lambda held, promised, behind: promised)
 
 
 @mutation

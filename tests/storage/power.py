@@ -18,8 +18,8 @@ import pytest
 
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
 from rayraft.storage import rocks_open
-from rayraft.storage.guard import Guard, SyncPoint
 from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
 from tests.storage.helpers import ALL, THREE, entry
 
 SECTOR = 512
@@ -177,7 +177,7 @@ def small_buffers(patch: pytest.MonkeyPatch) -> None:
 
 def older_guard(path: Path, number: int) -> None:
     """Let the guard say what it said after the write ``number``."""
-    guard = Guard(path / "acknowledged")
+    guard = SyncWatermark(path / "acknowledged")
     guard.store(SyncPoint(number, 1, 0))
     guard.close()
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from rayraft.replica.forked import fork
-from rayraft.storage.deaths import DeathNotes, Deaths
+from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 
 PROGRAM = """
 import os, pathlib, signal, sys
-from rayraft.storage.deaths import Deaths
+from rayraft.storage.crash_marker import CrashMarker
 deaths = Deaths.on_disk(pathlib.Path(sys.argv[1]))
 deaths.notes.applying = deaths.notes.applied = 6; deaths.notes.applying = 7; deaths.begin_call(2, 1)
 os.kill(os.getpid(), signal.SIGKILL)
@@ -26,8 +26,8 @@ def test_a_killed_process_leaves_its_place(tmp_path: Path) -> None:
         ended = subprocess.run([sys.executable, "-c", PROGRAM, str(tmp_path / "applying")], check=False)
         assert ended.returncode == -signal.SIGKILL
         if count == 2:
-            deaths = Deaths.on_disk(tmp_path / "applying")
-            assert (deaths.suspect, deaths.count, deaths.position, deaths.reached) == (7, 2, (2, 1), 6)
+            deaths = CrashMarker.on_disk(tmp_path / "applying")
+            assert (deaths.suspect, deaths.count, deaths.position, deaths.highest_applied) == (7, 2, (2, 1), 6)
 
 
 @pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="maps are looked up in /proc")
@@ -37,51 +37,51 @@ def test_the_disk_is_free_after_the_end_and_in_copies(tmp_path: Path) -> None:
     def maps() -> str:
         return Path("/proc/self/maps").read_text()
 
-    deaths = Deaths.on_disk(path)
+    deaths = CrashMarker.on_disk(path)
     assert str(path) in maps()
     copy = fork(lambda: b"busy" if str(path) in maps() else b"free")
     assert copy.wait(60) == b"free"
-    deaths.notes.applying = 3
+    deaths.record.applying = 3
     deaths.close()
-    deaths.notes.applying = 4
+    deaths.record.applying = 4
     assert str(path) not in maps()
-    assert Deaths.on_disk(path).suspect == 3
+    assert CrashMarker.on_disk(path).suspect == 3
 
 
-def again(notes: DeathNotes) -> Deaths:
+def again(notes: CrashRecord) -> CrashMarker:
     """Return the record as the next process of the same node sees it."""
-    return Deaths(notes)
+    return CrashMarker(notes)
 
 
 def test_who_ends_between_two_entries_has_no_suspect() -> None:
-    notes = DeathNotes()
+    notes = CrashRecord()
     deaths = again(notes)
-    deaths.notes.applying = deaths.notes.applied = 4
+    deaths.record.applying = deaths.record.applied = 4
     assert again(notes).suspect == 0
     deaths = again(notes)
-    deaths.notes.applying = 5
-    deaths.note_refused()  # an error that the process has noticed
+    deaths.record.applying = 5
+    deaths.record_handled_error()  # an error that the process has noticed
     assert again(notes).suspect == 0
 
 
 def test_deaths_are_counted_at_one_entry() -> None:
-    notes = DeathNotes()
+    notes = CrashRecord()
     for index, count in ((5, 1), (5, 2), (9, 1), (5, 1), (5, 2), (5, 3)):
-        again(notes).notes.applying = index
+        again(notes).record.applying = index
         deaths = again(notes)
         assert (deaths.suspect, deaths.count) == (index, count)
     assert again(notes).count == 3, "a process that did not get there changes nothing"
 
 
 def test_a_repair_gives_new_chances_once() -> None:
-    notes = DeathNotes()
+    notes = CrashRecord()
     for _ in range(3):
-        again(notes).notes.applying = 5
+        again(notes).record.applying = 5
     deaths = again(notes)
-    deaths.repaired(1)
+    deaths.record_repairs(1)
     assert deaths.count == 0
-    deaths.notes.applying = 5
+    deaths.record.applying = 5
     deaths = again(notes)
-    deaths.repaired(0)  # it does not know the repair yet
-    deaths.repaired(1)
+    deaths.record_repairs(0)  # it does not know the repair yet
+    deaths.record_repairs(1)
     assert deaths.count == 1

@@ -12,7 +12,7 @@ import pytest
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage import files
 from rayraft.storage.backup import BackupHeader, BackupWriter
-from rayraft.storage.files import forget_temporary, write_file
+from rayraft.storage.files import remove_temporary_files, write_file
 from rayraft.storage.identity import create_identity
 from rayraft.storage.snapshots import FileSnapshotStore
 
@@ -48,7 +48,7 @@ def test_what_can_not_be_written_leaves_nothing(tmp_path: Path, monkeypatch: pyt
 def test_what_a_killed_process_has_left_is_removed(tmp_path: Path) -> None:
     write_file(tmp_path / "file", b"old")
     (tmp_path / "file.0123abcd.tmp").write_bytes(b"ne")
-    forget_temporary(tmp_path)
+    remove_temporary_files(tmp_path)
     assert list(tmp_path.iterdir()) == [tmp_path / "file"]
 
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.storage import journal
-from rayraft.storage.journal import EVENTS_FILE, KEPT_SECONDS, Journal, read_events
+from rayraft.storage import event_log
+from rayraft.storage.event_log import EVENTS_FILE, RETENTION_SECONDS, EventLog, read_events
 
 
 def test_events_outlive_the_process(tmp_path: Path) -> None:
-    Journal(tmp_path).note("has started [1] Ü \ud800", at=time.time())
-    Journal(tmp_path).note("node 2 leads", of_group=True)
+    EventLog(tmp_path).record("has started [1] Ü \ud800", at=time.time())
+    EventLog(tmp_path).record("node 2 leads", of_group=True)
     found = read_events(tmp_path)
     assert [event.what for event in found] == ["has started [1] Ü ?", "node 2 leads"]
     assert [event.of_group for event in found] == [False, True]
@@ -22,40 +22,40 @@ def test_events_outlive_the_process(tmp_path: Path) -> None:
 
 
 def test_old_events_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "MAX_EVENTS", 5)
-    old = Journal(tmp_path)
-    old.note("long ago", at=time.time() - KEPT_SECONDS - 1)
-    old.note("lately")
-    Journal(tmp_path)
+    monkeypatch.setattr(event_log, "MAX_EVENTS", 5)
+    old = EventLog(tmp_path)
+    old.record("long ago", at=time.time() - RETENTION_SECONDS - 1)
+    old.record("lately")
+    EventLog(tmp_path)
     assert [event.what for event in read_events(tmp_path)] == ["lately"]
-    busy = Journal(tmp_path)
+    busy = EventLog(tmp_path)
     for number in range(30):
-        busy.note(str(number))
+        busy.record(str(number))
         assert len(read_events(tmp_path)) <= 10
     assert read_events(tmp_path)[-1].what == "29"
 
 
 def test_a_line_that_was_cut_short_is_left_out(tmp_path: Path) -> None:
-    Journal(tmp_path).note("whole")
+    EventLog(tmp_path).record("whole")
     with open(tmp_path / EVENTS_FILE, "ab") as file:
         file.write(b'{"time": 1.0, "wha\n[]\n{"time": "x", "what": 1}\n')
-    Journal(tmp_path).note("next")
+    EventLog(tmp_path).record("next")
     assert [event.what for event in read_events(tmp_path)] == ["whole", "next"]
 
 
 def test_a_disk_that_cannot_be_written_is_no_failure(tmp_path: Path) -> None:
     gone = tmp_path / "gone"
     gone.mkdir()
-    found = Journal(gone)
+    found = EventLog(gone)
     os.rmdir(gone)
-    found.note("lost")
+    found.record("lost")
     assert read_events(gone) == []
     assert not gone.exists()
 
 
 def test_an_event_after_a_loss_of_power_has_a_line_of_its_own(tmp_path: Path) -> None:
-    Journal(tmp_path).note("whole")
+    EventLog(tmp_path).record("whole")
     with open(tmp_path / EVENTS_FILE, "ab") as file:
         file.write(b'{"time": 1.0, "wha')
-    Journal(tmp_path).note("has started")
+    EventLog(tmp_path).record("has started")
     assert [event.what for event in read_events(tmp_path)] == ["whole", "has started"]

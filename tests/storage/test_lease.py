@@ -129,13 +129,13 @@ def contend(directory: Path, seed: int) -> int:
 
     hosts.meanwhile = others_act
     for host in range(12):
-        lease, watch = hosts.lease(f"host-{host}"), DirectoryLease._watch
+        lease, watch = hosts.lease(f"host-{host}"), DirectoryLease._watch_heartbeat
 
         def late(state: object, lease: DirectoryLease = lease, watch: Callable[..., None] = watch) -> None:
             watch(lease, state)
             hosts.sleep(dice.random() * 4)  # a holder may wake between the last look and the revocation
 
-        lease._watch = late
+        lease._watch_heartbeat = late
         with contextlib.suppress(DirectoryInUse):
             lease.acquire()
             holders.append(lease)

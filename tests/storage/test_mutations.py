@@ -134,7 +134,7 @@ def chunks_anywhere(patch: pytest.MonkeyPatch) -> None:
     receive = MemorySnapshotStore.receive
 
     def mutant(self: MemorySnapshotStore, meta: SnapshotMeta, offset: int, data: bytes) -> int:
-        return receive(self, meta, len(self._parts.get((meta.index, meta.term), b"")), data)
+        return receive(self, meta, len(self._partial.get((meta.index, meta.term), b"")), data)
 
     patch.setattr(MemorySnapshotStore, "receive", mutant)
 

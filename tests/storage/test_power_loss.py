@@ -13,8 +13,8 @@ import pytest
 from rayraft.errors import DamagedLog
 from rayraft.raft.types import HardState
 from rayraft.storage import tail
-from rayraft.storage.rocks import EXTEND_EVERY, RocksLogStore
-from rayraft.storage.rocks_open import WRITE_BUFFER
+from rayraft.storage.rocks import WAL_CHECK_INTERVAL, RocksLogStore
+from rayraft.storage.rocks_open import WRITE_BUFFER_BYTES
 from tests.storage.helpers import THREE, entry, flip, killed, opened, wal
 from tests.storage.power import SECTOR, History, Moment, fast_directory, older_guard, small_buffers, state_of, torn
 
@@ -210,19 +210,19 @@ def test_the_power_fails_while_a_log_is_founded(tmp_path: Path, seed: int) -> No
 def extended(tmp_path: Path) -> Path:
     """Return a log whose process was killed after it had gone on writing into an extended file."""
     write = "store.write(HardState(1), [entry(index, 1)]); store.sync()"
-    killed(tmp_path, f"for index in range(1, {2 * EXTEND_EVERY + 1}): {write}")
-    assert wal(tmp_path).stat().st_size == WRITE_BUFFER, "RocksDB writes where it was, not behind the zeros"
+    killed(tmp_path, f"for index in range(1, {2 * WAL_CHECK_INTERVAL + 1}): {write}")
+    assert wal(tmp_path).stat().st_size == WRITE_BUFFER_BYTES, "RocksDB writes where it was, not behind the zeros"
     return tmp_path
 
 
 def test_an_extended_file_opens_whole(extended: Path) -> None:
     with opened(extended, create=False) as log:
-        assert state_of(log).entries == tuple(entry(index, 1) for index in range(1, 2 * EXTEND_EVERY + 1))
+        assert state_of(log).entries == tuple(entry(index, 1) for index in range(1, 2 * WAL_CHECK_INTERVAL + 1))
 
 
 def test_zeros_between_two_files_would_cost_the_second(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A planted bug: the unused end of a file is taken for a write that was lost."""
-    monkeypatch.setattr(tail, "_cut_zeros", lambda wal: None)
+    monkeypatch.setattr(tail, "_truncate_zeros", lambda wal: None)
     with pytest.raises((AssertionError, DamagedLog)):
         test_the_log_opens_with_all_that_was_synced(directory, 0)
 
@@ -230,6 +230,6 @@ def test_zeros_between_two_files_would_cost_the_second(directory: Path, monkeypa
 @pytest.mark.parametrize("lost", [1, SECTOR, 10 * SECTOR])
 def test_synced_writes_that_became_zeros_are_not_taken_for_the_unused_end(extended: Path, lost: int) -> None:
     written = wal(extended).read_bytes().rstrip(b"\0")
-    wal(extended).write_bytes(written[:-lost].ljust(WRITE_BUFFER, b"\0"))
+    wal(extended).write_bytes(written[:-lost].ljust(WRITE_BUFFER_BYTES, b"\0"))
     with pytest.raises(DamagedLog):
         RocksLogStore(extended, THREE, create=False)

@@ -53,7 +53,7 @@ def reopen(directory: Path) -> RocksLogStore:
 def test_the_most_advanced_log_becomes_the_truth(tmp_path: Path) -> None:
     long, newer = disk(tmp_path, 1, [1, 1, 1, 1]), disk(tmp_path, 4, [1, 1, 2], commit=2)
     plan = plan_recovery([long, newer])
-    assert (plan.best.node, plan.lost) == (4, [2, 3, 5])
+    assert (plan.best.node, plan.lost_voters) == (4, [2, 3, 5])
     assert "ends at index 3" in plan.explain()
     assert "first 2 entries are known to be committed" in plan.explain()
     assert f"USED: {long}, {newer}. List every surviving disk in this one call" in plan.explain()
@@ -97,7 +97,10 @@ def test_it_is_refused_while_a_majority_is_there(tmp_path: Path) -> None:
 def test_between_two_sets_of_voters_it_is_refused_exactly_while_both_can_elect(tmp_path: Path) -> None:
     """A majority of all voters together says nothing: each set needs its own majority to elect a leader."""
     joint = Configuration(voters=(4, 5, 6), outgoing=(1, 2, 3), highest_id=6)
-    assert plan_recovery([disk(tmp_path / "a", node, [1], changed=joint) for node in (1, 2, 3, 4)]).lost == [5, 6]
+    assert plan_recovery([disk(tmp_path / "a", node, [1], changed=joint) for node in (1, 2, 3, 4)]).lost_voters == [
+        5,
+        6,
+    ]
     overlapping = Configuration(voters=(1, 2, 4), outgoing=(1, 2, 3), highest_id=4)
     with pytest.raises(BadConfiguration, match="Start the group as usual"):
         plan_recovery([disk(tmp_path / "b", node, [1], changed=overlapping) for node in (1, 2)])
@@ -158,7 +161,7 @@ def test_a_directory_that_is_named_twice_counts_once(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(directory)
     plan = plan_recovery([directory, tmp_path / "node-2" / ".." / "node-1", tmp_path / "link"])
     assert plan.configuration.voters == (1,)
-    assert plan.lost == [2, 3, 4, 5]
+    assert plan.lost_voters == [2, 3, 4, 5]
 
 
 def test_a_copy_of_a_disk_is_no_second_voter(tmp_path: Path) -> None:

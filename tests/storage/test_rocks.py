@@ -12,14 +12,14 @@ from rocksdict import Options, Rdict
 
 from rayraft.errors import DamagedLog, DirectoryInUse, DiskFailed, LostDisk, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration, Entry, HardState, SnapshotMeta
-from rayraft.storage.guard import Guard, SyncPoint
 from rayraft.storage.records import ANCHOR, HARD_STATE, entry_key, pack
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.rocks_logs import read_records
-from rayraft.storage.rocks_open import BESIDE_TABLES
+from rayraft.storage.rocks_open import MIN_BLOB_BYTES
+from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
 from tests.storage.helpers import ALL, THREE, cut, entry, flip, killed, opened, raw, run, start, wal
 
-LARGE = b"x" * (2 * BESIDE_TABLES)
+LARGE = b"x" * (2 * MIN_BLOB_BYTES)
 # One write and sync for each of the entries 1..100, with the vote and the commit index that go with them.
 HUNDRED = "for i in range(1, 101):\n    store.write(HardState(1, 1, i - 1), [entry(i)]); store.sync()\n"
 
@@ -92,7 +92,7 @@ class TestCrash:
 
     @pytest.mark.parametrize("database", [False, True])
     def test_interrupted_founding_starts_again(self, tmp_path: Path, database: bool) -> None:
-        Guard.create(tmp_path / "acknowledged").close()
+        SyncWatermark.create(tmp_path / "acknowledged").close()
         if database:
             Rdict(str(tmp_path / "rocksdb"), Options(raw_mode=True)).close()
         with opened(tmp_path) as store:
@@ -430,7 +430,7 @@ def test_a_directory_of_another_version_gets_the_settings_of_this_one(tmp_path: 
     with contextlib.closing(Rdict(str(tmp_path / "rocksdb"), Options(raw_mode=True))) as db:
         for key, value in older.items():
             db[key] = value
-    Guard(tmp_path / "acknowledged").store(SyncPoint(0, 1, 100))
+    SyncWatermark(tmp_path / "acknowledged").store(SyncPoint(0, 1, 100))
     assert not files_beside_tables(tmp_path)
     with opened(tmp_path, create=False) as store:
         assert store.entries(1, 101, ALL) == [large(index) for index in range(1, 101)]

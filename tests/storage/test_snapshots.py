@@ -232,7 +232,7 @@ class TestFiles:
         """
         leader, store, free = MemorySnapshotStore(), FileSnapshotStore(tmp_path), 0
         size = leader.save(META, writer(CONTENT))
-        monkeypatch.setattr("rayraft.storage.space.room", lambda directory: (free, 500))
+        monkeypatch.setattr("rayraft.storage.space.free_space", lambda directory: (free, 500))
         free = 500 + size - 1
         with pytest.raises(DiskFull):
             store.receive(META, 0, leader.read(META, 0, 1000), size)
@@ -278,7 +278,7 @@ class TestFiles:
         assert sorted(path.suffix for path in tmp_path.iterdir()) == [".part", ".snapshot"]
 
     def test_what_is_discarded_gives_its_room_back(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("rayraft.storage.snapshots._FREED_AT_ONCE", len(CONTENT) // 3)  # in several steps
+        monkeypatch.setattr("rayraft.storage.snapshots._TRUNCATE_CHUNK_BYTES", len(CONTENT) // 3)  # in several steps
         store = FileSnapshotStore(tmp_path)
         for meta in (META, OTHER):
             store.save(meta, writer(CONTENT))

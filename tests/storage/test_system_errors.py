@@ -14,11 +14,11 @@ import pytest
 from rayraft.errors import DamagedLog, DiskFailed, DiskFull
 from rayraft.raft.types import HardState
 from rayraft.storage import rocks
-from rayraft.storage.guard import Guard
 from rayraft.storage.records import BadRecord
 from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.rocks_open import BESIDE_TABLES, is_damage
-from rayraft.storage.scrub import Scrub
+from rayraft.storage.rocks_open import MIN_BLOB_BYTES, is_damage
+from rayraft.storage.scrub import Scrubber
+from rayraft.storage.sync_watermark import SyncWatermark
 from tests.storage.helpers import ALL, THREE, entry, opened, run
 
 OF_THE_SYSTEM = [
@@ -68,7 +68,7 @@ def test_a_log_that_is_opened_with_too_few_files_allowed(tmp_path: Path) -> None
     """However far it gets, it reports the system's error. With more files allowed, it opens undamaged."""
     for first in (1, 101, 201):
         with opened(tmp_path) as store:
-            store.write(HardState(1), [entry(i, data=b"x" * (2 * BESIDE_TABLES)) for i in range(first, first + 100)])
+            store.write(HardState(1), [entry(i, data=b"x" * (2 * MIN_BLOB_BYTES)) for i in range(first, first + 100)])
             store.sync()
     free = os.dup(0)  # the lowest free number: with a limit below it, no file can be opened
     os.close(free)
@@ -119,15 +119,15 @@ def test_a_record_that_cannot_be_read_now_is_not_damaged(tmp_path: Path) -> None
 
 
 def test_a_guard_that_cannot_be_read_now_is_not_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def read(guard: Guard) -> None:
+    def read(guard: SyncWatermark) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
     with opened(tmp_path) as store:
         store.write(HardState(1), run(1, 101))
         store.sync()
-        monkeypatch.setattr(Guard, "read", read)
+        monkeypatch.setattr(SyncWatermark, "read", read)
         with pytest.raises(DiskFailed, match="Input/output error"):
-            Scrub(store).step()
+            Scrubber(store).read_slice()
 
 
 def test_a_directory_that_cannot_be_asked_has_not_lost_its_guard(
@@ -139,6 +139,6 @@ def test_a_directory_that_cannot_be_asked_has_not_lost_its_guard(
     def refuse(path: Path) -> bool:
         raise OSError(errno.ESTALE, "Stale file handle")
 
-    monkeypatch.setattr(rocks, "is_there", refuse)
+    monkeypatch.setattr(rocks, "path_exists", refuse)
     with pytest.raises(DiskFailed, match="Stale file handle"):
         RocksLogStore(tmp_path, THREE, create=False)

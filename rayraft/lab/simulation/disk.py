@@ -16,7 +16,7 @@ from rayraft.raft.types import Configuration, Entry, HardState, NodeId, Snapshot
 from rayraft.replica.snapshotter import SnapshotNotSaved
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore, Undo
 from rayraft.storage.records import HARD_STATE, BadRecord, entry_key, pack, unpack
-from rayraft.storage.rules import last_to_keep
+from rayraft.storage.rules import last_write_to_keep
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.invariants import Invariants
@@ -141,7 +141,7 @@ class SimulatedLog(MemoryLogStore):
         rng = random.Random(held)  # a separate generator, so these draws do not affect the rest of the run
         watermark = self._synced_writes - rng.randint(0, len(self._synced_undo))
         behind = [self._synced_writes] if held < self._synced_writes + self.unsynced and rng.random() < 0.5 else []
-        return last_to_keep(held, watermark, behind)
+        return last_write_to_keep(held, watermark, behind)
 
     def flip_bit(self, rng: random.Random) -> None:
         """Flip a bit in the on-disk encoding of the hard state or an entry."""

@@ -25,7 +25,7 @@ from rayraft.machine.requests import Status, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, Configuration, Entry, Heartbeat, NodeId
 from rayraft.replica import Replica
-from rayraft.storage.deaths import DeathNotes, Deaths
+from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from rayraft.storage.identity import Identity, check_identity
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ class Node:
     def _create_empty_disk(self, initial_configuration: Configuration) -> None:
         self.store = SimulatedLog(self.id, initial_configuration, self.drive, self.world.invariants)
         self.snapshots = SimulatedSnapshots(self.drive, self.world.plan.chunk_bytes)
-        self.crash_markers = DeathNotes()
+        self.crash_markers = CrashRecord()
 
     def clock_now(self) -> float:
         return self.clock.read(self.world.scheduler.now)
@@ -190,7 +190,7 @@ class Node:
                 now=self.clock_now(),
                 wall_clock=lambda: WALL_CLOCK_START + world.now + self.wall_skew,
                 clock=lambda: self.clock.read(world.scheduler.now + self.effects.elapsed),
-                deaths=Deaths(self.crash_markers) if world.plan.detects_poison_commands else None,
+                deaths=CrashMarker(self.crash_markers) if world.plan.detects_poison_commands else None,
             )
         except Crash:
             self._terminate("crash in a turn", "crashes during startup")

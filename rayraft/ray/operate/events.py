@@ -7,7 +7,7 @@ from typing import NamedTuple
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.operate.actors import failures, gather
-from rayraft.storage.journal import Event
+from rayraft.storage.event_log import Event
 
 RESPONSE_TIMEOUT_SECONDS = 10.0
 

@@ -28,7 +28,7 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.replica import Replica
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.snapshots import NoSnapshot
-from rayraft.storage.space import check_room, is_there
+from rayraft.storage.space import check_free_space, path_exists
 
 POLL_SECONDS = 2.0
 SNAPSHOT_SCRUB_SECONDS = 600.0
@@ -85,12 +85,12 @@ class DiskMonitor:
 
     def _scrub(self, replica: Replica) -> int:
         """Verify the next slice of the log, and return the number of snapshots that followers have rejected."""
-        self._loop.scrub.step()
+        self._loop.scrub.read_slice()
         return replica.counters.snapshots_refused
 
     def _check_files_exist(self) -> None:
         missing = [name for name, inode in self._inodes.items() if _inode(self._directory / name) != inode]
-        if not is_there(self._directory / IDENTITY_FILE):
+        if not path_exists(self._directory / IDENTITY_FILE):
             missing.append(IDENTITY_FILE)
         if not missing and not any(name.endswith(".log") for name in os.listdir(self._directory / "log" / "rocksdb")):
             missing.append("log/rocksdb/*.log")
@@ -103,7 +103,7 @@ class DiskMonitor:
 
     def _check_free_space(self) -> None:
         try:
-            check_room(self._directory)
+            check_free_space(self._directory)
             self._disk_full_warning = None
         except DiskFull as error:
             self._disk_full_warning = DiskFull(

@@ -61,22 +61,22 @@ from rayraft.ray.survey import create_symlink, read_locations, write_locations
 from rayraft.ray.wire import check_version
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.replica.divergence import Divergence
-from rayraft.storage.files import forget_temporary
+from rayraft.storage.event_log import EventLog
+from rayraft.storage.files import remove_temporary_files
 from rayraft.storage.identity import (
     FoundingClass,
     Identity,
     check_identity,
     create_identity,
-    note_founding,
     read_identity,
+    record_initial_class,
     retire,
     seal,
 )
-from rayraft.storage.journal import Journal
 from rayraft.storage.lease import DirectoryLease
-from rayraft.storage.planting import finish_planting, plant_chunk
+from rayraft.storage.seeding import finish_seeding, seed_chunk
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
-from rayraft.storage.space import check_room
+from rayraft.storage.space import check_free_space
 
 GC_THRESHOLD = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
 PRIVATE_UMASK = 0o077  # RocksDB's files inherit this, and they contain user data
@@ -105,7 +105,7 @@ class Lifecycle:
         self._locations = read_locations(spec.directory)
         self._backups: BackupSource | None = None
         self._disk_monitor: DiskMonitor | None = None
-        self._event_log: Journal | None = None
+        self._event_log: EventLog | None = None
         self._transition_lock = threading.Lock()  # held while joining, reopening the disk, stopping or retiring
         _tune_gc()
         os.umask(PRIVATE_UMASK)
@@ -160,7 +160,7 @@ class Lifecycle:
             founding, same = guess_initial_class(self._spec.machine, identity)
             if same and identity.founding is not None:
                 founding = store_initial_class(directory, founding)
-                self._identity = note_founding(directory, structs.replace(identity.founding, kept=True))
+                self._identity = record_initial_class(directory, structs.replace(identity.founding, kept=True))
         upgraded = (Path(directory) / INITIAL_CLASS_FILE).exists()
         self._spec = replace(self._spec, machine=founding, keep_class=upgraded)
 
@@ -181,7 +181,7 @@ class Lifecycle:
             )
         except (DamagedSnapshot, NoSnapshot) as error:
             raise snapshot_damaged(self._spec.directory, error) from error
-        forget_temporary(Path(self._spec.directory))  # safe because this process holds the log's lock
+        remove_temporary_files(Path(self._spec.directory))  # safe because this process holds the log's lock
         self._machine = machine
         return loop
 
@@ -195,8 +195,8 @@ class Lifecycle:
         self._disk_monitor = DiskMonitor(self._spec.directory, loop, self._backups)
         self._disk_monitor.start()
         Metrics(self._spec, loop, self._runtime).start()
-        self._event_log = Journal(self._spec.directory)
-        self._event_log.note(f"started on {os.uname().nodename} as process {os.getpid()}")
+        self._event_log = EventLog(self._spec.directory)
+        self._event_log.record(f"started on {os.uname().nodename} as process {os.getpid()}")
         MemoryPressureMonitor(self._event_log).start(loop.stopped)
         Observer(loop, self._event_log, self._warning, self._runtime.report_vitals).start()
 
@@ -222,11 +222,11 @@ class Lifecycle:
         """
         directory = Path(self._spec.directory)
         try:
-            check_room(directory)
+            check_free_space(directory)
         except DiskFull:
             shutil.rmtree(directory / BACKUP_DIRECTORY, ignore_errors=True)
-            FileSnapshotStore(directory / "snapshots").forget_received()
-            check_room(directory)
+            FileSnapshotStore(directory / "snapshots").discard_partial()
+            check_free_space(directory)
 
     def _fail(self, error: Exception) -> None:
         if not isinstance(error, RayraftError):
@@ -234,7 +234,7 @@ class Lifecycle:
         self._error, self._state = error, NodeState.FAILED
         self._runtime.report_vitals(None)
         if self._event_log is not None and not isinstance(error, LostDisk):
-            self._event_log.note(f"failed: {error}")
+            self._event_log.record(f"failed: {error}")
         print(
             f"rayraft: node {self._spec.node_id} of {self._spec.group!r} failed: {error}", file=sys.stderr, flush=True
         )
@@ -314,7 +314,7 @@ class Lifecycle:
 
     def plant(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
         """Seed the disk with the next backup chunk, between `format` and `seal`. Return the total bytes stored."""
-        return plant_chunk(Path(self._spec.directory), meta, offset, data)
+        return seed_chunk(Path(self._spec.directory), meta, offset, data)
 
     def planted(self, meta: SnapshotMeta) -> NodeReport:
         """Finish seeding: make the stored backup the snapshot that the log starts from."""
@@ -322,7 +322,7 @@ class Lifecycle:
             try:
                 machine = ReplicatedMachine(self._initial_machine or make_initial_machine(self._spec.machine))
                 bare = machine.save if self._spec.node_id in meta.configuration.witnesses else None
-                self._identity = finish_planting(Path(self._spec.directory), self._identity, meta, bare)
+                self._identity = finish_seeding(Path(self._spec.directory), self._identity, meta, bare)
             except Exception as error:
                 self._fail(error)
         return self.report()

@@ -42,10 +42,10 @@ from rayraft.replica.digester import ForkDigester
 from rayraft.replica.durations import ReplicaLatencies
 from rayraft.replica.snapshotter import ForkSnapshotter
 from rayraft.replica.status import Stuck
-from rayraft.storage.deaths import Deaths
+from rayraft.storage.crash_marker import CrashMarker
 from rayraft.storage.identity import Identity
 from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.scrub import Scrub
+from rayraft.storage.scrub import Scrubber
 from rayraft.storage.snapshots import FileSnapshotStore
 
 REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
@@ -121,7 +121,7 @@ class RaftLoop:
             fence=fence,
         )
         try:
-            self.scrub = Scrub(store)
+            self.scrub = Scrubber(store)
             self.snapshots = snapshots = FileSnapshotStore(directory / "snapshots")
             self._replica = Replica(
                 spec.config,
@@ -136,7 +136,7 @@ class RaftLoop:
                 clock=raft_time,
                 digester=ForkDigester(),
                 on_divergence=self._find_divergence_cause,
-                deaths=Deaths.on_disk(directory / "log" / "applying"),
+                deaths=CrashMarker.on_disk(directory / "log" / "applying"),
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
             )

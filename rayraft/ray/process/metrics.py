@@ -21,7 +21,7 @@ from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS, LatencyHistogram
-from rayraft.storage.space import room
+from rayraft.storage.space import free_space
 
 log = logging.getLogger(__name__)
 REPORT_SECONDS = 5.0  # Ray exports every 10 s and drops a gauge that was not set for 20 s
@@ -179,7 +179,7 @@ class DiskWaitMetrics:
 
 def writable_bytes(directory: str) -> int:
     """Return the number of bytes that a node can still write to ``directory``."""
-    free, reserve = room(directory)
+    free, reserve = free_space(directory)
     return max(0, free - reserve)
 
 

@@ -11,7 +11,7 @@ from rayraft.errors import RayraftError
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import Vitals
 from rayraft.replica import Replica, ReplicaStatus
-from rayraft.storage.journal import Journal
+from rayraft.storage.event_log import EventLog
 
 POLL_SECONDS = 1.0
 PAUSE_EVENT = "has too little free memory to fork, so it pauses for snapshots and digests. See docs/memory.md"
@@ -24,7 +24,7 @@ class Observer:
     def __init__(
         self,
         loop: RaftLoop,
-        event_log: Journal,
+        event_log: EventLog,
         warning: Callable[[], Exception | None],
         report: Callable[[Vitals], None] = lambda vitals: None,
     ) -> None:
@@ -52,8 +52,8 @@ class Observer:
         while self._loop.new_leaders:
             change = self._loop.new_leaders.popleft()
             if change.reason:
-                self._event_log.note(change.reason, at=change.at)
-            self._event_log.note(str(change), at=change.at, of_group=True)
+                self._event_log.record(change.reason, at=change.at)
+            self._event_log.record(str(change), at=change.at, of_group=True)
         idle_state = self._loop.idle_state
         if (
             idle_state is not None
@@ -66,14 +66,14 @@ class Observer:
         now, pauses = self._loop.run(lambda replica: (_read_status(replica), replica.pause.count))
         if pauses and not self._pause_recorded:
             self._pause_recorded = True
-            self._event_log.note(PAUSE_EVENT)
+            self._event_log.record(PAUSE_EVENT)
         if self._previous is not None:
             for what, of_group in describe_changes(*self._previous, *now):
-                self._event_log.note(what, of_group=of_group)
+                self._event_log.record(what, of_group=of_group)
         self._previous = now
         warning = str(self._warning() or "")
         if warning != self._last_warning and warning:
-            self._event_log.note(warning)
+            self._event_log.record(warning)
         self._last_warning = warning
         self._vitals = vitals_of(now[0], well=not warning)
         self._report(self._vitals)

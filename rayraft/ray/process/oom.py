@@ -15,7 +15,7 @@ import msgspec
 import ray
 
 from rayraft.replica.headroom import MemoryUsage, heap_bytes, megabytes, oom_kills, usage
-from rayraft.storage.journal import Journal
+from rayraft.storage.event_log import EventLog
 
 PROCESS_FILE: Final = "last-process"
 LOOKUP_SECONDS: Final = 0.5  # how long startup waits for the Ray head; the next kill may come at once
@@ -59,11 +59,11 @@ def record_clean_exit(directory: str) -> None:
 
 def _record_exit_cause(directory: str, before: ProcessRecord, now: ProcessRecord) -> None:
     if before.worker and now.worker and _killed_by_ray(before.worker):
-        Journal(directory).note(
+        EventLog(directory).record(
             f"was killed by Ray's memory monitor (process {before.pid}): out of memory. {OOM_ADVICE}"
         )
     elif before.host == now.host and now.oom_kills > before.oom_kills:
-        Journal(directory).note(
+        EventLog(directory).record(
             f"exited abruptly (process {before.pid}). Since that process started, the kernel has run out of memory "
             f"and killed {now.oom_kills - before.oom_kills} of the processes in its container or on its machine"
         )
@@ -93,7 +93,7 @@ def _killed_by_ray(worker: str) -> bool:
 class MemoryPressureMonitor:
     """Records one event when memory usage nears Ray's threshold, and rearms after usage drops."""
 
-    def __init__(self, event_log: Journal) -> None:
+    def __init__(self, event_log: EventLog) -> None:
         self._event_log = event_log
         self._warned = False
 
@@ -111,7 +111,7 @@ class MemoryPressureMonitor:
             return longest
         free = memory.threshold - memory.used
         if free < WARN_BELOW * memory.limit and not self._warned:
-            self._event_log.note(_describe_pressure(memory))
+            self._event_log.record(_describe_pressure(memory))
         self._warned = free < (REARM_ABOVE if self._warned else WARN_BELOW) * memory.limit
         return longest if self._warned else min(max(free / FILL_RATE, shortest), longest)
 

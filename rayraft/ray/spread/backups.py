@@ -11,7 +11,7 @@ from pathlib import Path
 from rayraft.errors import DamagedBackup
 from rayraft.ray.names import SHARD_DIRECTORY, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.storage.backup import BackupHeader, verify_backup
-from rayraft.storage.files import TEMPORARY, sync_directory
+from rayraft.storage.files import TEMPORARY_SUFFIX, sync_directory
 from rayraft.storage.space import disk_errors
 
 _BACKUP_NAME = re.compile(rf"{SHARD_DIRECTORY}\d+-of-(\d{{1,4}})\.backup")
@@ -78,7 +78,7 @@ def replacing_backup(directory: Path, groups: int) -> Iterator[list[Path]]:
     """
     with disk_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)
-        staging = tempfile.TemporaryDirectory(TEMPORARY, "backup.", directory)
+        staging = tempfile.TemporaryDirectory(TEMPORARY_SUFFIX, "backup.", directory)
     with staging:
         files = backup_files(Path(staging.name), groups)
         yield files

@@ -38,7 +38,7 @@ from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.start_warnings import warn_about_machines
 from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
 from rayraft.ray.survey_tasks import survey
-from rayraft.storage.identity import Identity, founded_at
+from rayraft.storage.identity import Identity, created_at
 
 RELEASE_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
 OUTSIDE_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
@@ -342,7 +342,7 @@ def _directories_of(cluster_id: str, disks: Iterable[Disk]) -> str:
         (disk.directory, disk.file): disk for disk in disks if disk.identity and disk.identity.cluster_id == cluster_id
     }
     where = ", ".join(f"{disk.directory} on {disk.place}" for disk in own.values())
-    seconds = founded_at(cluster_id)
+    seconds = created_at(cluster_id)
     created = time.strftime(", created %Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds)) if seconds else ""
     return f"cluster {cluster_id}{created}: {where}"
 

@@ -76,6 +76,6 @@ def test_a_backup_does_not_keep_a_node_from_coming_up(
 ) -> None:
     saved(node)
     node.stop()
-    monkeypatch.setattr("rayraft.storage.space.room", lambda directory: (0, 1) if files(order) else (2, 1))
+    monkeypatch.setattr("rayraft.storage.space.free_space", lambda directory: (0, 1) if files(order) else (2, 1))
     with node_on(order) as again:
         assert again.report().state is NodeState.RUNNING, again.report().error

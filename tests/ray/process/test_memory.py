@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from rayraft.ray.process.oom import PROCESS_FILE, MemoryPressureMonitor, record_clean_exit, record_oom_kill
-from rayraft.storage.journal import Journal, read_events
+from rayraft.storage.event_log import EventLog, read_events
 from tests.replica.containers import GB, Container
 
 LOWERED = """
@@ -36,7 +36,7 @@ def events(directory: Path) -> list[str]:
 
 
 def test_pressure_is_noted_once_until_it_has_ended(container: Container, tmp_path: Path) -> None:
-    watch = MemoryPressureMonitor(Journal(tmp_path))
+    watch = MemoryPressureMonitor(EventLog(tmp_path))
     for used, noted in ((8, 0), (14, 1), (15, 1), (13, 1), (14, 1), (8, 1), (15, 2)):
         container.write("cgroup/memory.current", used * GB)
         watch.check()

@@ -14,7 +14,7 @@ import ray
 
 import rayraft
 from rayraft.ray.cluster import Origin
-from rayraft.storage.journal import Journal
+from rayraft.storage.event_log import EventLog
 from tests.ray.support import Ledger, assert_equal_states, running_nodes
 
 pytestmark = pytest.mark.cluster
@@ -49,7 +49,7 @@ def test_the_emptied_directory_of_a_running_node_is_used_again(start_group: Star
     path = tmp_path / "emptied" / "node-2"
     path.rename(tmp_path / "gone")
     path.mkdir()
-    Journal(path).note("has lost its connection to node 1")
+    EventLog(path).record("has lost its connection to node 1")
     assert ledger.cluster.replace_node(2, directory=path) == 4
     assert ledger.deposit("ann", 1) == 2
     assert running_nodes(ledger) == [1, 3, 4]

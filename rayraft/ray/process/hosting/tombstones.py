@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 
 from rayraft.ray.spec import NodeSpec
-from rayraft.storage.files import private, sync_directory
+from rayraft.storage.files import private_opener, sync_directory
 
 TOMBSTONES_FILE = "ended-nodes"
 LAST_HOST_FILE = "left-host"  # legacy file in a node's directory, naming the last host that stopped the node
@@ -21,7 +21,7 @@ LAST_HOST_FILE = "left-host"  # legacy file in a node's directory, naming the la
 def write_tombstone(spec: NodeSpec, host: str) -> None:
     """Durably record that ``host`` is stopping the node. A full or lost disk does not prevent the stop."""
     path = _path(spec)
-    with contextlib.suppress(OSError), open(path, "ab", buffering=0, opener=private) as file:
+    with contextlib.suppress(OSError), open(path, "ab", buffering=0, opener=private_opener) as file:
         file.write(_line(spec, host))
         os.fsync(file.fileno())
         sync_directory(path.parent)

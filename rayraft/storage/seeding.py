@@ -9,18 +9,18 @@ from typing import BinaryIO
 
 from rayraft.errors import WrongDirectory
 from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
-from rayraft.storage.identity import Identity, note_planted
+from rayraft.storage.identity import Identity, record_seeded
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
 
-def plant_chunk(directory: Path, meta: SnapshotMeta, offset: int, data: bytes) -> int:
+def seed_chunk(directory: Path, meta: SnapshotMeta, offset: int, data: bytes) -> int:
     """Store the next chunk of the snapshot and return the number of bytes stored so far. Raises DiskFailed."""
     return FileSnapshotStore(directory / "snapshots").receive(meta, offset, data)
 
 
-def finish_planting(
-    directory: Path, identity: Identity, meta: SnapshotMeta, bare: Callable[[BinaryIO], None] | None
+def finish_seeding(
+    directory: Path, identity: Identity, meta: SnapshotMeta, write_witness_snapshot: Callable[[BinaryIO], None] | None
 ) -> Identity:
     """Durably start the log after the snapshot. The identity can be sealed only afterwards.
 
@@ -34,10 +34,10 @@ def finish_planting(
             "restore"
         )
     snapshots = FileSnapshotStore(directory / "snapshots")
-    if bare is not None:
-        snapshots.save(meta, bare)
+    if write_witness_snapshot is not None:
+        snapshots.save(meta, write_witness_snapshot)
     else:
         snapshots.finish(meta)
     with closing(RocksLogStore(directory / "log", meta.configuration, owner=identity.disk_id)) as log:
         log.install(meta, HardState(meta.term, NO_NODE, meta.index))
-    return note_planted(directory)
+    return record_seeded(directory)

@@ -21,7 +21,7 @@ import msgspec
 
 from rayraft.storage.files import write_file
 
-_MARK = struct.Struct(">QQQ")
+_SYNC_POINT = struct.Struct(">QQQ")
 _CRC = struct.Struct(">I")
 
 
@@ -29,11 +29,11 @@ class SyncPoint(msgspec.Struct, frozen=True):
     """A point in the log's write history, with the indexes to report if that write is missing."""
 
     number: int  # RocksDB's sequence number of the last operation in the last write
-    low: int  # the lowest index written since the previous sync point
-    last: int  # the last index of the log
+    lowest_index: int  # the lowest index written since the previous sync point
+    last_index: int  # the last index of the log
 
 
-class Guard:
+class SyncWatermark:
     """The file that holds the latest `SyncPoint`. It fits in one sector, so it is never partially written."""
 
     def __init__(self, path: Path) -> None:
@@ -41,24 +41,24 @@ class Guard:
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
 
     @staticmethod
-    def create(path: Path) -> Guard:
+    def create(path: Path) -> SyncWatermark:
         """Create a watermark file that records no synced writes. Raises OSError."""
         write_file(path, _pack(SyncPoint(0, 0, 0)))
-        return Guard(path)
+        return SyncWatermark(path)
 
     def read(self) -> SyncPoint | None:
         """Return the sync point, or None if the file is damaged. An all-zero file records no synced writes."""
-        data = os.pread(self._fd, _MARK.size + _CRC.size, 0)
+        data = os.pread(self._fd, _SYNC_POINT.size + _CRC.size, 0)
         if not any(data):
             return SyncPoint(0, 0, 0)
-        if len(data) < _MARK.size + _CRC.size:
+        if len(data) < _SYNC_POINT.size + _CRC.size:
             return None
-        mark = SyncPoint(*_MARK.unpack_from(data))
-        return mark if data == _pack(mark) else None
+        point = SyncPoint(*_SYNC_POINT.unpack_from(data))
+        return point if data == _pack(point) else None
 
-    def store(self, mark: SyncPoint) -> None:
+    def store(self, point: SyncPoint) -> None:
         """Store ``point``. The log must already be durable up to that point. Raises OSError."""
-        os.pwrite(self._fd, _pack(mark), 0)
+        os.pwrite(self._fd, _pack(point), 0)
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -66,6 +66,6 @@ class Guard:
             self._fd = -1
 
 
-def _pack(mark: SyncPoint) -> bytes:
-    data = _MARK.pack(mark.number, mark.low, mark.last)
+def _pack(point: SyncPoint) -> bytes:
+    data = _SYNC_POINT.pack(point.number, point.lowest_index, point.last_index)
     return data + _CRC.pack(zlib.crc32(data))
