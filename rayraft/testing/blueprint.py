@@ -31,12 +31,12 @@ class Blueprint:
     def __init__(self, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.cls = cls
         self.is_builtin = cls.__module__.startswith("rayraft.")
-        self._founding = pickle_initial_class(cls, args, kwargs)
+        self._pickled_constructor = pickle_initial_class(cls, args, kwargs)
         self._class_state = ClassState(cls, empty=self.is_builtin)
         self._names = ShippedClasses()
-        dumps_visiting((cls, args, kwargs), self._note_class)
+        dumps_visiting((cls, args, kwargs), self._remember_class)
 
-    def _note_class(self, value: Any) -> None:
+    def _remember_class(self, value: Any) -> None:
         """Remember a class that is pickled by value, since unpickling it would overwrite the original's methods."""
         if isinstance(value, type) and not cloudpickle.cloudpickle._should_pickle_by_reference(value):
             self._names[value.__module__, value.__name__] = value
@@ -55,7 +55,7 @@ class Blueprint:
     def build(self) -> ReplicatedMachine:
         """Return the initial state machine. Raises BadConfiguration."""
         self.reset_class()
-        _, args, kwargs = loads(self._founding, self._names)
+        _, args, kwargs = loads(self._pickled_constructor, self._names)
         try:
             machine = ObjectMachine(self.cls, args, kwargs, self._names)
         except RayraftError:
@@ -74,10 +74,10 @@ class Blueprint:
             second.apply(entry)
         if second.digest() == digest:
             return
-        culprit = None
+        difference = None
         with suppress(CommandFailed):
-            culprit = first_difference(self._founding, Evidence(b"", entries), timeout_s=SEARCH_SECONDS)
-        cause = culprit or "a command depends on something that has since changed, or a query modified the object"
+            difference = first_difference(self._pickled_constructor, Evidence(b"", entries), timeout_s=SEARCH_SECONDS)
+        cause = difference or "a command depends on something that has since changed, or a query modified the object"
         raise StateDiverged(
             f"replaying the log of {self.cls.__name__} produces a different state, so its replicas would diverge: "
             f"{cause}. Pass times, random numbers and IDs as arguments. If the test changes something that commands "

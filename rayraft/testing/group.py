@@ -16,11 +16,11 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.marks import marked_methods
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
-from rayraft.testing.node import LIFETIME, LocalNode, as_node
+from rayraft.testing.node import LIFETIME_SECONDS, LocalNode, as_node
 from rayraft.testing.workers import LocalWorkers
 
-CLOSED = "this handle's sandbox is closed: use a handle only in the test that started its object"
-_open: dict[str, LocalGroup] = {}  # by the key stored in pickled handles
+SANDBOX_CLOSED_MESSAGE = "this handle's sandbox is closed: use a handle only in the test that started its object"
+_open_groups: dict[str, LocalGroup] = {}  # by the key stored in pickled handles
 
 
 class LocalGroup:
@@ -32,14 +32,14 @@ class LocalGroup:
         self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
         self.queries = frozenset(marks) - self.commands
         self.sealed: SealedArguments = vars(blueprint.cls).get("__rayraft_sealed__", {})
-        self.verifies = verify and not blueprint.is_builtin
+        self.should_verify = verify and not blueprint.is_builtin
         self.run_host = LocalWorkers(clock, self.connect)
         self._key = secrets.token_hex(8)
         self._lock = threading.RLock()
         self._clients: list[Client] = []
         self._accesses: list[ClientProvider] = []
         self.node = LocalNode(blueprint, clock, self._disconnect)
-        _open[self._key] = self
+        _open_groups[self._key] = self
 
     def connect(self, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
         """Return a handle with its own client."""
@@ -54,7 +54,7 @@ class LocalGroup:
     def _new_client(self, config: ClientConfig) -> Client:
         if self.node.shutdown_error is not None:
             raise self.node.shutdown_error
-        self._clients.append(client := Client(self.node, replace(config, session_ttl=LIFETIME)))
+        self._clients.append(client := Client(self.node, replace(config, session_ttl=LIFETIME_SECONDS)))
         return client
 
     @cached_property
@@ -83,9 +83,9 @@ class LocalGroup:
     def restart(self) -> None:
         with as_node():
             try:
-                self.node.restart(verify=self.verifies)
+                self.node.restart(verify=self.should_verify)
             except StateDiverged:
-                self.verifies = False  # report it only once
+                self.should_verify = False  # report it only once
                 raise
 
     def close(self) -> None:
@@ -94,17 +94,17 @@ class LocalGroup:
         for access in [*self._accesses]:
             if access.mailbox is not None:  # notify lock holders and workflow runs
                 access.close()
-        self.node.stop(closed := ClientClosed(CLOSED))
+        self.node.stop(closed := ClientClosed(SANDBOX_CLOSED_MESSAGE))
         self._disconnect(closed)
         self.run_host.join()
         self.blueprint.lint()
         with as_node():
             try:
-                if self.verifies and not has_failed:
+                if self.should_verify and not has_failed:
                     self.node.verify()
             finally:
                 self.blueprint.reset_class()
-                del _open[self._key]
+                del _open_groups[self._key]
 
     def _disconnect(self, reason: RayraftError) -> None:
         with self._lock:
@@ -114,12 +114,12 @@ class LocalGroup:
 
 
 def _find(key: str, name: str) -> LocalGroup:
-    if key not in _open:
+    if key not in _open_groups:
         raise NoSuchGroup(
             f"this handle for {name!r} comes from a rayraft.testing.Sandbox and works only in that process while the "
             "sandbox is open. To pass a handle to another process, start the object with rayraft.start"
         )
-    return _open[key]
+    return _open_groups[key]
 
 
 class LocalCluster:

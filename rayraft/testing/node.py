@@ -26,19 +26,22 @@ from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 
 NODE = 1
-LIFETIME = 9e8  # sandbox seconds (28 years) before a session expires or a process is declared dead
-_ALL = sys.maxsize
+LIFETIME_SECONDS = 9e8  # sandbox seconds (28 years) before a session expires or a process is declared dead
+_UNLIMITED = sys.maxsize
 # Only `LocalNode.restart` takes snapshots, so that it can save the entries they replace.
 _CONFIG = ReplicaConfig(
-    RaftConfig(NODE, max_clock_drift=0.01), snapshot_entries=_ALL, snapshot_bytes=_ALL, silence=2 * LIFETIME
+    RaftConfig(NODE, max_clock_drift=0.01),
+    snapshot_entries=_UNLIMITED,
+    snapshot_bytes=_UNLIMITED,
+    silence=2 * LIFETIME_SECONDS,
 )
-_applying = threading.RLock()  # `MOMENT` is process-wide, so only one replica runs at a time
+_replica_lock = threading.RLock()  # `MOMENT` is process-wide, so only one replica runs at a time
 
 
 @contextmanager
 def as_node() -> Iterator[None]:
     """Let this thread run replica code, then restore the process-wide state that the code changes."""
-    with _applying:
+    with _replica_lock:
         limit, time = sys.getrecursionlimit(), APPLY_CONTEXT.time
         try:
             yield
@@ -89,7 +92,7 @@ class LocalNode:
         replica.raft.campaign()
         self._turn()
         self._downtime += max(0.0, self._clock.now() - self._log_time() / 1000)
-        self._inbox.put(_nothing)
+        self._inbox.put(_noop)
         return digest
 
     def _main(self) -> None:
@@ -98,7 +101,7 @@ class LocalNode:
             try:
                 work = self._inbox.get(timeout=timeout)
             except Empty:
-                work = _nothing
+                work = _noop
             try:
                 with as_node():
                     if self.shutdown_error is None:
@@ -134,21 +137,21 @@ class LocalNode:
             [encode_batch(CommandBatch(self._log_time(), [], replica.log_time.bootstrap_time, opened=True))]
         )
         self._turn()
-        self._inbox.put(_nothing)  # the thread's deadline has moved
+        self._inbox.put(_noop)  # the thread's deadline has moved
 
     def verify(self) -> None:
         """Replay the log on a second object and compare. Class attributes keep the second object's values."""
-        self._keep_entries()
+        self._archive_entries()
         self._blueprint.verify(self._entries, self._replica.machine.digest())
 
-    def _keep_entries(self) -> None:
-        self._entries += self._log.entries(len(self._entries) + 1, self._replica.raft.log.applied + 1, _ALL)
+    def _archive_entries(self) -> None:
+        self._entries += self._log.entries(len(self._entries) + 1, self._replica.raft.log.applied + 1, _UNLIMITED)
 
     def restart(self, *, verify: bool) -> None:
         """Replace the replica with one restored from a snapshot. Clients retry the requests in flight."""
         old = self._replica
         self.catch_up()
-        self._keep_entries()
+        self._archive_entries()
         old.compaction.request_snapshot()
         while old.compaction.saving:  # skip the event loop, where a timer could change the state
             old.compaction.compact_if_due()
@@ -172,7 +175,7 @@ class LocalNode:
         with as_node():
             self.shutdown_error = self.shutdown_error or reason
             self._replica.close()
-        self._inbox.put(_nothing)
+        self._inbox.put(_noop)
         self._thread.join()
 
     # --- Transport and Endpoints --------------------------------------------------------------------------------------
@@ -205,5 +208,5 @@ class LocalNode:
             self._inbox.put(lambda replica: done(View(replica.raft.term, NODE, self.nodes).encode()))
 
 
-def _nothing(replica: Replica) -> None:
+def _noop(replica: Replica) -> None:
     """Do nothing. Queuing this triggers an event-loop iteration."""

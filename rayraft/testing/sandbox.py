@@ -20,18 +20,18 @@ from rayraft.ray.names import check_group_name
 from rayraft.ray.starting import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
-from rayraft.testing.group import CLOSED, LocalGroup
+from rayraft.testing.group import SANDBOX_CLOSED_MESSAGE, LocalGroup
 from rayraft.testing.node import as_node
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
     from rayraft.ray.typed import ClassOf
 
-MAX_YEARS = 25  # the total that the clock can advance; below `rayraft.testing.node.LIFETIME`
+MAX_YEARS = 25  # the total that the clock can advance; below `rayraft.testing.node.LIFETIME_SECONDS`
 SETTLE_SECONDS = 5.0  # how long `advance` waits for a running step
 # Runs count as idle after this many consecutive idle polls, since events may be in transit between threads.
-QUIET_LOOKS, LOOK_SECONDS = 3, 0.002
-_DEPLOYMENT = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
+IDLE_POLLS, POLL_SECONDS = 3, 0.002
+_DEPLOYMENT_OPTIONS = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
 
 
 class Sandbox:
@@ -131,30 +131,30 @@ class Sandbox:
         s, the clock advances anyway.
         """
         self._check_open()
-        left = self._span(seconds, minutes, hours, days)
+        left = self._total_seconds(seconds, minutes, hours, days)
         stuck: list[dict[str, int]] = []
         while True:
-            due = self._settle(stuck)
+            due = self._wait_until_idle(stuck)
             with as_node():
-                step = min(due, self._next_timer()) - self.now()
-                if left <= 0 and step > 0:
+                jump = min(due, self._next_timer()) - self.now()
+                if left <= 0 and jump > 0:
                     return
-                step = min(left, max(0.0, step))
-                self._clock.skipped += step
-                left -= step
-                for group in self._serving():
+                jump = min(left, max(0.0, jump))
+                self._clock.skipped += jump
+                left -= jump
+                for group in self._running_groups():
                     group.node.catch_up()
 
-    def _serving(self) -> list[LocalGroup]:
+    def _running_groups(self) -> list[LocalGroup]:
         return [group for group in self._groups.values() if group.node.shutdown_error is None]
 
     def _next_timer(self) -> float:
         """Return the wall-clock time of the next timer in any object or run."""
         with as_node():
-            waits = [part.next_timer() for group in self._serving() for part in (group.node, group.run_host)]
+            waits = [part.next_timer() for group in self._running_groups() for part in (group.node, group.run_host)]
             return self.now() + min(waits, default=inf)
 
-    def _span(self, seconds: float | timedelta, minutes: float, hours: float, days: float) -> float:
+    def _total_seconds(self, seconds: float | timedelta, minutes: float, hours: float, days: float) -> float:
         parts = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds, minutes, hours, days
         for part in parts:
             if isinstance(part, bool) or not isinstance(part, (int, float)) or not part >= 0:
@@ -168,26 +168,26 @@ class Sandbox:
             )
         return span
 
-    def _settle(self, stuck: list[dict[str, int]]) -> float:
+    def _wait_until_idle(self, stuck: list[dict[str, int]]) -> float:
         """Wait until every workflow is blocked on the clock or the test. Return the time of the next timer.
 
         That time is read before the final poll, so a timer that fires afterwards is not skipped. ``stuck`` holds the
         runs' progress at the previous timeout, so a blocked step is waited for only once.
         """
-        hosts = [(group.run_host, handle) for group in self._serving() if (handle := group.observer) is not None]
+        hosts = [(group.run_host, handle) for group in self._running_groups() if (handle := group.observer) is not None]
         deadline, quiet, before = time.monotonic() + SETTLE_SECONDS, 0, None
         while True:
             due = self._next_timer()
-            looks = [host.progress(handle) for host, handle in hosts]
-            marks = [mark for _, mark in looks]
-            is_idle = marks == stuck or all(is_idle for is_idle, _ in looks)
-            quiet, before = quiet + 1 if is_idle and marks == before else 0, marks
-            if quiet == QUIET_LOOKS or not any(marks):
+            polls = [host.progress(handle) for host, handle in hosts]
+            progress = [counters for _, counters in polls]
+            is_idle = progress == stuck or all(is_idle for is_idle, _ in polls)
+            quiet, before = quiet + 1 if is_idle and progress == before else 0, progress
+            if quiet == IDLE_POLLS or not any(progress):
                 return due
             if time.monotonic() > deadline:
-                stuck[:] = marks
+                stuck[:] = progress
                 return due
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
     def close(self) -> None:
         """Stop all objects and discard their data. Raises StateDiverged if replaying a log gives a different state."""
@@ -204,18 +204,18 @@ class Sandbox:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise ClientClosed(CLOSED)
+            raise ClientClosed(SANDBOX_CLOSED_MESSAGE)
 
     def _group(self, name: str) -> LocalGroup:
         self._check_open()
         if name not in self._groups:
-            there = ", ".join(map(repr, self._groups)) or "none"
-            raise NoSuchGroup(f"this sandbox has no group {name!r} (it has: {there}): call sandbox.start first")
+            available = ", ".join(map(repr, self._groups)) or "none"
+            raise NoSuchGroup(f"this sandbox has no group {name!r} (it has: {available}): call sandbox.start first")
         return self._groups[name]
 
 
 def _check_deployment(options: dict[str, Any]) -> None:
     if options.pop("shards", None) is not None:
         raise BadConfiguration("a sandbox runs each object as a single group: omit shards, or test with rayraft.start")
-    if unknown := sorted(options.keys() - _DEPLOYMENT):
+    if unknown := sorted(options.keys() - _DEPLOYMENT_OPTIONS):
         raise BadConfiguration(f"start has no argument {unknown[0]!r}: pass arguments for __init__ in args or kwargs")

@@ -48,7 +48,7 @@ class LocalWorkers(RunHost):
     def ensure_workers(self, coordinator: Handle, *modules: str) -> str:
         with self._lock:
             if self._server is None:
-                self._server = _in_thread("rayraft-sandbox-worker", self._serve, self._connect())
+                self._server = _start_thread("rayraft-sandbox-worker", self._serve, self._connect())
         return SHARED_POOL
 
     def restore_workers(self, coordinator: Handle) -> None:
@@ -60,7 +60,7 @@ class LocalWorkers(RunHost):
                 with suppress(CommandTimeout, LockLost):  # the node was paused at a breakpoint or restarted
                     if (run := serve(coordinator, None)) is not None:
                         running = filter(threading.Thread.is_alive, self._threads)
-                        self._threads = [*running, _in_thread(f"run {run.name}", _work, run)]
+                        self._threads = [*running, _start_thread(f"run {run.name}", _execute_run, run)]
 
     def join(self) -> None:
         """Wait for the threads to exit. Call this after closing the group's clients."""
@@ -110,12 +110,12 @@ def _timers(run: RunExecution) -> list[float]:
     return [*pauses, *run.deadlines.values(), *run.backoffs.values()]
 
 
-def _work(run: RunExecution) -> None:
+def _execute_run(run: RunExecution) -> None:
     with suppress(Exception):  # the group has recorded the run's error
         work(run)
 
 
-def _in_thread(name: str, target: Callable[..., None], *args: object) -> threading.Thread:
+def _start_thread(name: str, target: Callable[..., None], *args: object) -> threading.Thread:
     thread = threading.Thread(target=target, args=args, name=name, daemon=True)
     thread.start()
     return thread
