@@ -67,7 +67,7 @@ def main(
                 report = run(plan, ("sequential", "kills"), console)
             intact &= not report.broken
             figures = report.figures()
-            output.add_row(name, *(figures[each].shown for each in METRICS))
+            output.add_row(name, *(figures[each].formatted_median for each in METRICS))
         console.print(output)
     if not intact:
         raise typer.Exit(1)

@@ -24,7 +24,7 @@ class Primitive:
     def _flushed_handle(self) -> Waits[Handle]:
         """Wait until this process's posted commands are applied, and return the handle to use for reads."""
         group, limits = self._coordinator, Timeouts(None, self._coordinator._timeout_s)
-        if (mailbox := group._access.mailbox) is not None and (yield from mailbox.settled(group)):
+        if (mailbox := group._access.mailbox) is not None and (yield from mailbox.flush(group)):
             group = group.options(timeout_s=limits.reply_seconds_left)
         return group
 

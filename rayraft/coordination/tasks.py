@@ -96,7 +96,7 @@ class Task(Holding):
             await wait_async(self.finish_steps())
 
 
-TaskT = TypeVar("OneTask", bound=Task)
+TaskT = TypeVar("TaskT", bound=Task)
 
 
 class TaskSource(Primitive, Generic[TaskT]):
@@ -123,10 +123,10 @@ class TaskSource(Primitive, Generic[TaskT]):
     def _reset_prefetching(self) -> None:
         self._prefetched: deque[tuple[float, TaskT]] = deque()  # pairs of request time and task
         self._ended_at = 0.0  # when the last task ended
-        self._goes_on = False  # whether the next task was requested immediately after that
+        self._should_prefetch = False  # whether the next task was requested immediately after that
 
     def __getstate__(self) -> dict[str, Any]:
-        local = "_prefetched", "_ended_at", "_goes_on"
+        local = "_prefetched", "_ended_at", "_should_prefetch"
         return {name: value for name, value in vars(self).items() if name not in local}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -146,7 +146,7 @@ class TaskSource(Primitive, Generic[TaskT]):
     def _next_task(self, limit: float | None) -> Waits[TaskT | None]:
         """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
         since = uptime()
-        self._goes_on = since - self._ended_at < PREFETCH_SECONDS
+        self._should_prefetch = since - self._ended_at < PREFETCH_SECONDS
         while self._prefetched:
             with contextlib.suppress(IndexError, LockLost):  # another thread took the task, or its TTL expired
                 since, task = self._prefetched.popleft()
@@ -193,7 +193,7 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     def finish_and_go_on(self, ticket: str) -> Waits[None]:
         """Like `finish`, but also prefetch the next task if the worker is likely to request it immediately."""
-        if not (self._goes_on and self.knows_failures):
+        if not (self._should_prefetch and self.knows_failures):
             yield from self.finish(ticket)
             return
         mailbox, requested_at = Mailbox.of(self._coordinator), uptime()

@@ -256,7 +256,8 @@ def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[b
             answers.append(_apply(machine, number, encoded))
         elif machine.guard is not None and (mutations := machine.guard.mutations_by_query([pack([encoded])])):
             raise StateDiverged(
-                f"the query {describe_command(encoded)} changed the object ({', '.join(mutations[call.method])}). A query runs "
+                f"the query {describe_command(encoded)} changed the object ({', '.join(mutations[call.method])}). A "
+                "query runs "
                 "on only one node, so it must not change anything. Mark it with @rayraft.command, or make it work "
                 "on a copy"
             )

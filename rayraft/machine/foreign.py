@@ -78,7 +78,8 @@ class Foreign:
         except Exception as error:
             cause = error
         raise Unreadable(
-            f"this is {kind.description} from a different Ray cluster or one that has shut down. Store {kind.alternative}"
+            f"this is {kind.description} from a different Ray cluster or one that has shut down. Store "
+            f"{kind.alternative}"
         ) from cause
 
 

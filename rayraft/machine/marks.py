@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.code import by_value as travelling  # makes a class with cached properties fit to travel
+from rayraft.machine.code import by_value as by_value  # registers the reducer for cached properties
 from rayraft.machine.routes import Merge, Route
 from rayraft.machine.user_class import MARK, check_state_is_visible, plain_class
 

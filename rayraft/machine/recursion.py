@@ -65,7 +65,7 @@ def with_deep_stack(work: Callable[[], Result]) -> Result:
         try:
             for size in STACK_SIZES:
                 sys.setrecursionlimit(MAX_RECURSION_DEPTH if FRAMES_ON_HEAP else size // STACK_BYTES_PER_CALL)
-                with ThreadPoolExecutor(1, "rayraft-deep", setattr, (_thread_state, "has_room", True)) as thread:
+                with ThreadPoolExecutor(1, "rayraft-deep", setattr, (_thread_state, "has_deep_stack", True)) as thread:
                     before = threading.stack_size(size)
                     try:
                         done = thread.submit(work)
@@ -81,7 +81,7 @@ def with_deep_stack(work: Callable[[], Result]) -> Result:
 
 def has_deep_stack() -> bool:
     """Return whether the current thread is the one with the large stack."""
-    return getattr(_thread_state, "has_room", False)
+    return getattr(_thread_state, "has_deep_stack", False)
 
 
 @contextmanager

@@ -340,7 +340,8 @@ class Cluster(GroupActors):
             if not remaining:
                 return
         raise GroupExists(
-            f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(remaining)}. Make sure that no "
+            f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(remaining)}. Make sure "
+            "that no "
             "other client is starting or reconfiguring the group, then try again"
         )
 

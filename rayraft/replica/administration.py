@@ -96,7 +96,8 @@ class AdminRequestHandler:
         if isinstance(request, ChangeMembers):
             if missing := set(request.members) - set(self._raft.log.configurations.newest.members()):
                 raise ProposalRefused(
-                    f"nodes {sorted(missing)} are not members, so the group was changed concurrently. Check its membership"
+                    f"nodes {sorted(missing)} are not members, so the group was changed concurrently. Check its "
+                    "membership"
                 )
             return self._raft.propose_changes(request.changes)
         if isinstance(request, PreferLeaders):

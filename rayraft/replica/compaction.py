@@ -33,9 +33,9 @@ class Compaction:
        previous snapshot deleted.
     2. No snapshot is taken of a state that is known to be incorrect.
     3. If states are compared, a snapshot is recorded, and so becomes available to other nodes, only after a comparison
-       at or after its index has confirmed this node's state (`DivergenceCheck.verified_index`). An incorrect state therefore cannot
-       spread, a restart begins from a correct one, and the log has everything since. The exception is when the next
-       snapshot falls due before there is a verdict.
+       at or after its index has confirmed this node's state (`DivergenceCheck.verified_index`). An incorrect state
+       therefore cannot spread, a restart begins from a correct one, and the log has everything since. The exception is
+       when the next snapshot falls due before there is a verdict.
     4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
     """
 

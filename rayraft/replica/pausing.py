@@ -15,7 +15,9 @@ from rayraft.replica.forked import ChildFailed
 
 
 class StateReaderThread:
-    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.pause_for` at once."""
+    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.pause_for` at
+    once.
+    """
 
     def __init__(self, work: Callable[[], bytes]) -> None:
         self._outcome: bytes | str | None = None  # the result, or an error message

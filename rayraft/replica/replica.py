@@ -104,9 +104,10 @@ class Replica:
         """Start from the contents of ``store`` and ``snapshots``.
 
         ``now`` must come from ``clock``, which also measures the duration of each turn. ``on_divergence`` receives the
-        evidence needed to find a nondeterministic command; report that command with `DivergenceCheck.record_cause`. ``deaths``
-        records the entry at which earlier processes of this node crashed. ``cluster_id`` comes from the node's
-        identity. With ``fork_queries``, slow queries are interrupted, and slow or large queries run in forked children.
+        evidence needed to find a nondeterministic command; report that command with `DivergenceCheck.record_cause`.
+        ``deaths`` records the entry at which earlier processes of this node crashed. ``cluster_id`` comes from the
+        node's identity. With ``fork_queries``, slow queries are interrupted, and slow or large queries run in forked
+        children.
         """
         self.config = config
         self.raft = raft = Raft(config.raft, store, rng, now)

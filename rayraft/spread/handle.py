@@ -30,7 +30,8 @@ _COMMON_TAG_HINT = "give them a common {tag}"
 
 def not_atomic_error(operation: str, groups: int) -> BadCall:
     return BadCall(
-        f"{operation}: its keys are in {groups} shards, so it cannot be applied atomically: {_COMMON_TAG_HINT}, or allow each shard "
+        f"{operation}: its keys are in {groups} shards, so it cannot be applied atomically: "
+        f"{_COMMON_TAG_HINT}, or allow each shard "
         "to apply its part independently with handle.options(in_parts=True)"
     )
 
@@ -229,7 +230,8 @@ class ShardedMethod:
         if keys is None:
             if route.keys and len(routing.handles) > 1:
                 raise BadCall(
-                    f"{self._name}: its keys are in {len(routing.handles)} shards, but it requires a single shard: {_COMMON_TAG_HINT}"
+                    f"{self._name}: its keys are in {len(routing.handles)} shards, but it requires a single shard: "
+                    f"{_COMMON_TAG_HINT}"
                 )
             return AllShardsResult(self, args, kwargs)
         owners = values_at_slots(keys, routing.owners) or {0}
@@ -244,7 +246,8 @@ class ShardedMethod:
             raise Elsewhere
         if not route.split:
             raise BadCall(
-                f"{self._name}: its keys are in {len(owners)} shards, but it requires a single shard: {_COMMON_TAG_HINT}"
+                f"{self._name}: its keys are in {len(owners)} shards, but it requires a single shard: "
+                f"{_COMMON_TAG_HINT}"
             )
         if not self._in_parts:
             raise not_atomic_error(self._name, len(owners))

@@ -113,7 +113,8 @@ def create_identity(
     """
     if (existing := read_identity(directory)) is not None:
         raise WrongDirectory(
-            f"{directory} already belongs to node {existing.node_id} of group {existing.group!r}: use an empty directory"
+            f"{directory} already belongs to node {existing.node_id} of group {existing.group!r}: use an empty "
+            "directory"
         )
     identity = Identity(
         group=group,

@@ -360,7 +360,8 @@ class RocksLogStore:
         if last_write < watermark.number:
             raise self._damage_error(
                 min(watermark.lowest_index, self._last + 1),
-                f"writes {last_write + 1}..{watermark.number} had been synced but are missing; the log was acknowledged up "
+                f"writes {last_write + 1}..{watermark.number} had been synced but are missing; the log was "
+                "acknowledged up "
                 f"to index {watermark.last_index} but ends at {self._last}",
             )
 

@@ -36,8 +36,8 @@ class NoSnapshot(KeyError):
 class _LowPriorityWriter(io.BufferedWriter):
     """Writes a snapshot at lower priority than the log on the same disk.
 
-    It raises DiskFull rather than use the disk's reserve. It also syncs every ``_SYNC_INTERVAL_BYTES`` bytes, because a file
-    system may flush all dirty data, however much, before it completes a log sync.
+    It raises DiskFull rather than use the disk's reserve. It also syncs every ``_SYNC_INTERVAL_BYTES`` bytes, because a
+    file system may flush all dirty data, however much, before it completes a log sync.
     """
 
     def __init__(self, path: Path) -> None:

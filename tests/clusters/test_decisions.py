@@ -15,7 +15,6 @@ from rayraft.errors import LostDisk, WrongDirectory
 from rayraft.ray import ground
 from rayraft.ray.ground import Ground
 from rayraft.ray.leases import acquire_lease
-from rayraft.ray.operate import earlier_data as evidence
 from rayraft.ray.operate import relocation
 from rayraft.ray.operate.provisioning import Shortfall
 from rayraft.ray.operate.relocation import check_moves, plan_moves
@@ -34,6 +33,7 @@ from rayraft.ray.placement import (
 from rayraft.ray.registry import GroupRecord, make_record
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup import earlier_data as evidence
 from rayraft.ray.survey import Answer, NodeDirectory, Survey, examine_machine, write_locations
 from rayraft.storage.identity import Identity
 from tests.ray.test_survey import at, decided, founded

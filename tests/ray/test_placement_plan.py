@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 import rayraft
 from rayraft.ray.ground import Ground
-from rayraft.ray.operate import plan as start_plan
 from rayraft.ray.placement import (
     MACHINE_LABEL,
     Machine,
@@ -27,6 +26,7 @@ from rayraft.ray.placement import (
 )
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup import plan as start_plan
 from rayraft.ray.survey import Answer, NodeDirectory, Survey, read_directories, read_locations, write_locations
 from rayraft.storage.identity import Identity, create_identity
 

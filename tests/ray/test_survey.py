@@ -16,11 +16,11 @@ from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, WrongDire
 from rayraft.ray import survey_tasks as survey_module
 from rayraft.ray.autoscaler import AutoscalerStatus
 from rayraft.ray.ground import DirectoryUser, Ground
-from rayraft.ray.operate import plan
-from rayraft.ray.operate import start_warnings as start_warnings
 from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup import plan
+from rayraft.ray.startup import start_warnings as start_warnings
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, plan_start, survey_disks
 from rayraft.ray.survey import (

@@ -1,7 +1,7 @@
 """Write small stored groups with the code of a release, each with a file that says what must be found in it.
 
-Run this in a checkout of that release, into which this folder was copied; docs/compatibility.md has the commands. It only
-uses the public interface, as a user's program would.
+Run this in a checkout of that release, into which this folder was copied; docs/compatibility.md has the commands. It
+only uses the public interface, as a user's program would.
 """
 
 from __future__ import annotations

@@ -32,7 +32,8 @@ def today() -> Interface:
 def test_programs_written_for_a_release_go_on_working(release: str, today: Interface) -> None:
     broken = "\n".join(differences(of_release(release), today))
     assert not broken, (
-        f"programs that were written for {release} may use this, and every later version keeps it (docs/compatibility.md):\n"
+        f"programs that were written for {release} may use this, and every later version keeps it "
+        "(docs/compatibility.md):\n"
         f"{broken}"
     )
 

@@ -36,7 +36,7 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
 def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other checks, which would find this first, are switched off."""
     monkeypatch.setattr("rayraft.lab.simulation.model.ReferenceModel.apply", lambda self, entry, replies: "")
-    for blind in ("command_answered", "read_answered", "_same_as_model"):
+    for blind in ("on_command_reply", "on_read_reply", "_check_matches_model"):
         monkeypatch.setattr(Invariants, blind, lambda *_: None)
     monkeypatch.setattr(SessionTable, "check", lambda self: None)
     monkeypatch.setattr("rayraft.lab.simulation.world.World.compare_states", lambda self: None)

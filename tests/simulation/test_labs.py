@@ -33,13 +33,34 @@ class Calm(Simulation):
 
     def __init__(self, nodes: int = 3, seed: int = 1, *, snapshot_entries: int = 1 << 30) -> None:
         plan = replace(
-            draw_plan(seed, nodes, 1e9), election_timeout=Settings().election_timeout,
-            heartbeat_interval=HEARTBEAT, loss=0.0, duplicates=0.0, delay=0.001, delay_spread=0.1,
-            wake_latency=0.0, sync_latency=0.001, snapshot_entries=snapshot_entries, snapshot_trailing=0, clients=0,
-            max_append_bytes=1 << 20, standby_delay=0.0, digest_entries=0, faults=(), operations=(), drift=None,
-            clock_rates=(1.0, 1.0), witnesses=0, consistencies=(Consistency.LINEARIZABLE,), idle_after=None,
-            with_timers=False, session_ttl_ms=0, session_end_probability=0.0, snapshot_delay=0.0, commit_notice_delay=0.02,
-        )  # fmt: skip
+            draw_plan(seed, nodes, 1e9),
+            election_timeout=Settings().election_timeout,
+            heartbeat_interval=HEARTBEAT,
+            loss=0.0,
+            duplicates=0.0,
+            delay=0.001,
+            delay_spread=0.1,
+            wake_latency=0.0,
+            sync_latency=0.001,
+            snapshot_entries=snapshot_entries,
+            snapshot_trailing=0,
+            clients=0,
+            max_append_bytes=1 << 20,
+            standby_delay=0.0,
+            digest_entries=0,
+            faults=(),
+            operations=(),
+            drift=None,
+            clock_rates=(1.0, 1.0),
+            witnesses=0,
+            consistencies=(Consistency.LINEARIZABLE,),
+            idle_after=None,
+            with_timers=False,
+            session_ttl_ms=0,
+            session_end_probability=0.0,
+            snapshot_delay=0.0,
+            commit_notice_delay=0.02,
+        )
         self.sent: Counter[type] = Counter()
         self.bytes = self.refused = 0
         super().__init__(plan)

@@ -92,7 +92,7 @@ def test_the_power_fails_again_while_the_log_is_opened(
 
         return fails_sometimes
 
-    for step in ("_cut", "_remove"):
+    for step in ("_truncate", "_remove"):
         monkeypatch.setattr(tail, step, failing(getattr(tail, step)))
     losses = 0
     for number in range(40):

@@ -178,8 +178,8 @@ class Inputs:
         self._watches[watch] = None
         for other in [*self._watches]:
             if other is not watch:
-                other.rivals.append(watch.nodes)
-                watch.rivals.append(other.nodes)
+                other.concurrent_nodes.append(watch.nodes)
+                watch.concurrent_nodes.append(other.nodes)
         try:
             yield
         finally:

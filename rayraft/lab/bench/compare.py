@@ -161,8 +161,10 @@ class Comparison:
         if not tested:
             return f"Too few repeats to tell a change from noise. Run both with --repeats {min_repeats()} or more."
         return (
-            f"p is the probability of a difference this large by chance; a metric counts as changed if p < {SIGNIFICANCE_LEVEL}. "
-            f"Of these {len(tested)} metrics, about {SIGNIFICANCE_LEVEL * len(tested):.0f} will appear changed by chance, so "
+            "p is the probability of a difference this large by chance; a metric counts as changed if p < "
+            f"{SIGNIFICANCE_LEVEL}. "
+            f"Of these {len(tested)} metrics, about {SIGNIFICANCE_LEVEL * len(tested):.0f} will appear changed by "
+            "chance, so "
             "trust changes that show up in several related metrics. Test: exact two-sided Mann-Whitney U over the "
             "repeats."
         )

@@ -174,7 +174,8 @@ class Plan:
             available = self.peer_records if section == "peers" else self.put_records
             if available < needed:
                 raise BadConfiguration(
-                    f"section {section_label(section)}: {needed} writers need at least {needed} records, not {available}"
+                    f"section {section_label(section)}: {needed} writers need at least {needed} records, not "
+                    f"{available}"
                 )
 
     @property

@@ -18,7 +18,7 @@ from rayraft.console import table
 from rayraft.lab.bench.metrics import Metric
 
 TEXT_WIDTH: Final = 100
-Cells: TypeAlias = Mapping[str, "Figure | str"]  # by column
+Cells: TypeAlias = Mapping[str, "Metric | str"]  # by column
 
 
 class Row(NamedTuple):

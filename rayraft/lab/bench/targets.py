@@ -23,9 +23,20 @@ from rayraft.lab.bench.report import Report
 # The sections that the targets need, ordered so that as many as possible share a group. Together they take about five
 # minutes on two cores.
 QUICK_SECTIONS: Final = (
-    "sequential", "single", "callers", "coroutines", "peers", "nodes", "reads", "sizes", "snapshots", "recovery",
-    "memory", "coordination", "workflows",
-)  # fmt: skip
+    "sequential",
+    "single",
+    "callers",
+    "coroutines",
+    "peers",
+    "nodes",
+    "reads",
+    "sizes",
+    "snapshots",
+    "recovery",
+    "memory",
+    "coordination",
+    "workflows",
+)
 TARGET_NOTE: Final = (
     "target: the value rayraft should reach; a / b is the ratio of two results from this run"  # printed below the table
 )
@@ -118,52 +129,150 @@ class PerformanceTarget:
 RATIO, PER_SECOND, SECONDS = Unit.RATIO, Unit.PER_SECOND, Unit.SECONDS
 ETCD_PIPELINED_METRIC: Final = "peers.1000_singly.etcd.rate"
 TARGETS: Final = (
-    PerformanceTarget("sequential put, p50 / etcd", le, 0.6, RATIO, "peers.sequential.etcd.ours_p50", PEER_CONDITIONS, "etcd"),
-    PerformanceTarget("sequential put, p99 / etcd", le, 0.4, RATIO, "peers.sequential.etcd.ours_p99", PEER_CONDITIONS, "etcd"),
-    PerformanceTarget("pipelined puts / etcd with 1,000 clients", ge, 12, RATIO, "peers.best_singly.etcd.ours",
-        (*PEER_CONDITIONS, OUTSTANDING), "etcd"),
-    PerformanceTarget("batches of 120 puts / etcd", ge, 4.5, RATIO, "peers.batches_of_120.etcd.ours", PEER_CONDITIONS, "etcd"),
+    PerformanceTarget(
+        "sequential put, p50 / etcd", le, 0.6, RATIO, "peers.sequential.etcd.ours_p50", PEER_CONDITIONS, "etcd"
+    ),
+    PerformanceTarget(
+        "sequential put, p99 / etcd", le, 0.4, RATIO, "peers.sequential.etcd.ours_p99", PEER_CONDITIONS, "etcd"
+    ),
+    PerformanceTarget(
+        "pipelined puts / etcd with 1,000 clients",
+        ge,
+        12,
+        RATIO,
+        "peers.best_singly.etcd.ours",
+        (*PEER_CONDITIONS, OUTSTANDING),
+        "etcd",
+    ),
+    PerformanceTarget(
+        "batches of 120 puts / etcd", ge, 4.5, RATIO, "peers.batches_of_120.etcd.ours", PEER_CONDITIONS, "etcd"
+    ),
     PerformanceTarget("peak batched puts / etcd peak", ge, 6, RATIO, "peers.best_of_etcd", PEAK_CONDITIONS, "etcd"),
-    PerformanceTarget("peak batched puts / etcd with 1,000 clients", ge, 15, RATIO, f"peers.best_batch.rayraft.rate / {ETCD_PIPELINED_METRIC}", PEAK_CONDITIONS,
-        "etcd"),
-    PerformanceTarget("peak batched puts / PySyncObj peak", ge, 12, RATIO, "peers.best_of_PySyncObj", PEAK_CONDITIONS, "PySyncObj"),
-    PerformanceTarget("pipelined puts from one thread", ge, 50_000, PER_SECOND, "single.rate", (*THROUGHPUT_CONDITIONS, OUTSTANDING)),
-    PerformanceTarget("pipelined puts from one thread / pipe", ge, 0.7, RATIO, "single.of_pipe", (*THROUGHPUT_CONDITIONS, OUTSTANDING)),
+    PerformanceTarget(
+        "peak batched puts / etcd with 1,000 clients",
+        ge,
+        15,
+        RATIO,
+        f"peers.best_batch.rayraft.rate / {ETCD_PIPELINED_METRIC}",
+        PEAK_CONDITIONS,
+        "etcd",
+    ),
+    PerformanceTarget(
+        "peak batched puts / PySyncObj peak", ge, 12, RATIO, "peers.best_of_PySyncObj", PEAK_CONDITIONS, "PySyncObj"
+    ),
+    PerformanceTarget(
+        "pipelined puts from one thread", ge, 50_000, PER_SECOND, "single.rate", (*THROUGHPUT_CONDITIONS, OUTSTANDING)
+    ),
+    PerformanceTarget(
+        "pipelined puts from one thread / pipe", ge, 0.7, RATIO, "single.of_pipe", (*THROUGHPUT_CONDITIONS, OUTSTANDING)
+    ),
     PerformanceTarget("sequential put, p50 / relay", le, 1.25, RATIO, "sequential.of_relay.p50", LATENCY_CONDITIONS),
     PerformanceTarget("sequential put, p99 / relay", le, 2, RATIO, "sequential.of_relay.p99", LATENCY_CONDITIONS),
-    PerformanceTarget("puts from {callers} threads, closed loop", ge, 10_000, PER_SECOND, "callers.rate", (*THROUGHPUT_CONDITIONS, CALLERS)),
-    PerformanceTarget("puts from {callers} coroutines, closed loop", ge, 10_000, PER_SECOND, "coroutines.rate",
-        (*THROUGHPUT_CONDITIONS, CALLERS)),
-    PerformanceTarget("{callers} coroutines / etcd with 1,000 clients", ge, 1, RATIO, f"peers.callers.rayraft.rate / {ETCD_PIPELINED_METRIC}",
-        (*PEER_CONDITIONS, CALLERS), "etcd"),
-    PerformanceTarget("batched linearizable reads / batched puts", ge, 5, RATIO, "reads.linearizable.of_puts",
-        (*THROUGHPUT_CONDITIONS, BATCHES, MIN_RECORDS)),
+    PerformanceTarget(
+        "puts from {callers} threads, closed loop",
+        ge,
+        10_000,
+        PER_SECOND,
+        "callers.rate",
+        (*THROUGHPUT_CONDITIONS, CALLERS),
+    ),
+    PerformanceTarget(
+        "puts from {callers} coroutines, closed loop",
+        ge,
+        10_000,
+        PER_SECOND,
+        "coroutines.rate",
+        (*THROUGHPUT_CONDITIONS, CALLERS),
+    ),
+    PerformanceTarget(
+        "{callers} coroutines / etcd with 1,000 clients",
+        ge,
+        1,
+        RATIO,
+        f"peers.callers.rayraft.rate / {ETCD_PIPELINED_METRIC}",
+        (*PEER_CONDITIONS, CALLERS),
+        "etcd",
+    ),
+    PerformanceTarget(
+        "batched linearizable reads / batched puts",
+        ge,
+        5,
+        RATIO,
+        "reads.linearizable.of_puts",
+        (*THROUGHPUT_CONDITIONS, BATCHES, MIN_RECORDS),
+    ),
     PerformanceTarget("lease read, p50 / call", le, 1.15, RATIO, "reads.lease.of_call.p50", LATENCY_CONDITIONS),
-    PerformanceTarget("1 MiB values / pipe", ge, 0.5, RATIO, "sizes.1048576.of_pipe", (LINKS, THREE_NODES, SYNCED, MIN_DURATION)),
-    PerformanceTarget("write bandwidth, 5 and 7 nodes / 3 nodes", ge, 1, RATIO, "nodes.5.per_byte, nodes.7.per_byte",
-        (LINKS, SYNCED, STANDARD_VALUE_SIZE, MIN_DURATION, BATCHES, GROUP_SIZES)),
-    PerformanceTarget("commit pause during a snapshot of {snapshot_keys:,} keys", le, 0.05, SECONDS, "snapshots.pause",
-        (*STANDARD_GROUP, _at_least(50_000, "keys", "snapshot_keys"))),
-    PerformanceTarget("log replay after a restart, {recovery_commands:,} commands", ge, 200_000, PER_SECOND, "recovery.replay",
-        (*STANDARD_GROUP, _at_least(200_000, "commands", "recovery_commands"))),
-    PerformanceTarget("node memory growth over the second half of {memory_commands:,} commands", le, 64 << 20,
-        Unit.BYTES, "memory.growth", (*STANDARD_GROUP, _at_least(100_000, "commands", "memory_commands"))),
+    PerformanceTarget(
+        "1 MiB values / pipe", ge, 0.5, RATIO, "sizes.1048576.of_pipe", (LINKS, THREE_NODES, SYNCED, MIN_DURATION)
+    ),
+    PerformanceTarget(
+        "write bandwidth, 5 and 7 nodes / 3 nodes",
+        ge,
+        1,
+        RATIO,
+        "nodes.5.per_byte, nodes.7.per_byte",
+        (LINKS, SYNCED, STANDARD_VALUE_SIZE, MIN_DURATION, BATCHES, GROUP_SIZES),
+    ),
+    PerformanceTarget(
+        "commit pause during a snapshot of {snapshot_keys:,} keys",
+        le,
+        0.05,
+        SECONDS,
+        "snapshots.pause",
+        (*STANDARD_GROUP, _at_least(50_000, "keys", "snapshot_keys")),
+    ),
+    PerformanceTarget(
+        "log replay after a restart, {recovery_commands:,} commands",
+        ge,
+        200_000,
+        PER_SECOND,
+        "recovery.replay",
+        (*STANDARD_GROUP, _at_least(200_000, "commands", "recovery_commands")),
+    ),
+    PerformanceTarget(
+        "node memory growth over the second half of {memory_commands:,} commands",
+        le,
+        64 << 20,
+        Unit.BYTES,
+        "memory.growth",
+        (*STANDARD_GROUP, _at_least(100_000, "commands", "memory_commands")),
+    ),
     PerformanceTarget("lock and unlock / put", le, 2, RATIO, "coordination.lock_of_put.p50", LATENCY_CONDITIONS),
-    PerformanceTarget("lock and unlock / kazoo on ZooKeeper", le, 0.5, RATIO, "coordination.lock_of_kazoo.p50", LATENCY_CONDITIONS,
-        "ZooKeeper"),
+    PerformanceTarget(
+        "lock and unlock / kazoo on ZooKeeper",
+        le,
+        0.5,
+        RATIO,
+        "coordination.lock_of_kazoo.p50",
+        LATENCY_CONDITIONS,
+        "ZooKeeper",
+    ),
     PerformanceTarget("lock handoff after the holder is killed", le, 0.05, SECONDS, "coordination.kill.p50"),
     PerformanceTarget("queue throughput with 16 workers", ge, 5_000, PER_SECOND, "coordination.jobs"),
     PerformanceTarget("watch latency / put", le, 1.5, RATIO, "coordination.change_of_put.p50", LATENCY_CONDITIONS),
     PerformanceTarget("workflow step / put", le, 1.5, RATIO, "coordination.step_of_put.p50", LATENCY_CONDITIONS),
-    PerformanceTarget("workflow failover to a running worker", le, 0.1, SECONDS,
-        "coordination.step_after_kill.p50"),
+    PerformanceTarget("workflow failover to a running worker", le, 0.1, SECONDS, "coordination.step_after_kill.p50"),
     PerformanceTarget("workflow failover to a newly started worker", le, 2, SECONDS, "coordination.step_after_restart"),
     PerformanceTarget("resuming a 10,000-step run", le, 1, SECONDS, "coordination.again"),
-    PerformanceTarget("no-op workflow step, p50 / DBOS", le, 0.6, RATIO, "workflows.of_dbos.step_p50",
-        (LINKS, _at_least(600, "commands", "sequential")), "DBOS"),
-    PerformanceTarget("3-step workflows, runs/s / DBOS", ge, 3, RATIO, "workflows.of_dbos.rate",
-        (LINKS, _exactly("500 runs", "runs", 500)), "DBOS"),
-)  # fmt: skip
+    PerformanceTarget(
+        "no-op workflow step, p50 / DBOS",
+        le,
+        0.6,
+        RATIO,
+        "workflows.of_dbos.step_p50",
+        (LINKS, _at_least(600, "commands", "sequential")),
+        "DBOS",
+    ),
+    PerformanceTarget(
+        "3-step workflows, runs/s / DBOS",
+        ge,
+        3,
+        RATIO,
+        "workflows.of_dbos.rate",
+        (LINKS, _exactly("500 runs", "runs", 500)),
+        "DBOS",
+    ),
+)
 
 
 def targets_table(report: Report, *, only_measured: bool = False) -> Table:

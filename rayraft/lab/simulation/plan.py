@@ -146,7 +146,8 @@ class Plan:
         return (
             f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
             f" {self.election_timeout} s\n"
-            f"network: loss {self.loss:.0%}, duplicates {self.duplicates:.0%} (late by up to {self.max_duplicate_delay:.1f} s),"
+            f"network: loss {self.loss:.0%}, duplicates {self.duplicates:.0%} (late by up to "
+            f"{self.max_duplicate_delay:.1f} s),"
             f" delay {1000 * self.delay:.2f} ms (spread {self.delay_spread}); sync {1000 * self.sync_latency:.2f} ms\n"
             f"workload: {self.clients} clients, each with up to {self.window} requests in flight; a snapshot every"
             f" {self.snapshot_entries} entries, keeping {self.snapshot_trailing}\n"

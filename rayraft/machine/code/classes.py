@@ -150,7 +150,8 @@ def pack_class(cls: type) -> bytes:
         errors.append(error)
     if not named and not whole:
         raise UpgradeFailed(
-            f"the class {full_name(cls)} cannot be sent to the nodes: {unpicklable_member(cls) or 'a value that it uses'} "
+            f"the class {full_name(cls)} cannot be sent to the nodes: "
+            f"{unpicklable_member(cls) or 'a value that it uses'} "
             f"cannot be serialized ({errors[-1]}). Create that value inside the method that needs it"
         ) from errors[-1]
     if whole == named:  # the class is defined in a script

@@ -31,9 +31,16 @@ SET_ORDER = Diagnosis("iterates over a set of strings, whose order differs betwe
 INIT_REMEDY = "pass the value with rayraft.start(..., args=(...,))"
 
 _IMPURE_MODULES = {  # every function in these modules is impure
-    "glob": EXTERNAL_STATE, "httpx": EXTERNAL_STATE, "platform": EXTERNAL_STATE, "requests": EXTERNAL_STATE, "secrets": RANDOMNESS,
-    "socket": EXTERNAL_STATE, "subprocess": EXTERNAL_STATE, "tempfile": EXTERNAL_STATE, "urllib.request": EXTERNAL_STATE,
-}  # fmt: skip
+    "glob": EXTERNAL_STATE,
+    "httpx": EXTERNAL_STATE,
+    "platform": EXTERNAL_STATE,
+    "requests": EXTERNAL_STATE,
+    "secrets": RANDOMNESS,
+    "socket": EXTERNAL_STATE,
+    "subprocess": EXTERNAL_STATE,
+    "tempfile": EXTERNAL_STATE,
+    "urllib.request": EXTERNAL_STATE,
+}
 _IMPURE_NAMES = {
     "time": (CLOCK, "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns"),
     "uuid": (RANDOMNESS, "uuid1 uuid4 uuid6 uuid7 uuid8"),
@@ -50,9 +57,13 @@ _IMPURE_FUNCTIONS = {
 _IMPURE_FUNCTIONS |= {"os.urandom": RANDOMNESS, "os.getrandom": RANDOMNESS, "builtins.hash": HASH}
 _DEFAULTS_TO_NOW = {"time.asctime": 0, "time.ctime": 0, "time.gmtime": 0, "time.localtime": 0, "time.strftime": 1}
 _ALIASES = {
-    "_socket": "socket", "posix": "os", "nt": "os",
-    "posixpath": "os.path", "ntpath": "os.path", "genericpath": "os.path",
-}  # fmt: skip
+    "_socket": "socket",
+    "posix": "os",
+    "nt": "os",
+    "posixpath": "os.path",
+    "ntpath": "os.path",
+    "genericpath": "os.path",
+}
 _HARMLESS = {"secrets.compare_digest"}
 # Deterministic in NumPy if given an argument.
 _SEEDED = {"Generator", "RandomState", "SeedSequence", "default_rng", "seed"}

@@ -32,7 +32,8 @@ def check_installed(places: Iterable[Place]) -> None:
         if theirs[1:] != ours[1:]:
             raise WrongVersion(
                 f"machine {place} has a different rayraft build than this driver: {_describe_build(*theirs)} there, "
-                f"{_describe_build(*ours)} here. Install the same build on every machine in the Ray cluster (`pip install "
+                f"{_describe_build(*ours)} here. Install the same build on every machine in the Ray cluster (`pip "
+                "install "
                 "...`) and restart Ray there, or run the driver with the build that the machines have"
             )
 

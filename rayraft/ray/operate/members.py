@@ -416,7 +416,8 @@ def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:
         if isinstance(request, TransferLeadership) and not expired():
             return  # the caller checks which node is the leader now
     raise MembershipRefused(
-        f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. It may still take "
+        f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. "
+        "It may still take "
         "effect: check handle.cluster.configuration(), or try again"
     )
 

@@ -196,7 +196,8 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
             f"{text}: node {names} may be able to apply it, in which case the others adopt its state automatically"
         )
     raise RayraftError(
-        f"{text}, because an unreachable node may have applied it ({format_node_reasons(absent)}). Bring that node back or remove "
+        f"{text}, because an unreachable node may have applied it ({format_node_reasons(absent)}). Bring that "
+        "node back or remove "
         "it. To proceed without it and undo anything it acknowledged, pass without_absent=True"
     )
 

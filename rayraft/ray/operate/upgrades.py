@@ -112,7 +112,8 @@ def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node:
     if missing:
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: it contains "
-            f"instances of {', '.join(missing)}, which this driver does not define. {moved_class_hint(missing[0])}, and "
+            f"instances of {', '.join(missing)}, which this driver does not define. "
+            f"{moved_class_hint(missing[0])}, and "
             "call start again"
         )
 

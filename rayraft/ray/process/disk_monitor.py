@@ -3,8 +3,8 @@
 1. The node stops at the next check (`RaftLoop.wait`) if its data directory was deleted or replaced.
 2. A leader whose disk is nearly full transfers leadership before the disk fills up.
 3. Cold data is scrubbed: each entry once per (entries / `SLICE_ENTRIES`) checks, and the snapshot every
-   `SNAPSHOT_SCRUB_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next process
-   reads the whole log and does not serve if it is corrupt.
+   `SNAPSHOT_SCRUB_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next
+   process reads the whole log and does not serve if it is corrupt.
 4. An abandoned backup is deleted.
 """
 

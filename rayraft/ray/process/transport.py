@@ -78,8 +78,8 @@ class Peer:
     def may_be_called(self, now: float) -> bool:
         """Return whether another remote call may be started.
 
-        With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_DEADLINE`, then at growing intervals, because Ray
-        retains every pending call.
+        With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_DEADLINE`, then at growing intervals,
+        because Ray retains every pending call.
         """
         opened = list(self.pending_calls.values())
         if len(opened) < MAX_CALLS_IN_FLIGHT:

@@ -111,8 +111,8 @@ class NodeRescuer:
 
 
 def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options: StartOptions) -> None:
-    newest, initial_voters = newest_class_report(reports), initial_voters(reports)
-    if options.nodes not in (len(cluster.nodes), len(initial_voters)):
+    newest, voters = newest_class_report(reports), initial_voters(reports)
+    if options.nodes not in (len(cluster.nodes), len(voters)):
         raise GroupExists(
             f"group {cluster.name!r} is already running with {len(cluster.nodes)} nodes, not {options.nodes}: resize "
             f"it with rayraft.connect({cluster.name!r}).cluster.scale({options.nodes}), or choose another name for a "
@@ -128,10 +128,7 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
             f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
         )
     for report in reports.values():
-        if (
-            report.node_id in initial_voters
-            and machine_name_in(options.data_dir, Path(report.directory).parent) is None
-        ):
+        if report.node_id in voters and machine_name_in(options.data_dir, Path(report.directory).parent) is None:
             raise GroupExists(
                 f"group {cluster.name!r} is already running in another data directory: {report.directory}"
             )

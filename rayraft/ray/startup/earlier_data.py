@@ -38,7 +38,8 @@ def _evidence(group: str, data_dir: str, survey: Survey) -> Iterator[str]:
             )
             yield (
                 f"this Ray cluster last ran it in {where}, and no machine has that data now. Bring those machines or "
-                f"their volumes back, or restore a backup. To start fresh, run `rayraft forget {object_name_of(group)}` "
+                "their volumes back, or restore a backup. To start fresh, run `rayraft forget "
+                f"{object_name_of(group)}` "
                 "first"
             )
     for disk in survey.all_of(DiskKind.REMOVED):

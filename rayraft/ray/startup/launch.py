@@ -193,7 +193,8 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
             for node, report in reports.items()
         }
         raise LostDisk(
-            f"{cluster.name!r} existed before, but its nodes can no longer find their data: {format_node_reasons(reasons)}. Check "
+            f"{cluster.name!r} existed before, but its nodes can no longer find their data: "
+            f"{format_node_reasons(reasons)}. Check "
             "that the disks are mounted where Ray runs, then start the group again"
         )
     formatted = [node for node, report in reports.items() if report.state is NodeState.FORMATTED]
@@ -220,7 +221,8 @@ def _run_bootstrap_phase(
     answers = gather({node: getattr(cluster.actor(node), phase).remote(*arguments) for node in nodes})
     if failed := failures(answers):
         raise NoQuorum(
-            f"could not bootstrap {cluster.name!r} because some nodes are unreachable: {format_node_reasons(failed)}. Start it "
+            f"could not bootstrap {cluster.name!r} because some nodes are unreachable: "
+            f"{format_node_reasons(failed)}. Start it "
             "again to continue"
         )
     _raise_fatal(cluster.name, answers.values())
@@ -306,7 +308,8 @@ def _first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport
     if failed := failures(answers):
         check_installed(home for node, home in plan.places.items() if isinstance(answers.get(node), ActorDiedError))
         raise NoQuorum(
-            f"some nodes of {cluster.name!r} did not start in time: {format_node_reasons(failed)}. If their machines are slow or "
+            f"some nodes of {cluster.name!r} did not start in time: {format_node_reasons(failed)}. If their "
+            "machines are slow or "
             "overloaded, pass a larger start_timeout_s"
         )
     _raise_fatal(cluster.name, answers.values())

@@ -41,7 +41,8 @@ def _warn_about_writers(options: StartOptions, grounds: Mapping[Place, Ground]) 
     for directory in sorted({*writable.values()}):
         warn_once(
             directory,
-            f"other users can write to {directory} ({_format_machines(directory, writable)}), and the nodes of {options.name!r} "
+            f"other users can write to {directory} ({_format_machines(directory, writable)}), and the nodes of "
+            f"{options.name!r} "
             f"run code from there: protect it with `chmod -R go-w {directory}`",
         )
 

@@ -11,9 +11,10 @@ import pytest
 from rayraft.errors import LostDisk, NoQuorum, WrongDirectory
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.raft.types import Configuration
-from rayraft.ray.operate import actors, deadlines, group, launch, rolling, upgrades
+from rayraft.ray.operate import actors, deadlines, group, rolling, upgrades
 from rayraft.ray.placement import Place
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.startup import launch
 from rayraft.ray.startup.plan import StartPlan
 from rayraft.storage.identity import Identity
 

@@ -40,14 +40,14 @@ def test_storage_and_peers_keep_their_descriptors(start_group: Callable[..., ray
     with contextlib.ExitStack() as held:
         with contextlib.suppress(LinkRefused):
             for _ in range(LIMIT):
-                held.enter_context(offer.accept(timeout_s=30.0)[0])
+                held.enter_context(offer.connect(timeout_s=30.0)[0])
         for _ in range(LIMIT):  # as client processes do that make Ray calls
             held.enter_context(socket.create_connection((offer.host, ray_port), 60.0))
         wait_until(lambda: len(os.listdir(f"/proc/{pid}/fd")) < LIMIT - 200, what="free descriptors")
         late = rayraft.connect("crowded")
         for _ in range(12):  # RocksDB opens new files
             late.put("large", os.urandom(1 << 20))
-        held.enter_context(offer.accept(is_peer=True)[0])
+        held.enter_context(offer.connect(is_peer=True)[0])
         follower = next(node for node in kv.cluster.nodes if node != leader)
         signal_node(kv, follower)
         late.put("after", 1)

@@ -16,9 +16,9 @@ import ray
 import rayraft
 from rayraft import BadCall, BadConfiguration, KeyValue
 from rayraft.ray.names import list_groups, shards_in
-from rayraft.ray.operate import launch
 from rayraft.ray.spread import balancer
 from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
+from rayraft.ray.startup import launch
 from tests.ray.spread.test_sharding import Bank, options
 from tests.ray.support import wait_until
 from tests.spread.support import side_by_side

@@ -72,7 +72,8 @@ def scaling_results(value_size: int, points: Sequence[ScalingPoint]) -> Results:
             )
         rows.append(Row(f"{point.machines}", {**cells, **point.latency.p50_p99_cells()}))
     notes = (
-        f"puts, reads: keys/s, with {CALLERS_PER_SHARD} callers per shard and {KEYS_PER_CALL} keys per call; speedup: over the first row",
+        f"puts, reads: keys/s, with {CALLERS_PER_SHARD} callers per shard and {KEYS_PER_CALL} keys per call; "
+        "speedup: over the first row",
         "p50, p99: latency of one batch of puts",
         f"acknowledged writes lost: {sum(point.verification.lost for point in points)}",
     )
