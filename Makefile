@@ -1,16 +1,16 @@
-# Two commands matter: `make demo` and `make test`. Each makes the virtual environment it needs.
+# Start with `make demo` and `make test`. Every target creates the virtual environment if needed.
 PYTHON ?= python3
 VENV ?= .venv
-# Versions in place of the newest, as pip takes them: PINS='ray==2.49.0'.
+# Extra pip requirements that pin versions: PINS='ray==2.49.0'.
 PINS ?=
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs test test-long test-all test-range spec bench bench-quick chaos lint format clean .venv
-# Of `make chaos`: how long, and the seed of its schedule (default: a new one).
+# For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
-# Of `make test`: one more than processors, because some tests wait for a disk or a process.
+# For `make test`: one more worker than cores, because some tests block on a disk or a subprocess.
 WORKERS ?= $(shell expr $$(nproc) + 1)
 
 .venv: $(STAMP)
@@ -27,7 +27,7 @@ test: $(STAMP)
 	$(BIN)/python -m pytest -m 'not slow and not long and not cluster' -n $(WORKERS) --dist loadscope
 	$(BIN)/python -m pytest -m 'not slow and not long and cluster' -n 2 --dist loadfile
 
-# What would make `make test` longer than eight minutes on two cores.
+# Tests that would push `make test` past eight minutes on two cores.
 test-long: $(STAMP)
 	$(BIN)/python -m pytest -m 'long and not slow' -n 2 --dist load
 
@@ -35,13 +35,15 @@ test-all: $(STAMP)
 	$(BIN)/python -m pytest
 	$(BIN)/python -m pytest -m 'not slow and cluster' -n 2 --dist loadfile --no-links
 
-# At both ends of what pyproject.toml allows; each Python must be installed.
+# The oldest and newest supported versions. Both Python versions must be installed.
 test-range:
 	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='ray==2.49.0'
 	$(MAKE) test VENV=.venv-newest PYTHON=python3.14
 
-# A site, in site/index.html.
+# Regenerates the reference pages, then builds the site.
 docs: $(STAMP)
+	$(BIN)/python docs/api_reference.py
+	$(BIN)/python docs/cli_reference.py
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
 	@echo 'Open site/index.html'
 

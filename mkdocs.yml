@@ -1,50 +1,54 @@
 site_name: rayraft
-site_description: Python objects that survive
+site_description: Fault-tolerant Python objects for Ray
 docs_dir: docs
 site_dir: site
 exclude_docs: "*.py"
 hooks: [docs/pages.py]
 strict: true
-use_directory_urls: false  # so that it can be opened from the disk
+use_directory_urls: false  # so the site works from the local file system
 
 nav:
-  - Start: index.md
-  - Guide:
+  - Getting started:
+      - index.md
       - quickstart.md
       - classes.md
       - calls.md
-      - shell.md
-      - testing.md
-      - typing.md
+  - Guides:
       - coordination.md
       - workflows.md
       - workflow-workers.md
-      - applications.md
       - upgrades.md
-      - members.md
-      - deploy.md
-      - macos.md
-      - memory.md
       - shards.md
+      - applications.md
+      - testing.md
+      - typing.md
+      - shell.md
+      - recipes.md
+      - benchmarks.md
+  - Operations:
+      - deploy.md
+      - members.md
       - failures.md
       - monitoring.md
-      - divergence.md
       - backups.md
-      - recipes.md
-  - Look up:
+      - memory.md
+      - divergence.md
+      - macos.md
+  - Reference:
+      - api.md
+      - cli.md
       - settings.md
-      - commands.md
       - errors.md
-      - interface.md
+      - performance.md
       - compatibility.md
-  - Behind it:
+  - Internals:
       - how-it-works.md
-      - benchmarks.md
       - chaos.md
+      - contributor-notes.md
 
 theme:
   name: material
-  font: false  # nothing is loaded from elsewhere
+  font: false  # no external requests
   features: [navigation.tabs, navigation.top, content.code.copy, search.suggest]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -66,17 +70,3 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            show_root_heading: true
-            show_root_toc_entry: true
-            show_source: false
-            show_signature_annotations: true
-            separate_signature: true
-            members_order: source
-            heading_level: 3
-            docstring_style: google
-            inherited_members: true
-            filters: ["!^_", "!^(admit|dismiss|handle|meta|newest_of|operator|passed|quick_reports|wait_until_all_have)$"]

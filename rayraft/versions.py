@@ -1,4 +1,4 @@
-"""The version of rayraft, and pickles of records that other versions can read: in calls of Ray, and stored by users."""
+"""The package version, and pickle formats that stay readable across versions, in Ray calls and in stored data."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 Record = TypeVar("Record", bound=type)
 Named = TypeVar("Named")
 
 
 def pickled_as(module: str, name: str = "") -> Callable[[Named], Named]:
-    """Have pickles name a class or function as older versions do: by the module where it was, or by its former name.
+    """Pickle a class or function under its original module and name, which older versions expect.
 
-    A short file there imports it, for processes that open such a pickle first.
+    A stub module at that location imports it, for processes that have not loaded the new module yet.
     """
 
     def decorate(named: Any) -> Any:
@@ -31,10 +31,9 @@ def pickled_as(module: str, name: str = "") -> Callable[[Named], Named]:
 
 
 def between_versions(cls: Record) -> Record:
-    """Pickle a dataclass or Struct by the names of its fields, so that it can grow.
+    """Pickle a dataclass or Struct by field name, so that later versions can add fields.
 
-    Fields that this version does not know are ignored, and fields that an older one did not send get their defaults. So
-    every field that is added needs a default.
+    Unknown fields are ignored and missing fields get their defaults, so every new field needs a default.
     """
 
     def reduce(self: Any) -> tuple[Any, ...]:
@@ -47,10 +46,10 @@ def between_versions(cls: Record) -> Record:
 
 
 def stored_with(first: int) -> Callable[[Record], Record]:
-    """Pickle a frozen dataclass as the list of its values, as its oldest version did: users may have stored it.
+    """Pickle a frozen dataclass as a list of values, the format in which users may already have stored it.
 
-    The fields after the ``first`` ones came later. They are left out from the point where all have their defaults, so
-    that an equal object has the same pickle, and the same digest, in every version.
+    The original format has the ``first`` fields. Trailing newer fields are omitted while they hold their defaults, so
+    that equal objects have the same pickle and digest in every version.
     """
 
     def decorate(cls: Record) -> Record:
@@ -70,7 +69,7 @@ def stored_with(first: int) -> Callable[[Record], Record]:
 
 
 def _set_fields(self: Any, state: list[Any]) -> None:
-    """Set the fields to a list of values. Those that it lacks get their defaults."""
+    """Set the fields from a list of values. Missing fields get their defaults."""
     fields = dataclasses.fields(self)
     rest = [_default(field) for field in fields[len(state) :]]
     for field, value in zip(fields, [*state, *rest], strict=False):  # a newer version may have stored more
@@ -82,6 +81,7 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 
 
 def _made(cls: type, values: dict[str, Any]) -> Any:
+    """Unpickle a `between_versions` record. Pickles refer to this function by name."""
     return cls(**{name: values[name] for name in _fields(cls) if name in values})
 
 

@@ -113,6 +113,7 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.class_state": ["WithClassState"],
     "rayraft.machine.code": ["Code"],
     "rayraft.machine.sealed": ["number", "same"],
+    "rayraft.machine.shards": ["Elsewhere"],
     "rayraft.machine.travelling": ["make_cached"],
     "rayraft.ray.ends": ["which_ended"],
     "rayraft.ray.flows": ["FlowDispatcher", "FlowWorker", "PoolWorker", "work_apart"],
