@@ -43,7 +43,7 @@ Run = Annotated[str, typer.Argument(metavar="RUN", help="Name of the run, as sho
 
 
 class RunRow(NamedTuple):
-    """A run summarized for display in a table, an event or the web UI."""
+    """A workflow run, summarized for display in a table, an event or the web UI."""
 
     run: str
     state: str
@@ -80,7 +80,7 @@ class RunRow(NamedTuple):
 
 
 def failed_run_events(name: str) -> list[MergedEvent]:
-    """Return an event for each failed run, or an empty list if the group has no runs or is unavailable."""
+    """Return an event for each failed workflow run, or an empty list if there are none or the group is down."""
     try:
         with connect(name, timeout_s=CONNECT_SECONDS) as handle:
             failed_runs = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
@@ -109,7 +109,7 @@ def _require_run(handle: Handle, run: str) -> Flow:
 
 
 def recent_runs(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, Any]]:
-    """Return up to ``limit`` of the newest runs. If there are more, failed runs take priority over older ones."""
+    """Return the newest workflow runs, up to ``limit``. Failed runs are included in preference to others."""
     newest: dict[str, dict[str, Any]] = handle.runs(prefix, limit)
     if len(newest) < limit:
         return newest

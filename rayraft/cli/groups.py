@@ -77,7 +77,7 @@ class GroupStatus:
 
     @property
     def voters(self) -> dict[int, Place]:
-        """The machine of each voter, where known."""
+        """The machine that each voting node runs on, where known."""
         newest, places = newest_log(self._reports), node_locations(self._reports.values())
         return {node: places.get(node, NOWHERE) for node in newest.configuration.voters} if newest else {}
 
@@ -98,7 +98,7 @@ class GroupStatus:
         return Traffic((new.requests - old.requests) / span, (new.reads - old.reads) / span, median, p99)
 
     def error(self, node: int) -> str | None:
-        """Return a node's error, if any. Divergence is excluded: `problems` reports it once for the whole group."""
+        """Return a node's error, if any, except replica divergence, which is reported once for the whole group."""
         return None if _only_diverged(self._reports.get(node)) else self.rows[node]["error"]
 
     def problems(self) -> list[tuple[list[int], str]]:
@@ -110,7 +110,7 @@ class GroupStatus:
         return [*self._divergence(), *((nodes, error) for (error, _), nodes in by_error.items())]
 
     def _divergence(self) -> list[tuple[list[int], str]]:
-        """Describe the latest divergence. One node may know its cause while another knows that it is resolved."""
+        """Describe the latest divergence between replicas, merging what the individual nodes report about it."""
         known = [replica.divergence for replica in self._replicas.values() if replica.divergence is not None]
         if not known:
             return []
@@ -217,7 +217,7 @@ def _status_row(node: int, report: NodeReport | Exception | None, committed: int
 
 
 def _membership(node: int, configuration: Configuration) -> str:
-    """Return the node's membership type according to its own log."""
+    """Return whether the node is a voter, learner or witness, according to its own log."""
     if node in configuration.witnesses:
         return "witness"
     if node in configuration.voters:
@@ -237,7 +237,7 @@ def _error(report: NodeReport) -> str | None:
 
 
 def _only_diverged(report: NodeReport | None) -> bool:
-    """Return whether divergence is the only problem that the node reports."""
+    """Return whether the node's only problem is that its replica's state differs from the others."""
     if report is None or report.replica is None or report.replica.divergence is None:
         return False
     return isinstance(report.error, StateDiverged) or not (report.error or report.replica.snapshot_error)

@@ -39,7 +39,10 @@ INHERITED_DESCRIPTORS = [*_inherited_descriptors()]  # passed from the shell to 
 
 @contextlib.contextmanager
 def guarded_job(command_line: list[str]) -> Iterator[GuardedJob]:
-    """Start a job's guard process. Locks acquired inside the block are owned by the guard."""
+    """Start the guard process that will run the command of `rayraft lock`.
+
+    Locks acquired inside the block are owned by that process.
+    """
     channel, theirs = socket.socketpair()
     with theirs:
         guard = subprocess.Popen(
@@ -51,7 +54,7 @@ def guarded_job(command_line: list[str]) -> Iterator[GuardedJob]:
 
 
 class GuardedJob:
-    """A job whose guard process is waiting for the request to start it."""
+    """The command that `rayraft lock` runs, controlled through a guard process that starts it on request."""
 
     def __init__(self, guard: subprocess.Popen[bytes], channel: socket.socket) -> None:
         self._guard, self._channel = guard, channel
@@ -107,7 +110,7 @@ class GuardedJob:
 
 
 def _stop_orphans(orphans: Descendants) -> None:
-    """Stop the orphaned processes adopted from a killed guard."""
+    """Stop the job's processes that this process adopted because their guard process was killed."""
     kill_at = time.monotonic() + GRACE_SECONDS
     while orphans.refresh() or orphans.refresh():  # a single scan can miss the child of a process that exits mid-scan
         if time.monotonic() < kill_at:

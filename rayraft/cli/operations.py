@@ -108,7 +108,8 @@ def restart(
         bool,
         flag(
             "--allow-downtime",
-            help="Restart a node even if the group loses its quorum meanwhile. Required for single-node groups.",
+            help="Restart a node even if the group loses its quorum meanwhile. Required for groups of one or two "
+            "nodes.",
         ),
     ] = False,
     timeout: Timeout = 600.0,
@@ -172,7 +173,7 @@ def upgrade(
 
     The new class inherits the object's attributes, or rebuilds the object in the class method __rayraft_migrate__(cls,
     old). Every node first tries the migration on a copy of its state; if any node fails, nothing is changed. A group
-    that is stuck at a command applies that command with the new class.
+    that is stuck on a command applies that command with the new class.
     """
     with ray_session(address, local=False):
         cls = find_class(machine)

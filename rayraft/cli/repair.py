@@ -21,7 +21,7 @@ from rayraft.storage.recovery import recover as run_recovery
 
 @command(PANEL_REPAIR)
 def retry(name: Group, address: Address = None) -> None:
-    """Retry the command that a group is stuck at.
+    """Retry the command that a group is stuck on.
 
     A group is stuck when a poison command has crashed every node; `rayraft status` shows the command. Use this after
     fixing the cause of the crash, such as a library or a machine. To fix your class, use `rayraft upgrade`.
@@ -55,7 +55,7 @@ def skip(
     yes: Yes = False,
     address: Address = None,
 ) -> None:
-    """Skip the command that a group is stuck at.
+    """Skip the command that a group is stuck on.
 
     A group is stuck when a poison command has crashed every node; `rayraft status` shows the command. Skipping is
     permanent: the command has no effect on any node, and its caller gets an error saying so. Asks for confirmation.

@@ -141,9 +141,9 @@ def _print_warnings(warnings: list[str]) -> None:
 
 
 def _supervisor_lines(supervision: Supervision | Exception | None, healthy: Collection[int]) -> list[str]:
-    """Return the supervisor's latest actions and its reasons for waiting.
+    """Return the latest actions of the supervisor, which replaces lost nodes, and its reasons for waiting.
 
-    The supervisor's notes can be a few seconds old, so notes about nodes that are now ``healthy`` are omitted.
+    Its status can be a few seconds old, so messages about nodes that are now ``healthy`` are omitted.
     """
     if supervision is None:
         return ["not running, so lost nodes are not replaced; rayraft.start starts one"]

@@ -93,7 +93,7 @@ class ClusterPoller:
         return {"time": time.time(), "error": self._error, "groups": with_sharded_objects(groups)}
 
     def perform_action(self, action: JobAction) -> str:
-        """Perform a retry or drop action and describe the result. The calling thread must exit after the request."""
+        """Retry or drop a failed job and describe the result. The calling thread must exit after the request."""
         threading.current_thread().name = RAY_THREAD_NAME
         group = self._groups.get(action.group)
         if group is None:
@@ -105,7 +105,7 @@ class ClusterPoller:
 
 
 class GroupPoller:
-    """Polls one group: its latest node reports, chart points, events and, for a coordinator, its primitives."""
+    """Polls one group for its node reports, chart data and events, and for a coordinator's locks and queues."""
 
     def __init__(self, name: str, stopped: threading.Event) -> None:
         self.name = name
@@ -189,7 +189,7 @@ class GroupPoller:
 
 
 def _fetch_primitives(handle: Handle) -> dict[str, Any]:
-    """Return a coordinator's primitives with a timestamp, its workflow runs and its failed jobs."""
+    """Return a coordinator's locks, queues and other primitives, workflow runs and failed jobs, with a timestamp."""
     failed = handle.failed("", MAX_FAILED_JOBS) if "failed" in handle._group.queries else {}
     runs = recent_runs(handle, "", MAX_ITEMS) if "runs" in handle._group.queries else {}
     return {

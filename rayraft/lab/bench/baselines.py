@@ -46,7 +46,7 @@ def _actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
 
 
 class Echo:
-    """A no-op stand-in for a node, at node priority. It replies, or forwards the call to its follower."""
+    """A Ray actor that does no work: it replies at once or forwards the call. It runs at a node's CPU priority."""
 
     def __init__(self, follower: Any = None) -> None:
         set_niceness(NICENESS)
@@ -100,7 +100,7 @@ def synced_writer(directory: Path) -> Iterator[Callable[[bytes], None]]:
 
 
 class Store:
-    """A stand-in for a node in the pipe, with a node's priority and RocksDB options."""
+    """A Ray actor that writes payloads to RocksDB like a node, but without Raft, to measure the I/O cost alone."""
 
     def __init__(self, directory: str, fsync: bool = True, threads: int = 1, followers: Sequence[Any] = ()) -> None:
         set_niceness(NICENESS)
@@ -146,7 +146,10 @@ class Pipe(NamedTuple):
 
 @contextlib.contextmanager
 def pipe(directory: Path, nodes: int, threads: int, *, fsync: bool = True) -> Iterator[Pipe]:
-    """Start one actor per node. Each accepts ``threads`` concurrent calls, matching the calls in flight."""
+    """Start the actors for the baseline that replicates writes without Raft, one actor per node.
+
+    Each actor accepts ``threads`` concurrent calls, matching the number of calls in flight.
+    """
     with contextlib.ExitStack() as stack:
 
         def start(node: int, *followers: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The peer for the `workflows` section: DBOS in its own process, on a temporary local Postgres."""
+"""Runs DBOS, the workflow engine that rayraft is compared with, in its own process on a temporary Postgres."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ROLE: Final = "bench"
 
 
 class Engine(NamedTuple):
-    """A running workflow engine. Both loads take a count."""
+    """A running workflow engine, with functions that time a given number of steps or workflow runs."""
 
     version: str
     steps: Callable[[int], list[float]]  # timestamps before a workflow's first step and after each step

@@ -37,7 +37,7 @@ OUTSTANDING: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The results of one workload with a leader kill. Times are in seconds."""
+    """The results of one demo workload, during which the leader was killed. Times are in seconds."""
 
     workload: str
     operations: int

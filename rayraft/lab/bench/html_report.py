@@ -111,7 +111,7 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
 
 
 def highlights(figures: Mapping[str, Series]) -> list[str]:
-    """Return the top highlights whose metrics were measured, filled in with the medians over the repeats."""
+    """Return the summary sentences for the top of the report, using each metric's median over all repeats."""
 
     def filled(text: str) -> str:
         if any(name not in figures for name in re.findall(r"{(.*?)}", text)):
@@ -123,7 +123,7 @@ def highlights(figures: Mapping[str, Series]) -> list[str]:
 
 
 def comparison_results(figures: Mapping[str, Series]) -> Results:
-    """Return rayraft's ratios to peers and baselines."""
+    """Return rayraft's results as ratios to other systems, such as etcd, and to the I/O baselines."""
     rows = []
     for what, others in COMPARISON_METRICS.items():
         cells = {
@@ -161,7 +161,7 @@ def _section(report: Report, name: str, drawn: Iterable[Plot]) -> str:
 
 
 def _copyable_metrics(report: Report, name: str, command: str) -> str:
-    """Return one click-to-select line per metric, with its range, the versions and the command."""
+    """Return one line of HTML per metric for easy copying, with its range, the versions and the command used."""
     host = report.surroundings
     origin = f"rayraft {host['rayraft']}, commit {host['commit']}, Ray {host['ray']}, {host['cores']} cores: {command}"
     own = {figure: series for figure, series in report.figures().items() if figure.startswith(f"{name}.")}

@@ -65,7 +65,7 @@ class Load:
 
     @property
     def is_plain_puts(self) -> bool:
-        """Whether the load only writes uniformly chosen keys, so its values can be prepared in advance."""
+        """Whether the load only writes, to uniformly chosen keys, so its values can be prepared in advance."""
         return self.workload == PUT
 
     @property
@@ -111,7 +111,7 @@ class LoadResult:
 
     @property
     def commands(self) -> int:
-        """Count the acknowledged commands; reads are not commands."""
+        """Return the number of acknowledged write commands. Reads are not counted."""
         return len(self.latencies(WRITES))
 
     @property

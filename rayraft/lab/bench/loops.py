@@ -99,7 +99,10 @@ def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: 
 
 
 def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
-    """Keep ``width`` calls in flight, yielding the oldest to wait on. Advancing ``calls`` sends a call."""
+    """Keep ``width`` calls in flight, yielding the oldest for the caller to wait on.
+
+    ``calls`` is a lazy iterator: taking its next item sends a call.
+    """
     in_flight = deque[T]()
     for call in calls:
         in_flight.append(call)

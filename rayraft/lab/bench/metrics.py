@@ -52,7 +52,7 @@ FORMATS: Final[dict[Unit, Callable[[float], str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One measured value. Its name is the key for comparing runs; an unnamed metric is only displayed."""
+    """One measured value. Two runs are compared by metric name; a metric without a name is only displayed."""
 
     name: str
     value: float
@@ -139,7 +139,7 @@ class Latency:
 
     @classmethod
     def median(cls, samples: Sequence[Latency]) -> Latency:
-        """Return the median of each statistic, but the highest of the maxima."""
+        """Combine several measurements, taking the median of each statistic and the largest maximum."""
         samples = [latency for latency in samples if latency.count] or samples
         mean, p50, p95, p99 = (median(getattr(one, name) for one in samples) for name in ("mean", "p50", "p95", "p99"))
         quantiles = zip(*(one.distribution for one in samples), strict=False)
@@ -147,7 +147,7 @@ class Latency:
         return cls(sum(one.count for one in samples), mean, p50, p95, p99, max(one.max for one in samples), curve)
 
     def cells(self, name: str = "") -> dict[str, Metric | str]:
-        """Return p50, p95, p99 and max as table cells. ``name`` prefixes the metrics used to compare runs."""
+        """Return p50, p95, p99 and max as table cells. ``name`` is the prefix of their metric names."""
         named = {"p50": f"{name}.p50" if name else "", "p95": "", "p99": f"{name}.p99" if name else "", "max": ""}
         return {column: seconds(figure, getattr(self, column)) for column, figure in named.items()}
 
@@ -202,7 +202,7 @@ def machines() -> list[str]:
 
 @functools.cache
 def niceness() -> int:
-    """Return the niceness that nodes get on this system. Baselines and peers run at the same niceness."""
+    """Return the niceness (CPU priority) of node processes. Everything compared with them runs at the same one."""
     tried = subprocess.run(["nice", "-n", str(NICENESS - os.nice(0)), "nice"], capture_output=True, text=True)
     taken = tried.stdout.strip() == str(NICENESS)
     return NICENESS if taken else int(os.environ.get(WORKER_NICENESS, RAY_DEFAULT_NICENESS))

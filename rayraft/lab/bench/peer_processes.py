@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class NotInstalled(RayraftError):
-    """A peer cannot be measured here; the message says what is missing."""
+    """A system to compare with, such as etcd, cannot be run here. The message says what is missing."""
 
 
 def wait_until_up(name: str, attempt: Callable[[], T]) -> T:
@@ -45,7 +45,7 @@ def wait_until_up(name: str, attempt: Callable[[], T]) -> T:
 
 
 class Member:
-    """Starts and stops one member process on the local machine."""
+    """Starts and stops one server process of a compared system, such as etcd, on the local machine."""
 
     _process: Any = None
 
@@ -85,9 +85,10 @@ class Member:
 
 
 class Members:
-    """Three members, managed by Ray actors on ``hosts``, or all on this machine if there are too few hosts.
+    """The three server processes of a compared system, such as etcd.
 
-    ``directory`` must be dedicated to them: `close` removes it from all machines.
+    Ray actors run them on ``hosts``, or all on this machine if there are too few hosts. ``directory`` must hold nothing
+    else, because `close` removes it from all machines.
     """
 
     def __init__(self, hosts: Sequence[str], directory: Path) -> None:

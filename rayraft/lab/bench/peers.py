@@ -44,7 +44,7 @@ BUILD_SECONDS: Final = 900.0
 
 @dataclass(frozen=True, slots=True)
 class LoadShape:
-    """A load shape: ``clients`` calls in flight, each with ``batch`` puts or one read."""
+    """The concurrency of a load: ``clients`` calls in flight, each with ``batch`` puts or one read."""
 
     clients: int
     batch: int = 1
@@ -56,7 +56,7 @@ class LoadShape:
 
 
 class Peer(NamedTuple):
-    """A running peer system that accepts load."""
+    """A running system that rayraft is compared with, such as etcd."""
 
     name: str
     version: str
@@ -65,7 +65,7 @@ class Peer(NamedTuple):
 
 
 def _parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
-    """Convert a load generator's output. Each put in a transaction counts, with the transaction's latency."""
+    """Parse a load generator's output. Every put in a transaction is counted, with the transaction's latency."""
     return CallStats.of(printed["latencies"] * shape.batch, printed["seconds"], {"failed": printed["errors"]})
 
 
@@ -73,7 +73,10 @@ def _parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
 def start_peers(
     handle: Handle, disks: Disks, stage: ProgressDisplay, *names: str
 ) -> Iterator[tuple[list[Peer], dict[str, str]]]:
-    """Start peers on a group's machines. Yield the running peers and the reason for each skipped one."""
+    """Start the systems to compare with on the same machines as rayraft's nodes.
+
+    Yield the systems that started, and the reason why each of the others was skipped.
+    """
     hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
     with disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
@@ -103,7 +106,7 @@ def etcd_leader(endpoints: list[str]) -> str:
 def run_etcd_load(
     endpoints: list[str], commands: list[str], shape: LoadShape, value_size: int, records: int, seconds: float
 ) -> CallStats:
-    """Run the client, and add its command line to ``commands``."""
+    """Run the etcd load generator, and append its command line to ``commands``."""
     options = {
         "endpoints": etcd_leader(endpoints),  # going through a follower is up to a third slower
         "clients": shape.clients,
@@ -123,7 +126,7 @@ def run_etcd_load(
 
 @contextlib.contextmanager
 def etcd(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
-    """Start etcd on ``hosts``, as in `Members`. Raises NotInstalled."""
+    """Start a three-member etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
     if not shutil.which("etcd"):
         raise NotInstalled("etcd is not installed (Debian: etcd-server)")
     build_client()
@@ -177,7 +180,7 @@ def build_client() -> Path:
 
 @contextlib.contextmanager
 def pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
-    """Start PySyncObj on ``hosts``, as in `Members`. Raises NotInstalled."""
+    """Start a three-member PySyncObj cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
     if importlib.util.find_spec("pysyncobj") is None:
         raise NotInstalled("PySyncObj is not installed (pip install rayraft[peers])")
 

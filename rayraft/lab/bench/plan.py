@@ -73,7 +73,10 @@ class SharedGroup:
 
 
 def option(default: Any, help: str, *, least: float | None = None, name: str = "", section: str = "") -> Any:
-    """Declare a user-facing option. ``name`` overrides the field name; ``section`` lists where it applies."""
+    """Declare a `Plan` field that is also a `rayraft bench` option.
+
+    ``name`` overrides the field name, and ``section`` lists the benchmark sections that use the option.
+    """
     return field(default=default, metadata={"help": help, "least": least, "name": name, "section": section})
 
 
@@ -122,7 +125,7 @@ class Plan:
         least=1,
         section="workload",
     )
-    shards: int = option(8, "number of shards across all machines.", least=1, section="shards")
+    shards: int = option(8, "number of shards across all machines.", least=1, section="sharding, reshard, idle")
     snapshot_keys: int = option(1_000_000, "number of records in the store.", least=64, section="snapshots")
     recovery_commands: int = option(
         1_000_000, "maximum number of commands that the node replays.", least=8, section="recovery"
@@ -185,19 +188,19 @@ class Plan:
 
     @property
     def peer_records(self) -> int:
-        """The record count for the `peers` section: enough that no transaction repeats a key."""
+        """The number of records for the comparison with etcd, large enough that no transaction repeats a key."""
         return max(self.put_records, self.in_flight * self.peer_batch)
 
     @property
     def put_records(self) -> int:
-        """The record count for a group: within `MAX_STORED_BYTES`, but enough for every writer."""
+        """The number of records to preload: capped by `MAX_STORED_BYTES`, but enough to give every writer keys."""
         return min(self.records, max(4 * self.in_flight, MAX_STORED_BYTES // self.put_bytes))
 
     def with_settings(self, **changes: Any) -> Plan:
         return replace(self, settings=replace(self.settings, **changes))
 
     def release(self) -> None:
-        """Shut down the shared group, which uses resources even when idle."""
+        """Shut down the group that benchmark sections reuse, because it consumes resources even when idle."""
         if self.shared is not None:
             self.shared.close()
 
@@ -213,7 +216,7 @@ class Plan:
     def group(
         self, stage: ProgressDisplay, records: int = 0, every: int = HISTORY_SAMPLE_INTERVAL, **options: Any
     ) -> Iterator[GroupUnderTest]:
-        """Start a store and load all records. The history of one in ``every`` keys is checked."""
+        """Start and preload a key-value store. One in ``every`` keys is checked for linearizability."""
         records, verifier = records or self.put_records, WriteVerifier(self.put_bytes, self.seed, every)
         with self.start(stage, **options) as handle:
             with stage.phase(f"Loading {records:,} records of {self.put_bytes:,} bytes", records) as phase:
@@ -221,7 +224,7 @@ class Plan:
             yield GroupUnderTest(handle, verifier, records, self.seed, stage)
 
     def shared_group(self, stage: ProgressDisplay, records: int = 0) -> AbstractContextManager[GroupUnderTest]:
-        """Like `group`, but reuse the shared group and its data if the settings match."""
+        """Return a preloaded key-value store, reusing the previous section's store if its settings match."""
         new, kind = self.group(stage, records), (self.nodes, self.put_bytes, records or self.put_records, self.settings)
         return new if self.shared is None else contextlib.nullcontext(self.shared.get(kind, new))
 

@@ -35,7 +35,7 @@ class KeySet:
 
 @dataclass(slots=True)
 class PreparedPuts:
-    """Puts that write one version to the leading keys of a set."""
+    """Put requests, built in advance, that write the same version number to the first keys of a `KeySet`."""
 
     key_set: KeySet
     version: int
@@ -87,7 +87,10 @@ class PutGenerator:
         self._version = 1 + max(map(verifier.issued, keys))
 
     def puts(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[PreparedPuts]:
-        """Yield sets until ``is_over`` returns True or ``total`` puts are reached; the last set may be partial."""
+        """Yield prepared puts, one key set at a time, until ``is_over()`` is true or ``total`` puts are reached.
+
+        The last key set may be only partly written.
+        """
         while True:
             for keys in self._sets:
                 count = len(keys.names) if total is None else min(total, len(keys.names))

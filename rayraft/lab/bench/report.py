@@ -99,7 +99,7 @@ class Report:
 
     @property
     def complaint(self) -> str:
-        """The error message for a run with `broken` sections."""
+        """The error message for a run that lost or corrupted a write, or returned a stale read."""
         return (
             f"acknowledged writes were lost or reads were stale in {', '.join(map(section_label, self.broken))}: "
             "this is a bug in rayraft"
@@ -107,7 +107,7 @@ class Report:
 
     @property
     def steal_warning(self) -> str:
-        """A warning if CPU steal time was high, otherwise an empty string."""
+        """A warning if the hypervisor took much of the CPU time (steal time), otherwise an empty string."""
         steal = self.surroundings.get("steal", 0.0)
         text = f"CPU steal on this virtual machine was {steal:.0%}, so latencies are inflated."
         return text if steal > STEAL_WARNING_THRESHOLD else ""

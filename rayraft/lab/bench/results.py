@@ -22,7 +22,7 @@ Cells: TypeAlias = Mapping[str, "Metric | str"]  # by column
 
 
 class Row(NamedTuple):
-    """A table row. Its named metrics can be compared across runs; the others are only displayed."""
+    """A row of a results table. Metrics with a name can be compared across runs; the rest are only displayed."""
 
     name: str
     cells: Cells = {}  # noqa: RUF012 (nobody changes it)
@@ -46,7 +46,7 @@ class Results:
         return list(dict.fromkeys(column for row in self.rows for column in row.cells))
 
     def figures(self) -> Iterator[Metric]:
-        """Yield the named metrics."""
+        """Yield the metrics that have a name, and can therefore be compared across runs."""
         for row in self.rows:
             yield from (cell for cell in row.cells.values() if isinstance(cell, Metric) and cell.name)
         yield from self.hidden

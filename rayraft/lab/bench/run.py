@@ -130,7 +130,10 @@ async def _run_async_writers(writers: list[Writer]) -> None:
 
 
 class Writer:
-    """One writer with its own operations and keys. Plain puts are prepared before the clock starts."""
+    """One client of a benchmark load, which writes only the keys that it owns.
+
+    For a put-only load, its requests are prepared before timing starts.
+    """
 
     def __init__(self, run: LoadRun, index: int) -> None:
         load = run.load
@@ -165,7 +168,7 @@ class Writer:
         return self._plain_puts or len(self.recorder.times)
 
     def collect_results(self) -> Recorder:
-        """Return the results after the load ends. Plain puts are reported to the verifier only at this point."""
+        """Return the measurements after the load ends, first reporting any prepared puts to the verifier."""
         for puts in self._finished_puts:
             puts.record(self.recorder)
         return self.recorder
@@ -264,7 +267,7 @@ class Writer:
         return refused
 
     def _pipeline_puts(self) -> None:
-        """Send sets of puts, waiting for the oldest set whenever the pipeline is full."""
+        """Send prepared puts one key set at a time, waiting for the oldest set when too many are in flight."""
         width = math.ceil(self._load.width / self._set_size)
         for puts, begins, results in pipelined(map(self._send_set, self._sets), width):
             ends = []

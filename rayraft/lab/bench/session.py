@@ -57,7 +57,7 @@ def bench_session(address: str | None, stage: ProgressDisplay | None = None) -> 
 
 @contextlib.contextmanager
 def reserve_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[None]:
-    """On an autoscaled cluster, request one machine per node, up to the cluster's limit, and hold them."""
+    """On an autoscaled Ray cluster, request one machine per node, up to its limit, and keep them reserved."""
 
     def check() -> Shortfall:
         lack = Shortfall.for_new_nodes(nodes, alive_machines(ANYWHERE.label), ANYWHERE)

@@ -43,7 +43,7 @@ TARGET_NOTE: Final = (
 
 
 def quick_plan(plan: Plan) -> Plan:
-    """Return ``plan`` without the measurements that no target uses."""
+    """Return ``plan`` without the measurements that no performance target depends on."""
     return replace(
         plan,
         value_sizes=(1 << 20,),

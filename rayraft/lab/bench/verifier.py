@@ -44,7 +44,7 @@ class Verification:
 
     @property
     def intact(self) -> bool:
-        """Whether no problem was found. An undecided history counts as intact and is flagged in the report."""
+        """Whether no problem was found. An inconclusive linearizability check passes, but is flagged in the report."""
         return not self.lost and not self.damaged and self.history.verdict is not Verdict.VIOLATED
 
 
@@ -85,7 +85,7 @@ class WriteVerifier:
         return self._issued.get(key, ABSENT)
 
     def acknowledged(self, key: int) -> int:
-        """Return the oldest version that a read starting now may return."""
+        """Return a key's latest acknowledged version. A read that starts now must not return an older one."""
         return self._acknowledged.get(key, ABSENT)
 
     def acknowledge(self, keys: Iterable[int], version: int) -> None:

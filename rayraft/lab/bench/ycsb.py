@@ -111,7 +111,10 @@ def operations(
 
 
 def _zipfian(records: int, *, scattered: bool) -> list[float]:
-    """Return cumulative record weights. If ``scattered``, each record also gets a share of YCSB's other items."""
+    """Return the cumulative Zipfian weights of the records.
+
+    If ``scattered``, approximate YCSB's scrambled distribution, which hashes a much larger item space onto the records.
+    """
     shares = [rank**-ZIPFIAN_CONSTANT for rank in range(1, records + 1)]
     others = (ZIPFIAN_ZETA - sum(shares)) / records if scattered else 0.0
     return [*accumulate(share + others for share in shares)]

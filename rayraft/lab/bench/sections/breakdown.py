@@ -27,7 +27,7 @@ BLOCKS: Final = 10  # alternating blocks of traced and untraced puts per round
 
 @dataclass(frozen=True, slots=True)
 class SpanBreakdown:
-    """The mean span durations of the puts around one percentile, in seconds."""
+    """The mean time spent in each phase of a put, in seconds, for the puts near one latency percentile."""
 
     steps: dict[str, float]
     follower: dict[str, float]
@@ -38,7 +38,7 @@ class SpanBreakdown:
 
 
 def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
-    """Return the mean span durations around each percentile."""
+    """Return the mean time spent in each phase of a put, for the puts near p50 and those near p99."""
     breakdowns, ordered = {}, sorted(traces, key=lambda trace: trace.total)
     for percentile, ranks in QUANTILE_RANGES.items():
         low, high = (round(rank * len(traces)) for rank in ranks)

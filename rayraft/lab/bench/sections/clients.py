@@ -1,4 +1,4 @@
-"""Thousands of concurrent clients, each with its own session and links: the last row of `processes`."""
+"""Measures thousands of concurrent clients, each with its own session and TCP connections."""
 
 from __future__ import annotations
 

@@ -98,7 +98,10 @@ def _replicas(cluster: Cluster) -> dict[int, Any]:
 
 
 def _take_snapshots(cluster: Cluster, settle_seconds: float) -> tuple[float, float, float]:
-    """Snapshot every node. Return when the snapshots were requested, were done, and the wait ``rest`` ended."""
+    """Snapshot every node, then wait ``settle_seconds`` for log compaction.
+
+    Return the times when the snapshots were requested, when they finished and when the wait ended.
+    """
     before = {node: replica.snapshot for node, replica in _replicas(cluster).items()}
     asked = clock()
     cluster.take_snapshot()

@@ -57,7 +57,7 @@ def die(_: object = None) -> None:
 
 
 class Contender:
-    """An actor that executes a run."""
+    """A Ray actor that executes a workflow run until the benchmark kills it."""
 
     def work(self, coord: Handle, name: str) -> None:
         Flow(coord, name, do_work).result()

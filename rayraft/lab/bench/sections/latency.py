@@ -48,7 +48,7 @@ def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
 
 
 def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results:
-    """Build the results from the put and read latencies and the baselines: relay, call, synced write, pipe."""
+    """Build the results table from the put and read latencies and the I/O baselines measured without rayraft."""
     put, read, relay, call, write, pipe = latencies
     rows = [
         Row(f"put, {value_size} bytes", put.cells("commit")),

@@ -140,7 +140,7 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
 def _put(
     target: GroupUnderTest, batch_style: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float
 ) -> CallStats:
-    """Run a peer's load shape on rayraft: batched in style ``batch_style``, pipelined, or from coroutines."""
+    """Run the same load on rayraft as on a compared system: batched, pipelined or from coroutines."""
     style = batch_style if shape.batch > 1 else ClientStyle.PIPELINED
     if shape.awaited:
         style = ClientStyle.AWAITED

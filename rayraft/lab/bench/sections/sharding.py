@@ -102,7 +102,7 @@ def _measure_scaling(plan: Plan, stage: ProgressDisplay, machines: list[str], gr
 
 
 def keys_per_caller(records: int, groups: int) -> list[list[int]]:
-    """Return up to `KEYS_PER_CALL` keys per caller, all in one shard, so no caller waits for two shards."""
+    """Assign each caller up to `KEYS_PER_CALL` keys from a single shard, so that a call involves only one shard."""
     by_group: dict[int, list[int]] = {}
     for key in range(records):
         by_group.setdefault(shard_of(key_name(key), groups), []).append(key)

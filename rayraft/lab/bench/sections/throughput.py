@@ -93,9 +93,10 @@ class Throughput:
 def measure(
     plan: Plan, stage: ProgressDisplay, load: Load, title: str, packed: tuple[int, int] | None = None
 ) -> Throughput:
-    """Run a load on a shared group, then verify every key.
+    """Run a load against a key-value store, then verify every key.
 
-    If ``packed`` is given as (commands per call, calls in flight), also measure a pipe baseline of that shape.
+    If ``packed`` is given as (commands per call, calls in flight), also measure the same calls replicated without Raft,
+    as a baseline.
     """
     with plan.shared_group(stage) as target:
         result, pipe = (
@@ -124,7 +125,10 @@ def measure(
 def _run_with_pipe_baseline(
     plan: Plan, target: GroupUnderTest, load: Load, title: str, commands: int, calls: int
 ) -> tuple[LoadResult, float]:
-    """Run a load. Also return the pipe's ops/s, averaged before and after the load because machine speed drifts."""
+    """Run a load, and also return the ops/s of the baseline that replicates writes without Raft.
+
+    The baseline is averaged over runs before and after the load, because machine speed drifts.
+    """
     payload, stage = commands * _put_size(plan), target.stage
     with (
         plan.disks.directory() as directory,
