@@ -87,7 +87,7 @@ def restart_nodes() -> None:
 
 
 def upgrade_class() -> str:
-    """Upgrade the object to the other version of its class, and return the class name and version number."""
+    """Switch the replicated object to the other of its two class versions, and return the class name and version."""
     reports = [report for group in _groups() for report in group.reports().values() if isinstance(report, NodeReport)]
     other = VERSIONS[(max(report.version for report in reports) + 1) % len(VERSIONS)]
     return f"{other.__name__}, version {_find_cluster().upgrade(other)}"
@@ -110,7 +110,7 @@ def rebalance() -> int:
 
 
 def wait_until_no_leftovers() -> None:
-    """Wait until there are no learners or leftover actors. Raise BedError on timeout."""
+    """Wait until every node of every group is a voter, with no learners or extra actors. Raise BedError on timeout."""
 
     def tidy() -> bool:
         clusters = _groups()

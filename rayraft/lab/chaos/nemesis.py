@@ -215,7 +215,10 @@ class Nemesis:
                 self._machines.replace_machine(machine)
 
     def _preempt_balancer(self) -> None:
-        """Rebalance up front. A new machine would otherwise trigger rebalancing, which looks like a rebuild."""
+        """Rebalance the shards before a machine is replaced.
+
+        Otherwise the new machine would trigger rebalancing, which the test would mistake for a node being rebuilt.
+        """
         if self._group.shards is not None:
             self._group.order(admin.rebalance)
 
@@ -239,8 +242,9 @@ class Nemesis:
                 )
 
     def _add_machine_without_rayraft(self) -> FaultSteps:
-        """Add a machine without rayraft. The supervisor must restart elsewhere and rebuild a node that lost its
-        disk.
+        """Add a machine that cannot import rayraft, then kill the supervisor and delete a follower's data.
+
+        The supervisor must restart on another machine and rebuild the follower.
         """
         with self._machines.machine_without_rayraft():
             seen = self._follower()
@@ -331,7 +335,7 @@ class Nemesis:
         yield self._group.order(admin.upgrade_class)
 
     def _kill_operator(self) -> FaultSteps:
-        """Kill an operator's driver during an admin operation, and have the next operator complete the operation."""
+        """Kill the process that is running an admin operation, then complete the operation from a new process."""
         size, old, shards = self._group.nodes, self._follower(), self._other_shard_count()
         replaced = self._group.name, old.node, self._host_name(old)
         calls: dict[str, tuple[Call, Call]] = {
@@ -355,7 +359,7 @@ class Nemesis:
         self._group.order(admin.wait_until_no_leftovers)
 
     def _kill_host(self) -> FaultSteps:
-        """Kill a Host actor, which runs several of a machine's nodes."""
+        """Kill a Host actor, the process that runs the nodes of several shards on one machine."""
         hosts = [(i, host) for i in self._machines.up for host in self._machines.processes(i, "ray::Host")]
         machine, host = self._choose(hosts, "no Host actor is left; every node has its own actor")
         os.kill(host.id, signal.SIGKILL)

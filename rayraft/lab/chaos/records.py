@@ -52,7 +52,7 @@ class NodeObservation(msgspec.Struct, frozen=True, tag="seen", omit_defaults=Tru
 
 
 class WorkRecord(msgspec.Struct, frozen=True, tag="worked", omit_defaults=True):
-    """An action taken by a worker (`rayraft.lab.chaos.work`). ``deed`` names the action and ``what`` its subject."""
+    """A journal entry for a chaos worker's action. ``deed`` names the action, and ``what`` the lock, job or run."""
 
     at: float
     worker: str
@@ -76,7 +76,7 @@ class Journal:
 
 
 class JournalReader:
-    """Follows the journals in a directory as they grow."""
+    """Reads new records from all the journal files in a directory, like ``tail -f``."""
 
     _decoder: ClassVar = msgspec.json.Decoder(Record)
 

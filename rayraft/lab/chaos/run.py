@@ -80,7 +80,9 @@ class ChaosPlan:
 
     @property
     def settings(self) -> Settings:
-        """The group's settings: defaults for a measurement, otherwise frequent snapshots and digest comparisons."""
+        """The group's settings. Snapshots and replica comparisons are frequent, unless the run measures outage
+        times.
+        """
         settings = Settings(election_timeout=self.election_timeout, rebuild_after=2.0, links=self.links)
         if self.repeats is not None:
             return settings
@@ -88,14 +90,18 @@ class ChaosPlan:
 
     @property
     def has_workers(self) -> bool:
-        """Whether workers run. They would distort a measurement, and they do not exercise sharding."""
+        """Whether this run includes lock and queue workers.
+
+        They are omitted when measuring outage times, which they would distort, and for sharded objects, which they do
+        not exercise.
+        """
         return self.repeats is None and self.shards is None
 
     @property
     def client_plan(self) -> ClientPlan:
-        """The client workload. A measurement uses two clients on separate machines, so one survives any fault.
+        """The client workload. A run that measures outage times uses two clients, so that one survives any fault.
 
-        More clients would compete with the nodes for the shared CPUs.
+        The two clients run on separate machines. More clients would compete with the nodes for the shared CPUs.
         """
         if self.repeats is not None:
             return ClientPlan(clients=1, pause_s=self.pause_s, machines=CLIENT_MACHINES)
@@ -190,7 +196,7 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
 
 @contextlib.contextmanager
 def _polling(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
-    """Read the journals in a background thread. On a terminal, show ``line()`` as a live status line."""
+    """Poll the clients' and nodes' records in a background thread. On a terminal, show ``line()`` as a live status."""
     stop, status = threading.Event(), console.status("Starting")
 
     def poll() -> None:
@@ -222,7 +228,7 @@ def _status_line(plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float)
 
 
 def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: float, end: float) -> Outcome:
-    """Check the results of the group and the workers. The stations must have stopped."""
+    """Check the client history and the final state, and return the run's results. The clients must have stopped."""
     verdict = group.verdict()
     wrong_work = group.finish_work() if plan.has_workers else []
     states = group.order(digests)

@@ -131,7 +131,7 @@ def random_schedule(seed: int, kinds: Sequence[FaultKind] = UNSHARDED_FAULTS) ->
 
 
 def repeated_schedule(seed: int, kinds: Sequence[FaultKind], times: int) -> Iterator[Fault]:
-    """Yield each kind of fault ``times`` times, without overlapping faults, for measurement."""
+    """Yield each kind of fault ``times`` times, one fault at a time, to measure the outage that it causes."""
     rng = random.Random(seed)
     numbers = count(1)
     for _ in range(times):

@@ -37,7 +37,7 @@ LOOKUP_BACKOFF: Final = 0.1, 1.0  # the initial and maximum backoff between look
 
 @dataclass(frozen=True, slots=True)
 class ClientPlan:
-    """The workload of a station's clients."""
+    """The workload of the test clients on each machine."""
 
     clients: int = 2
     timeout_s: float = 10.0
@@ -78,7 +78,10 @@ def in_thread(target: Callable[..., None], *arguments: Any) -> threading.Thread:
 
 
 class Station:
-    """The actor that runs a machine's clients and observer. A restarted machine gets new clients."""
+    """The actor that runs test clients on one machine and records the status of the machine's nodes.
+
+    A restarted machine gets new clients.
+    """
 
     def __init__(self, machine: int, group: str, directory: Path, plan: ClientPlan) -> None:
         self._group, self._machine, self._stop, self._plan = group, machine, directory / STOP_FILE, plan
@@ -164,7 +167,7 @@ def _to_observation(report: NodeReport, machine: int, group: int) -> NodeObserva
 def _choose_call(
     handle: rayraft.Handle, token: str, rng: random.Random, reads: bool
 ) -> tuple[Kind, str, Any, Callable[[], Any]]:
-    """Choose a call on one of the current keys. All clients rotate to new keys at the same time."""
+    """Choose a random operation on one of the keys in use. All clients switch to fresh keys at the same time."""
     epoch = int(time.monotonic() / ROTATION_SECONDS)
     which = f"{epoch}.{rng.randrange(KEYS_PER_TYPE)}"
     register, number, items = f"register-{which}", f"number-{which}", f"list-{which}"

@@ -28,7 +28,7 @@ class Store(KeyValue):
 
 
 class CountingStore(Store):
-    """A `Store` that also counts the changes to each key made under this version."""
+    """The second version of `Store`, used to test upgrades. It also counts the changes to each key."""
 
     def __init__(self) -> None:
         super().__init__()

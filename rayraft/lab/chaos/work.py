@@ -47,7 +47,7 @@ ACTION_LABELS: Final = {
 
 @rayraft.step
 def draw(_: int) -> int:
-    """Return a different value on each execution, or occasionally crash."""
+    """A workflow step that returns a new random number on each execution, and occasionally kills its process."""
     if random.random() < CRASH_PROBABILITY:
         os.kill(os.getpid(), signal.SIGKILL)
     return secrets.randbits(62)
@@ -154,7 +154,10 @@ def work_counts(records: Sequence[WorkRecord]) -> dict[str, int]:
 
 
 def work_problems(records: Sequence[WorkRecord], remaining: Sequence[str]) -> list[str]:
-    """Return all violations. ``remaining`` lists the jobs that were still queued at the end and drained then."""
+    """Describe each lock, queue or workflow guarantee that the workers' ``records`` show to be violated.
+
+    ``remaining`` lists the jobs that were still queued when the workers stopped.
+    """
     deeds = defaultdict[str, list[str]](list)
     for record in records:
         deeds[record.deed].append(record.what)

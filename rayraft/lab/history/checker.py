@@ -45,7 +45,7 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Search limits per key."""
+    """The maximum work and memory that the linearizability search may spend on one key."""
 
     steps: int = 1_000_000  # operations tried on a state
     configurations: int = 500_000  # kept in memory
@@ -80,7 +80,7 @@ class Violation:
 
 @dataclass(slots=True)
 class Report:
-    """The combined result for all keys."""
+    """The result of the linearizability check, combined over all keys."""
 
     operations: int = 0
     keys: int = 0
@@ -168,7 +168,7 @@ class _Search:
         return Verdict.VIOLATED
 
     def _is_new(self, here: _Configuration) -> bool:
-        """Cache a configuration. Return False if a visited configuration subsumes it."""
+        """Record a search state as visited. Return False if an equivalent or more general state was already visited."""
         key = here.prefix_length, here.done, here.state
         seen = self._seen.get(key)
         if seen is None:
@@ -181,7 +181,7 @@ class _Search:
         return True
 
     def _successors(self, here: _Configuration) -> list[_Configuration]:
-        """Return the successor configurations, the most promising last.
+        """Return the search states reachable by linearizing one more operation, with the most promising last.
 
         The operation that returns first must precede all later invocations, so successors that let it be linearized are
         tried first. The others follow in order of return, and operations with an unknown outcome come last.
@@ -236,7 +236,7 @@ class _Search:
                 yield _Configuration(here.prefix_length, here.done, here.used_unknown | bit, state, here, equal[used])
 
     def explain(self, key: str) -> Violation:
-        """Explain why the deepest configuration cannot be extended."""
+        """Explain why the longest linearization found cannot be extended by another operation."""
         end = self._deepest
         stuck = sorted((operation for _, operation in self._candidates(end)), key=lambda one: one.returned or 0.0)
         prefix: list[Operation] = []
@@ -248,7 +248,9 @@ class _Search:
         return Violation(key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._completed) - end.depth)
 
     def _possible_outputs(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
-        """Return the outputs that an operation could have had after ``end`` or in other visited configurations."""
+        """Return the outputs that the model allows for ``operation`` in search state ``end`` or other visited
+        states.
+        """
         outputs = [self._apply(end.state, operation)[1]]
         for low, done, state in islice(self._seen, MAX_SCANNED_CONFIGURATIONS):
             if len(outputs) == MAX_EXPECTED_OUTPUTS:
@@ -268,7 +270,7 @@ def _extend(here: _Configuration, position: int, state: State, operation: Operat
 
 
 def _group_identical(operations: Iterable[Operation]) -> list[tuple[int, list[Operation]]]:
-    """Group identical operations in invocation order. Return each group with its first bit position."""
+    """Group operations with the same kind and input, in invocation order. Return each group with its bitset offset."""
     groups: dict[tuple[Any, Any], list[Operation]] = defaultdict(list)
     for operation in sorted(operations, key=attrgetter("invoked")):
         groups[operation.kind, operation.input].append(operation)

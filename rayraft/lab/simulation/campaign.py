@@ -36,7 +36,7 @@ SEEDS_PER_TASK = 5  # seeds handed to a worker process at a time
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The options shared by all runs of a campaign. If ``nodes`` is None, each run draws it from its seed."""
+    """The simulation options shared by a batch of seeds. If ``nodes`` is None, each seed picks a group size."""
 
     nodes: int | None = None
     seconds: float = 20.0

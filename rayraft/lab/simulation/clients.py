@@ -35,7 +35,7 @@ Purpose = TypeVar("Purpose")
 
 @dataclass(slots=True)
 class Request(Generic[Purpose]):
-    """A pending request. Retry timers from an earlier ``attempt`` are ignored."""
+    """A client request awaiting its reply. ``attempt`` identifies the latest retry timer; older timers are ignored."""
 
     data: bytes
     purpose: Purpose | None = None  # None for a request that opens a session
@@ -89,7 +89,10 @@ class SessionClient(ABC, Generic[Purpose]):
         return [key for key in self._pending if key[0] == self._session]
 
     def _submit(self, calls: list[bytes], purpose: Purpose) -> None:
-        """Send the session's next request, confirming all replies before the oldest pending request."""
+        """Send ``calls`` under the session's next sequence number.
+
+        The request also acknowledges the replies to all requests older than the oldest pending one.
+        """
         self._last_number += 1
         key = self._session, self._last_number
         _, first_open = min([key, *self._pending_commands()])
@@ -170,7 +173,10 @@ class SessionClient(ABC, Generic[Purpose]):
 
 
 class Client(SessionClient[list[int]]):
-    """Keeps up to ``window`` random requests in flight. A request's ``purpose`` is its `ClientHistory` tickets."""
+    """A simulated key-value client that sends random commands and reads, and records them in `ClientHistory`.
+
+    At most `Plan.window` requests are in flight. A request's ``purpose`` lists the IDs of its recorded operations.
+    """
 
     def __init__(self, world: World, record: ClientHistory, number: int) -> None:
         super().__init__(world, number)
@@ -189,7 +195,7 @@ class Client(SessionClient[list[int]]):
         self.world.scheduler.after(self._rng.expovariate(1 / self.world.plan.think_time), self._tick)
 
     def ensure_command_in_flight(self) -> None:
-        """Keep a command in flight until one has been acknowledged."""
+        """Send a command if this client is idle and none of its commands has succeeded yet."""
         if not self.acknowledged and self.idle:
             if self._session == NEW_SESSION:
                 self._open_session()
@@ -197,7 +203,7 @@ class Client(SessionClient[list[int]]):
                 self.send_command()
 
     def send_command(self) -> None:
-        """Send a request of one or three commands."""
+        """Send one request that contains either one or three random commands."""
         calls = [self._draw_command() for _ in range(self._rng.choice((1, 1, 3)))]
         self._submit([*map(self._encode, calls)], [self.history.begin(self.id, *call) for call in calls])
 
@@ -213,7 +219,7 @@ class Client(SessionClient[list[int]]):
         self._query(call.encode(), how, [] if how is Consistency.STALE else [self.history.begin(self.id, *call)])
 
     def _on_success(self, request: Request[list[int]], body: bytes) -> None:
-        """Occasionally end the session and open a new one, if no command is in flight.
+        """Handle a successful reply, then occasionally replace the session if no command is in flight.
 
         The request that ends the session is sent once, and its reply is ignored.
         """
@@ -227,7 +233,7 @@ class Client(SessionClient[list[int]]):
             self._open_session()
 
     def _on_results(self, tickets: list[int], results: list[Any]) -> None:
-        """Record the results. A command that was rejected, or skipped by an operator, had no effect."""
+        """Record the results in the history, omitting commands that were rejected or skipped by an operator."""
         for ticket, result in zip(tickets, results, strict=bool(tickets)):
             if type(result) is Raised:
                 self.history.drop(ticket)

@@ -26,7 +26,7 @@ MAX_WATERMARK_LAG = 30  # how many writes the sync watermark can lag behind
 
 
 class Drive:
-    """The latency and fault state of one disk. I/O time is charged to ``effects``."""
+    """The latency and injected faults of one simulated disk. I/O time is added to the node's current iteration."""
 
     def __init__(
         self, scheduler: Scheduler, process_effects: effects.Effects, rng: random.Random, latency: float
@@ -137,7 +137,10 @@ class SimulatedLog(MemoryLogStore):
         self._mark_durable()
 
     def _last_surviving_write(self, held: int) -> int:
-        """Return the last write to keep. The write after ``held`` is lost, but later writes may have survived."""
+        """Return the number of the last write that crash recovery keeps.
+
+        All writes up to number ``held`` reached the disk. The next write is lost, but later ones may have survived.
+        """
         rng = random.Random(held)  # a separate generator, so these draws do not affect the rest of the run
         watermark = self._synced_writes - rng.randint(0, len(self._synced_undo))
         behind = [self._synced_writes] if held < self._synced_writes + self.unsynced and rng.random() < 0.5 else []
@@ -165,7 +168,7 @@ class SimulatedLog(MemoryLogStore):
         self._invariants.after_sync(self)
 
     def configurations(self) -> list[Configuration]:
-        """Return the snapshot's configuration and all later ones, in order."""
+        """Return the membership configuration of the latest snapshot, followed by all later ones in the log."""
         entries = [self.entries(index, index + 1, 0)[0] for index in self.configuration_indexes()]
         return [self.snapshot().configuration, *(decode_configuration(entry.data) for entry in entries)]
 
@@ -239,7 +242,7 @@ def flip_random_bit(data: bytes, rng: random.Random) -> bytes:
 
 @dataclass
 class DelayedSnapshotter:
-    """Copies the state immediately and saves it after a delay, like a forked child."""
+    """Copies the state immediately and saves the snapshot after a delay, simulating a background process."""
 
     store: SimulatedSnapshots
     delay: float
@@ -252,7 +255,7 @@ class DelayedSnapshotter:
         return self._job is not None
 
     def prepare(self) -> bool:
-        """Return whether preparation has finished. Preparing takes as long as saving."""
+        """Simulate the setup before a snapshot, which takes ``delay`` seconds. Return whether it has finished."""
         if self._prepared_at is None:
             self._prepared_at = self.scheduler.now + self.delay
         return self.scheduler.now >= self._prepared_at

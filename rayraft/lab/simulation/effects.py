@@ -31,10 +31,10 @@ WRITE, TRUNCATE, SYNC, COMPACT, INSTALL, SAVE, RECEIVE, DISCARD, RESTORE, APPLY,
 
 
 class Effects:
-    """Counts the side effects of one process and the time they take.
+    """Injects a scheduled crash or stall at a simulated process's side effects, such as disk writes and sends.
 
-    A node calls `fault_point` before and after each side effect. ``elapsed`` is the duration of the current iteration
-    so far, in seconds, so a slow disk delays the messages that follow.
+    A node calls `fault_point` before and after each side effect. `Effects.elapsed` is the duration of the current
+    event-loop iteration so far, in seconds, so a slow disk delays the messages that follow.
     """
 
     __slots__ = ("_armed", "_crash_effect", "_points_until_crash", "_points_until_stall", "_stall_seconds", "elapsed")
@@ -51,11 +51,11 @@ class Effects:
         self._armed = False
 
     def crash_after(self, count: int, kind: Effect | None = None) -> None:
-        """Crash at the ``count``-th fault point from now. If ``kind`` is given, count only points of that kind."""
+        """Crash the process at the ``count``-th next call to `fault_point`, counting only ``kind`` if it is given."""
         self._points_until_crash, self._crash_effect, self._armed = count, kind, True
 
     def stall_after(self, count: int, seconds: float) -> None:
-        """Stall for ``seconds`` at the ``count``-th fault point from now."""
+        """Stall the process for ``seconds`` at the ``count``-th next call to `fault_point`."""
         self._points_until_stall, self._stall_seconds, self._armed = count, seconds, True
 
     def fault_point(self, kind: Effect) -> None:

@@ -1,4 +1,4 @@
-"""Random fault injection, with the fault kinds and the rate taken from the plan."""
+"""Inject random process, network and disk faults into a simulated Raft group."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class FaultInjector:
-    """Injects faults in bursts separated by quiet periods, until the world heals. Most faults target leaders.
+    """Injects bursts of random faults into a simulated group until the fault phase ends. Most target leaders.
 
     Each `Fault` is implemented by the method of the same name, which takes the target node and an approximate duration
     in seconds. Only a minority of nodes can lose their disks permanently, because consensus cannot survive more.

@@ -106,7 +106,7 @@ class ObservedState:
 
 
 class Invariants:
-    """Observes all nodes. Each hook raises InvariantViolated if a check fails."""
+    """Checks Raft's safety invariants across all simulated nodes. Each hook raises InvariantViolated on failure."""
 
     def __init__(self, world: World, initial_configuration: Configuration, model: ReferenceModel) -> None:
         self.model = model
@@ -177,7 +177,7 @@ class Invariants:
             raise self.fail("witness", f"witness {node} stored {entry}, which no full node has written")
 
     def _check_configuration_change(self, raft: Raft, entry: Entry) -> None:
-        """Check a configuration that a leader appends (8).
+        """Check that a membership change appended by a leader is safe (design invariant 8).
 
         The previous configuration and an entry from the leader's term must be committed, and the quorums of the two
         configurations must overlap.
@@ -208,7 +208,7 @@ class Invariants:
             raise self.fail("leader completeness", f"nodes {lacking} form a quorum and lack committed entry {index}")
 
     def before_compact(self, log: SimulatedLog, snapshot: SnapshotMeta) -> None:
-        """Check that a snapshot that replaces entries has the configuration in effect at its index."""
+        """Before the log is compacted, check that the snapshot records the membership in effect at its index."""
         expected = next(one for index, one in reversed(self._configurations) if index <= snapshot.index)
         if snapshot.configuration != expected:
             raise self.fail("configurations", f"node {log.node} stored {snapshot}, but the configuration is {expected}")
@@ -264,7 +264,7 @@ class Invariants:
     # --- node state after each iteration ------------------------------------------------------------------------------
 
     def after_start(self, raft: Raft, stored: SimulatedLog) -> None:
-        """Check a process that has just started from its disk."""
+        """Check that a restarted node uses its original disk and has restored its stored term and commit index."""
         node, memory = raft.id, self._observed[raft.id]
         if stored is not memory.disk:
             raise self.fail("lost disk", f"node {node} started from a disk other than its original one")
@@ -374,7 +374,7 @@ class Invariants:
             )
 
     def _check_commit(self, raft: Raft) -> None:
-        """Check a node whose commit index has advanced."""
+        """Check that a node's new commit index follows Raft's commit rule and agrees with the other nodes."""
         node, memory = raft.id, self._observed[raft.id]
         index, known = raft.log.commit, len(self._committed)
         memory.commit = index
@@ -511,7 +511,10 @@ class Invariants:
     # --- clients ------------------------------------------------------------------------------------------------------
 
     def on_read_reply(self, node: NodeId, committed: int, queries: bytes, answer: bytes) -> None:
-        """Check the reply to a packet of queries. ``committed`` is the commit index when the queries arrived."""
+        """Check that a read reply is correct and fresh enough.
+
+        ``committed`` is the group's commit index at the time the queries arrived.
+        """
         how, max_age = query_header(queries)
         name, least = "linearizable reads", committed
         if how is Consistency.STALE:
@@ -529,7 +532,7 @@ class Invariants:
             raise self.fail(name, f"node {node} returned {given} at index {applied}; expected {expected}")
 
     def on_command_reply(self, node: NodeId, request: bytes, answer: bytes) -> None:
-        """Check the successful reply to a request, unless the request opens a session."""
+        """Check that a successful command reply equals the first reply to that request. Session opens are exempt."""
         key = request_header(request).key
         if key[0] and not self.model.is_first_reply(key, answer):
             raise self.fail(

@@ -1,4 +1,4 @@
-"""The log time invariant (see `rayraft.lab.simulation.invariants`)."""
+"""Check that log time, the timestamps that leaders write into the log, never outruns the fastest node clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ UNKNOWN = math.inf, 0  # no command yet
 
 
 class LastHeartbeat(NamedTuple):
-    """The log time in the last heartbeat that a node received."""
+    """The leader's timestamp in the last heartbeat that a node received."""
 
     term: int
     time: int
@@ -25,7 +25,10 @@ class LastHeartbeat(NamedTuple):
 
 
 class LogTimeChecker:
-    """Compares log time with the clocks of all nodes. ``committed`` holds the term of each committed entry."""
+    """Checks that the timestamps in log entries and heartbeats never advance faster than the fastest node clock.
+
+    ``committed`` holds the term of each committed entry.
+    """
 
     def __init__(self, world: World, committed: list[int]) -> None:
         self._world, self._committed = world, committed
@@ -36,13 +39,13 @@ class LogTimeChecker:
         self._ahead: dict[tuple[int, int], tuple[float, int]] = {}
 
     def advance(self) -> None:
-        """Advance the elapsed time to now. Must also be called before a clock changes its rate."""
+        """Update the elapsed time from the nodes' clocks. Must also be called before a clock changes its rate."""
         clocks = {node.id: node.clock_now() for node in self._world.nodes.values()}
         self._elapsed += max((clocks[node] - known for node, known in self._clocks.items()), default=0.0)
         self._clocks = clocks
 
     def on_heartbeat(self, node: Node, heartbeat: Heartbeat) -> None:
-        """Check and record the log time in a heartbeat, if the node has entries from that leader's term."""
+        """Check and record the timestamp in a heartbeat, if the node has entries from that leader's term."""
         raft = node.raft
         if raft is None or not heartbeat.time or not heartbeat.term == raft.term == raft.log.last_term():
             return
@@ -59,7 +62,7 @@ class LogTimeChecker:
         self._last_heartbeats.pop(node, None)
 
     def before_write(self, node: Node, entry: Entry, before: int) -> None:
-        """Check the log time of an entry that is being written for the first time."""
+        """Check that the timestamp of a newly written log entry has not advanced faster than the fastest clock."""
         known, last_term = self._ahead.get((entry.index - 1, before), UNKNOWN)
         if entry.kind is EntryKind.COMMAND:
             raft = node.raft
@@ -83,9 +86,10 @@ class LogTimeChecker:
             raise self._world.fail("log time", f"{when}, log time is {more:.3f} s ahead of the fastest clock")
 
     def _check_first_entry_of_term(self, node: Node, entry: Entry, time: int, known: float, last_term: int) -> float:
-        """Check the first log time that a leader writes, and return how far ahead it may be.
+        """Check that a new leader's first timestamp does not lag behind the last heartbeat that the node received.
 
-        ``last_term`` is the term of the previous command.
+        Return how many seconds the timestamp may be ahead of the clocks. ``last_term`` is the term of the previous
+        command.
         """
         heard, raft = self._last_heartbeats.get(node.id), node.raft
         assert raft is not None

@@ -47,7 +47,7 @@ class Notebook(KeyValue):
 
 
 class Ringing(Notebook):
-    """A `Notebook` in which each append schedules a timer (`rayraft.after`) that increments a counter."""
+    """A key-value store in which each append schedules a timer (`rayraft.after`) that increments a counter."""
 
     @command
     def append(self, key: str, item: Any) -> int:
@@ -60,7 +60,7 @@ class Ringing(Notebook):
 
 
 def initial_machine(plan: Plan) -> ObjectMachine:
-    """Return a group's initial state machine. Shards beyond the initial ones start empty."""
+    """Return a simulated group's initial state machine. A shard that is added by resharding owns no keys at first."""
     machine = ObjectMachine(Coordinator if plan.with_workers else Ringing if plan.with_timers else Notebook)
     if plan.shard is not None:
         number, of = plan.shard
@@ -225,11 +225,11 @@ def _comparable(result: Any) -> Any:
 
 
 class ShadowModel(ReferenceModel):
-    """The model for workers and sharded objects: a real state machine that runs alongside the nodes.
+    """A reference model that gets its expected results from an extra instance of the real state machine.
 
-    It tracks sessions like `ReferenceModel` and records every emitted event. Results are not computed independently,
-    but the nodes' results must match them, and the clients check their consequences
-    (`rayraft.lab.simulation.workers.WorkerInvariants`).
+    Simulations of locks, queues and sharded objects use this model. It tracks sessions like `ReferenceModel` and
+    records every emitted event. Results are not computed independently, but the nodes' results must match them, and the
+    clients check their consequences (`rayraft.lab.simulation.workers.WorkerInvariants`).
     """
 
     def __init__(self, plan: Plan) -> None:

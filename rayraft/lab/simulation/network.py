@@ -65,7 +65,7 @@ class Clock:
         return self._base_reading + (time - self._base_time) * self.rate
 
     def time_of_reading(self, reading: float) -> float:
-        """Return the simulated time just after the clock reaches ``reading``."""
+        """Convert a ``reading`` of this node's clock to global simulated time, rounding up slightly."""
         return self._base_time + (reading - self._base_reading) / self.rate + 1e-6
 
     def set_rate(self, time: float, rate: float) -> None:
@@ -90,7 +90,10 @@ class Network:
         self._delayed_until: dict[Link, float] = {}
 
     def send(self, link: Link, at: float, deliver: Callable[[Any], None], item: Any) -> None:
-        """Call ``deliver(item)`` shortly after ``at``: once, twice or never."""
+        """Send ``item`` at time ``at``. ``deliver(item)`` is called after a random delay, unless the message is lost.
+
+        A duplicated message is delivered twice.
+        """
         rng = self._rng
         if link in self._blocked or (self.loss and rng.random() < self.loss):
             self.lost += 1
@@ -151,7 +154,7 @@ def bridge(nodes: Sequence[NodeId]) -> set[Link]:
 
 
 def ring(nodes: Sequence[NodeId]) -> set[Link]:
-    """Return the links to cut so that each node reaches only its ring neighbors, a bare majority."""
+    """Return the links to cut so that each node reaches only its neighbors on a ring, which form a bare majority."""
     count, reach = len(nodes), len(nodes) // 4 or 1
     return {
         (nodes[i], nodes[j])

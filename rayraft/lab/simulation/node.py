@@ -94,14 +94,14 @@ class CheckedMachine(ReplicatedMachine):
 
 
 class Node:
-    """A disk and the successive processes that run on it.
+    """A simulated Raft node, whose disk persists across crashes and restarts of its process.
 
-    The process is busy while an iteration waits for the disk. Messages queue up in the meantime, and the next iteration
-    receives them all.
+    The process is busy while an event-loop iteration waits for the disk. Messages queue up in the meantime, and the
+    next iteration receives them all.
     """
 
     def __init__(self, world: World, node: NodeId, initial_configuration: Configuration, *, witness: bool) -> None:
-        """``initial_configuration`` is empty for a node that joins a running group."""
+        """Create a node with an empty disk. ``initial_configuration`` is empty if the node joins a running group."""
         plan = world.plan
         self.id = node
         self.world = world
@@ -146,7 +146,7 @@ class Node:
         return self.clock.read(self.world.scheduler.now)
 
     def turn_elapsed(self) -> float:
-        """Return the duration of the current iteration so far, by this node's clock."""
+        """Return how long the current event-loop iteration has taken so far, as measured by this node's clock."""
         return self.effects.elapsed * self.clock.rate
 
     @property
@@ -223,7 +223,7 @@ class Node:
         self.store.check()
 
     def _refuse_to_start(self, error: StorageError) -> None:
-        """Refuse to start from a bad disk. A node that has lost its votes is worse than a missing node."""
+        """Leave the node down after a failed disk check, because a node that forgot its votes could vote twice."""
         world, self.replica = self.world, None
         world.trace.log("node {} refuses to start: {}", self.id, error)
         world.invariants.after_stop(self.id)
@@ -309,7 +309,7 @@ class Node:
             self._schedule_wake()
 
     def report_liveness_unknown(self) -> int:
-        """Report that the liveness of the awaited processes is unknown. Return how many were declared dead."""
+        """Declare dead the client processes whose heartbeats have timed out, and return how many there were."""
         assert self.replica is not None
         liveness = self.replica.liveness
         before = liveness.death_count
@@ -385,7 +385,7 @@ class Node:
         self._schedule_wake()
 
     def _retire(self) -> None:
-        """Stop permanently, because the node has seen its own removal."""
+        """Stop this node permanently after it learns that it was removed from the group."""
         assert self.replica is not None
         with suppress(Crash):  # the process exits either way
             self.replica.reject_all(reply(Status.FAILED, b"removed"))
@@ -450,7 +450,7 @@ class Node:
         effects.fault_point(SEND)
 
     def _reply_callback(self, call: ClientCall) -> Callable[[bytes], None]:
-        """Return a callback that checks and sends the reply to a call that starts now."""
+        """Return a callback that checks the reply to ``call`` against the invariants and sends it to the client."""
         invariants = self.world.invariants
         committed = invariants.committed
 

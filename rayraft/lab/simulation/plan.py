@@ -1,4 +1,4 @@
-"""The plan for a run, drawn from its seed. Each run omits some fault kinds (swarm testing)."""
+"""The randomized settings of a simulation, derived from its seed. Each run omits some faults (swarm testing)."""
 
 from __future__ import annotations
 
@@ -184,7 +184,7 @@ class Plan:
         )
 
     def draw_clock_rate(self, rng: random.Random) -> float:
-        """Draw a clock rate within ``clock_rates``. Without ``drift``, most rates are near 1."""
+        """Pick a random speed for a node's clock. Unless a clock drift bound is set, most speeds are near 1."""
         low, high = self.clock_rates
         if self.drift is not None and rng.random() < 0.5:
             return rng.choice((low, high))
@@ -247,7 +247,7 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
 
 
 def _with_features(plan: Plan, rng: random.Random) -> Plan:
-    """Add features beyond core Raft. Each feature is absent from some runs."""
+    """Return ``plan`` with a random subset of optional features, such as leases, witnesses and membership changes."""
     drift, rates = None, plan.clock_rates
     if rng.random() < 0.35:
         drift = rng.choice((0.02, 0.1, 0.3))
@@ -278,12 +278,12 @@ def _with_features(plan: Plan, rng: random.Random) -> Plan:
 
 
 def with_workers(plan: Plan) -> Plan:
-    """Return ``plan`` with workers instead of key-value clients."""
+    """Return a variant of ``plan`` whose clients use locks, queues and workflows instead of a key-value store."""
     return replace(plan, with_workers=True, with_timers=False, session_ttl_ms=0, session_end_probability=0.0)
 
 
 def shard_plan(plan: Plan, number: int, initial_shards: int) -> Plan:
-    """Return the plan for one shard, with its own faults and no clients. Clients use the object as a whole."""
+    """Return the simulation settings for one shard, which has its own faults but no clients of its own."""
     other = draw_plan(plan.seed + (number << 32), 3, plan.seconds)
     other = replace(
         other,

@@ -59,7 +59,7 @@ def may_lose_disk(nodes: Mapping[NodeId, Node], victim: Node) -> bool:
 
 
 def is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
-    """Return whether ``nodes`` are a majority of the voters, and of the outgoing ones if joint (§6)."""
+    """Return whether ``nodes`` form a majority of the voters: both old and new ones during joint consensus (§6)."""
     return all(
         2 * sum(voter in nodes for voter in half) > len(half)
         for half in (configuration.voters, configuration.outgoing)

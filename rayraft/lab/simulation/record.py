@@ -44,9 +44,10 @@ class Call(NamedTuple):
 
 
 class ClientHistory(Recording):
-    """The history of all clients. Its clock counts events, because the simulator is sequential.
+    """Records the operations of all simulated clients for the linearizability check.
 
-    Each name moves to a new key after `OPERATIONS_PER_KEY` operations, because long histories are slow to check.
+    Timestamps are event counts, because the simulator is sequential. Each key is replaced by a fresh one after
+    `OPERATIONS_PER_KEY` operations, because long histories are slow to check.
     """
 
     def __init__(self) -> None:
@@ -54,7 +55,7 @@ class ClientHistory(Recording):
         self._uses: Counter[str] = Counter()
 
     def make_call(self, kind: Kind, name: str, given: Any = None) -> Call:
-        """Return a call on the current key for ``name``."""
+        """Return a call whose key is ``name`` plus a suffix that changes every `OPERATIONS_PER_KEY` calls."""
         self._uses[name] += 1
         return Call(kind, f"{name} {self._uses[name] // OPERATIONS_PER_KEY}", given)
 
@@ -80,7 +81,7 @@ class ClientHistory(Recording):
 
 
 class EventTrace:
-    """The trace and digest of a run. Lines are stored as templates with arguments and formatted on demand."""
+    """A simulation's event log, and a hash of its events. Log lines are formatted only when they are displayed."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.counts: Counter[str] = Counter()  # faults and other coverage counters
@@ -98,7 +99,7 @@ class EventTrace:
         self._hash.update(kind.encode())
 
     def hash_turn(self, node: int, term: int, commit: int, last_index: int, leads: bool) -> None:
-        """Add a node's state after one iteration to the digest."""
+        """Add a node's Raft state after an event-loop iteration to the hash that identifies this run."""
         self._hash.update(_FIELDS.pack(self._scheduler.now, node, term, commit, last_index, leads))
 
     def hash_bytes(self, data: bytes) -> None:

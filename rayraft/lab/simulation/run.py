@@ -57,7 +57,9 @@ class SimulationFailed(AssertionError):
 
 
 class Run(ABC):
-    """A run of groups and their clients: faults for ``plan.seconds``, then healing, recovery and final checks."""
+    """Base class for a simulation: inject faults for ``plan.seconds``, undo them, await recovery and check the
+    result.
+    """
 
     worlds: Sequence[World]
     clients: Sequence[Any]  # each has ``stopped``, ``idle``, ``acknowledged`` and ``read``, like a `SessionClient`
@@ -79,7 +81,7 @@ class Run(ABC):
 
     @abstractmethod
     def _check_final_state(self) -> None:
-        """Run any final checks other than those on the states and the history."""
+        """Run the subclass's own end-of-run checks. `run` itself compares the replicas and checks linearizability."""
 
     def run(self) -> Report:
         """Run the plan and return the report. Raise SimulationFailed if an invariant is violated."""
@@ -141,7 +143,7 @@ class Run(ABC):
 
 
 class Simulation(Run):
-    """One group and its clients or workers, drawn from ``plan.seed``. Once healed, it must accept a new command."""
+    """A simulation of one Raft group and its clients. After the faults end, the group must accept a new command."""
 
     def __init__(self, plan: Plan) -> None:
         super().__init__(plan)

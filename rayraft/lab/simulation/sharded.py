@@ -40,7 +40,7 @@ RESHARDERS = 2  # resharders that run concurrently
 
 
 class ShardModel(ShadowModel):
-    """The model of one shard. ``check`` is called whenever keys leave or arrive."""
+    """The reference model of one shard. ``check`` is called whenever keys move into or out of the shard."""
 
     def __init__(self, plan: Plan, check: Callable[[], None]) -> None:
         super().__init__(plan)
@@ -207,7 +207,7 @@ class ShardedClient:
 
 
 class Resharder:
-    """Reshards the object, crashes at random times, and is replaced by a new resharder."""
+    """A simulated operator process that reshards the object, and that crashes and restarts at random times."""
 
     def __init__(self, spread: ShardedSimulation, number: int) -> None:
         self._run, self._number = spread, number
@@ -265,7 +265,7 @@ class Resharder:
 
 
 class ShardedSimulation(Run):
-    """All shards, clients and resharders of a run, drawn from one seed."""
+    """A simulation of a sharded object that is resharded while clients use it and faults are injected."""
 
     recovery_time_factor = 2.0  # resharding may have to finish first
 

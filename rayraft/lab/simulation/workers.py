@@ -30,7 +30,7 @@ STEPS_PER_RUN, MAX_UNFINISHED_RUNS = 3, 3  # steps per run, and the maximum numb
 
 @dataclass(slots=True)
 class Claim:
-    """Something that a process considers itself to hold, until its TTL may have expired at ``until``."""
+    """A worker's request for, or hold on, a lock, semaphore, job or workflow run. It may expire at ``valid_until``."""
 
     ticket: str
     name: str = ""  # the name of the lock, semaphore or queue
@@ -102,7 +102,7 @@ class WorkerInvariants:
         self.world.trace.counts["jobs done"] += 1
 
     def completed_steps(self, run: str) -> int:
-        """Check a run's stored steps, and return how many are complete, as its worker would read them."""
+        """Return how many steps of a workflow run are complete, after checking that no acknowledged result changed."""
         _, outcome, _, count, steps = self._coordinator.run(run) or (b"", None, "", 0, [])
         stored = {key: step[3] for key, step in steps}
         if outcome is None and not self.steps.get(run, {}).items() <= stored.items():
@@ -118,12 +118,12 @@ class WorkerInvariants:
 
     @property
     def unfinished_runs(self) -> dict[str, str]:
-        """The states of the unfinished runs."""
+        """The state of each unfinished workflow run, by run name."""
         runs = self._coordinator.runs()
         return {run: told["state"] for run, told in runs.items() if told["state"] not in ("done", "failed")}
 
     def on_poll_response(self, watcher: str, poll: Poll, response: PollResponse) -> None:
-        """Check the response to a poll for all events."""
+        """Check that a watch response contains every event in order, or correctly reports that some were missed."""
         missed = poll.after != FROM_NOW and response.state is not None
         self.world.trace.counts["events missed"] += missed
         if missed and response.position - poll.after <= MAX_FEED_EVENTS:
@@ -143,7 +143,7 @@ class WorkerInvariants:
                 )
 
     def _notify_leaders(self) -> None:
-        """Periodically notify the leaders of exits they have missed."""
+        """Periodically report exited worker processes to the leaders, in case the first notification was missed."""
         for node in self.world.nodes.values():
             if node.is_leader and node.replica is not None:
                 node.report_process_exits([name for name in node.replica.awaited_processes if name in self.dead])
@@ -151,13 +151,16 @@ class WorkerInvariants:
         self.world.scheduler.after(NOTIFY_EVERY, self._notify_leaders)
 
     def is_queued(self, ticket: str) -> bool:
-        """Return whether a ticket is still queued. If not, its process will be notified of the outcome."""
+        """Return whether the request with ID ``ticket`` is still waiting for a lock, job or other resource.
+
+        If it is not, its worker will be notified of the outcome.
+        """
         name = self._coordinator._where(ticket)
         return bool(name) and self._coordinator._places[name].waits(ticket)
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is held or awaited, and all runs have finished."""
+        """Whether no worker holds or awaits a lock or job, and all workflow runs have finished."""
         return not self._coordinator._tickets and not self.unfinished_runs
 
     def check_final_state(self) -> None:
@@ -173,7 +176,7 @@ class WorkerInvariants:
 
 @dataclass(slots=True)
 class Command:
-    """An in-flight command and the claim it belongs to."""
+    """An in-flight Coordinator command, and the claim on a lock, job or workflow run that it acts on."""
 
     method: str
     args: tuple[Any, ...]
@@ -182,7 +185,7 @@ class Command:
 
 
 class Worker(SessionClient[Command]):
-    """A process that acquires and releases locks, jobs and runs. When it exits, a new process replaces it."""
+    """A simulated client process that uses locks, job queues and workflows. It restarts after each crash."""
 
     def __init__(self, world: World, number: int, referee: WorkerInvariants) -> None:
         super().__init__(world, number)
@@ -297,12 +300,12 @@ class Worker(SessionClient[Command]):
             self._take_job(dice.random() < 0.5)
 
     def _request_run(self) -> None:
-        """Request any waiting run, as a pool worker on Ray does."""
+        """Ask the Coordinator for any workflow run that needs a worker, as the real worker pool does."""
         ticket = self._new_ticket()
         self._send_command("join_run", Claim(ticket, RUNS), RUNS, ticket, "", self.world.now)
 
     def _advance_run(self, ticket: str) -> None:
-        """Execute a run's next step, suspend the run for a while, or finish it."""
+        """Execute the next step of a workflow run, suspend the run for a while, or finish it."""
         claim, now = self.held[ticket], self.world.now
         if any(request.purpose and request.purpose.claim.ticket == ticket for request in self._pending.values()):
             return
@@ -364,7 +367,10 @@ class Worker(SessionClient[Command]):
             self._on_grant(command.claim.ticket, result)
 
     def _on_grant(self, ticket: str, answer: Any, *, later: bool = False) -> None:
-        """Accept a grant for a ticket. A grant can arrive twice, or after the ticket was abandoned."""
+        """Take ownership of the lock, job or workflow run that was granted to the request with ID ``ticket``.
+
+        A grant can arrive twice, or after the request was canceled.
+        """
         claim = self._waiting_claims.pop(ticket, None)
         if claim is None or not answer:
             return
@@ -425,7 +431,7 @@ class Worker(SessionClient[Command]):
         self.world.scheduler.after(timeout, lambda: again(0.0))
 
     def considers_valid(self, claim: Claim) -> bool:
-        """Return whether this process still considers ``claim`` valid."""
+        """Return whether neither the TTL of ``claim`` nor this worker's own lease can have expired yet."""
         return self.world.now < min(claim.valid_until, self.lease_until)
 
     def _renew_lease(self, asked: float, news: PollResponse) -> None:

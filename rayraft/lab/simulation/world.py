@@ -17,7 +17,10 @@ from rayraft.raft.types import Configuration, NodeId
 
 
 class World:
-    """Starts the nodes of ``plan`` and checks them against ``model``. Several groups can share a ``scheduler``."""
+    """A simulated Raft group with its network and faults, whose behavior is checked against a reference ``model``.
+
+    Several groups can share a ``scheduler``.
+    """
 
     def __init__(
         self, plan: Plan, scheduler: Scheduler, model: ReferenceModel, new_machine: Callable[[Node], CheckedMachine]
@@ -74,7 +77,7 @@ class World:
     def request(
         self, client: NodeId, node: NodeId, kind: RequestKind, data: bytes, on_answer: Callable[[bytes], None]
     ) -> None:
-        """Send a call whose reply returns over the network."""
+        """Send a client request to ``node``, and call ``on_answer`` if the reply makes it back over the network."""
         call = ClientCall(data, kind, lambda answer, at: self.network.send((node, client), at, on_answer, answer))
         self.send(client, node, call)
 
@@ -102,7 +105,7 @@ class World:
         )
 
     def _removed_but_running(self, node: Node) -> bool:
-        """Return whether a removed node is still running although a voter it knows could notify it."""
+        """Return whether a removed node is still running although it can learn of its removal from a current member."""
         if node.raft is None or not is_former_member(node.id, self.invariants.configuration):
             return False
         return any(member.id in node.raft.configuration.all_voters() for member in self.members)
