@@ -140,7 +140,10 @@ class SharedMachineRequest:
         self._lock = threading.Lock()
 
     def update(self, group: str, lost: Set[str] = frozenset(), selectors: Sequence[Mapping[str, str]] = ()) -> None:
-        """Request ``selectors`` to replace the machines that ``group`` has ``lost``, until no shard lacks any."""
+        """Request machines matching ``selectors`` to replace the ``lost`` machines of the shard ``group``.
+
+        The request stays active until no shard is missing a machine.
+        """
         with self._lock:
             self._lost[group] = lost
             if not any(self._lost.values()):

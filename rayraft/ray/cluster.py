@@ -247,7 +247,7 @@ class Cluster(GroupActors):
     ) -> str:
         """Skip the poison command that the group is stuck on, and return its description.
 
-        The command has no effect on any node, and its caller gets CommandFailed. Every node is first checked for
+        The command has no effect on any node, and its caller gets CommandFailed. Every node is first asked
         whether it has applied the command.
 
         Args:

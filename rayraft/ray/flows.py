@@ -112,7 +112,10 @@ class FlowWorker:
 
 
 def _install_modules(run: RunExecution, allowed: str | None = None) -> bool:
-    """Make the run's version of the user's modules importable. Return False if it is not the ``allowed`` one."""
+    """Make the user modules shipped with a workflow run importable.
+
+    Return False if their version is not the ``allowed`` one.
+    """
     digest = code.modules_digest(run.load())
     if not digest or not supports_lifecycle(run.coordinator):
         return True
@@ -202,13 +205,16 @@ class PoolWorker(FlowWorker):
         return bool(coordinator.close_pool(self._pool, self._generation, self._idle_s, not is_replaceable))
 
     def _hand_over(self, coordinator: Handle) -> bool:
-        """Prepare for the dispatcher to replace this worker, and return whether it can."""
+        """Save this worker's runtime environment so that the dispatcher actor can recreate the worker later.
+
+        Return whether the environment can be recreated.
+        """
         ensure_dispatcher(coordinator)
         return preserve(self._group, self._pool, self._environment)
 
 
 def work_apart(group: str, ticket: str) -> None:
-    """Take over a worker's run and execute it in this isolated process."""
+    """Execute one workflow run in this separate process, so that a crash does not affect other runs."""
     if (run := serve(connect(group), None, ticket)) is not None:
         _install_modules(run)
         work(run)
@@ -226,7 +232,10 @@ def idle_timeout(setting: str | None) -> float:
 
 
 class FlowDispatcher:
-    """An actor that creates workers for the runs of closed pools. It exits when no pool is left."""
+    """An actor that restarts workflow workers when a pool with no workers has runs to execute.
+
+    It exits when no worker pool is left.
+    """
 
     def __init__(self, group: str, generation: int) -> None:
         self._group, self._generation = group, generation
@@ -302,7 +311,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
 
 
 def restore_workers(coordinator: Handle) -> None:
-    """Create the dispatcher if any pool needs it. The dispatcher then creates the workers."""
+    """Create the dispatcher actor if any workflow worker pool needs it. The dispatcher creates the workers."""
     require_ray()
     if has_pools(coordinator) and coordinator.worker_pools().keys() - {DISPATCHER}:
         ensure_dispatcher(coordinator)

@@ -80,7 +80,7 @@ def host_name(nodes: Iterable[NodeKey]) -> str:
 
 
 def hosted_by(name: str) -> list[NodeKey]:
-    """Return the nodes that the named actor was started with, or an empty list if it is not a host."""
+    """Return the nodes listed in a host actor's name, or an empty list for any other kind of actor."""
     whole, _, nodes = name.rpartition(f":{_HOST_PREFIX}")
     pairs = [pair.partition(".") for pair in nodes.split("+")] if whole else []
     return [(shard_name(whole, int(number)), int(node)) for number, _, node in pairs]
@@ -155,14 +155,14 @@ class Groups(dict[str, list[NodeId]]):
     """The groups in a Ray cluster, each with its node IDs."""
 
     def __init__(self, nodes: Iterable[NodeKey], hosted: Mapping[NodeKey, Hosted], actors: Iterable[str] = ()) -> None:
-        """``nodes`` lists the nodes with their own actors, and ``hosted`` the hosted ones."""
+        """``nodes`` lists the nodes that have their own actors, and ``hosted`` those that share a host actor."""
         self.actors = frozenset(actors)  # all actor names
         self._hosted = {key: entry for key, entry in hosted.items() if key not in nodes}
         for group, node in sorted([*nodes, *self._hosted]):
             self.setdefault(group, []).append(node)
 
     def host(self, group: str, node: NodeId) -> ActorHandle | None:
-        """Return a node's host, or None if the node has its own actor."""
+        """Return the host actor that runs this node alongside others, or None if the node has its own actor."""
         return self._hosted.get((group, node), (None,))[0]
 
     def nodes_on_same_host(self, group: str, node: NodeId) -> list[NodeKey]:

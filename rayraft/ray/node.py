@@ -70,7 +70,10 @@ def in_concurrency_group(threads: str) -> Callable[[Method], Method]:
 
 
 class Node(Lifecycle):
-    """A node's remote interface. Every wait has a timeout, and no wait holds a slot that is needed to end it."""
+    """The Ray actor interface of one Raft node.
+
+    Every blocking call has a timeout, and never occupies a thread that is needed to unblock it.
+    """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
         """``machine`` is ``spec.machine`` in chunks. See `rayraft.ray.operate.actors.create_actor`."""
@@ -93,12 +96,12 @@ class Node(Lifecycle):
 
     @in_concurrency_group("peer")
     def greet(self, node: NodeId, offer: Offer | None) -> Offer | None:
-        """Exchange offers with a peer that has restarted or has lost its link to this node."""
+        """Exchange TCP addresses and keys with a peer that has restarted or has lost its connection to this node."""
         return self._loop.on_greeting(node, offer) if self._loop is not None else None
 
     @in_concurrency_group("presence")
     def presence(self) -> None:
-        """Block. Followers keep this call pending, and its failure signals at once that this process has died."""
+        """Block as a long poll. Followers keep this call pending, so it fails as soon as this process dies."""
         if self._loop is not None:
             self._loop.stopped.wait(PRESENCE_SECONDS)
             if self._state is NodeState.FAILED and self._error is not None:
@@ -327,7 +330,10 @@ def _check_upgrade_fits(node: Node, pickled: int) -> None:
 
 
 def _when_not_paused(node: Node, function: Callable[[Replica], Result]) -> Result:
-    """Run ``function`` between iterations when no thread is reading the state, which loading a class disturbs."""
+    """Run ``function`` between event-loop iterations, once no other thread is reading the object's state.
+
+    Loading a class would interfere with such a reader.
+    """
     while True:
         done: list[Result] = node._running().run(lambda replica: [] if replica.pause.readers else [function(replica)])
         if done:

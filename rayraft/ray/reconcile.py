@@ -117,7 +117,10 @@ class ReconcilePass:
         return make_record(template, cluster_id, homes, self._machines) if cluster_id else None
 
     def _all_members_respond(self) -> bool:
-        """Return whether all members respond. If not, another process may be moving one and record that first."""
+        """Return whether all members respond.
+
+        An unresponsive member may be in the middle of a move by another process, which records the new location first.
+        """
         return self._reports.keys() >= {*self.configuration.members()}
 
     def _find_moves(self) -> dict[NodeId, NodeSpec]:
@@ -136,7 +139,7 @@ class ReconcilePass:
         return not to_head or self._leader == NO_NODE or waited >= MOVE_TO_HEAD_DELAY_SECONDS
 
     def _survey_new_machines(self) -> None:
-        """Find the unmarked disks of removed nodes, and the machines without rayraft."""
+        """Scan new machines for removed nodes' disks that are not yet flagged, and detect machines without rayraft."""
         cache, homes = self._cache, self._locations.values()
         allowed = eligible_machines(self._machines, self._template.placement)
         cache.surveyed &= {machine.ray_nodes for machine in self._machines}

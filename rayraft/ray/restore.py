@@ -98,9 +98,9 @@ def restore(
 
 
 def _require_all_keys(cluster: Cluster, path: Path, header: BackupHeader) -> None:
-    """Shut down the restored group and raise DamagedBackup if it is the first of several shards.
+    """Shut down the restored group and raise DamagedBackup if the backup was only one shard of several.
 
-    If the file was renamed, only the state reveals this.
+    If the file of the first shard was renamed, only the restored state reveals this.
     """
     leader = cluster.leader()
     part, _ = _gather_or_raise(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]

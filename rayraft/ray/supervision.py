@@ -195,7 +195,7 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
 
 
 def operations_of(view: GroupView, decision: Decision) -> list[Operation]:
-    """Return the operations to run. Nodes that are down move together, because a quorum may need several."""
+    """Return the operations to run now. All down nodes are relocated together, as a quorum may need several."""
     moves = [Operation(Action.MOVE, member.node) for member in view.members if member.can_move and not member.serves]
     return moves if decision.operation in moves else [decision.operation] if decision.operation is not None else []
 

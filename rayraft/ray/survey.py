@@ -72,7 +72,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class DiskKind(enum.IntEnum):
-    """The role of a directory. If several have the same node ID, only those of the highest kind count."""
+    """The classification of a node directory. Among directories with the same node ID, the highest value wins."""
 
     EMPTY = 0
     COPY = 1  # copied before its node was removed, or a symlink created for another machine's disk
@@ -163,7 +163,7 @@ class Survey:
 def _missing_siblings(
     answers: Mapping[Place, Answer], own: Iterable[NodeDirectory]
 ) -> list[tuple[Place, NodeDirectory]]:
-    """Return the sibling directories of the nodes that no machine has among its ``own`` directories."""
+    """Return directories stored under other machines' names, for nodes that have none in ``own``."""
     identities = [directory.identity for directory in own if directory.identity is not None]
     nodes, clusters = {each.node_id for each in identities}, {each.cluster_id for each in identities}
     return [

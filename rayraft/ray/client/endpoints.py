@@ -138,7 +138,7 @@ class RayEndpoints:
         return NodeCaller(handle, partial(self._resend_watches, node), partial(self.refresh, REFRESH_DELAY_SECONDS))
 
     def _resend_watches(self, node: NodeId, link: Link) -> None:
-        """Resend pending watches on the new link to ``node``, which responds sooner than a remote call."""
+        """Resend pending leader-change long polls over the new link to ``node``, which is faster than Ray calls."""
         for end, (asked, known) in self._watches.copy().items():
             if asked == node:
                 link.call(Kind.WATCH, known, end)

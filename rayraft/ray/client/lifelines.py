@@ -32,7 +32,10 @@ OBSOLETE_AFTER_SECONDS = 600.0  # a node with no actor for this long counts as r
 
 
 class Lifeline:
-    """The lifeline to one node. It outlives the clients, so it follows the node to a new actor on its own."""
+    """A dedicated connection whose closing signals to one node that this process has exited.
+
+    It outlives this process's clients, so it looks up the node's new actor itself if the node moves.
+    """
 
     def __init__(self, key: NodeKey, handle: Any, wake: Callable[[], None]) -> None:
         self._key, self._wake = key, wake
@@ -108,7 +111,7 @@ class Lifelines:
         self._thread: threading.Thread | None = None
 
     def add_nodes(self, group: str, handles: Mapping[NodeId, Any]) -> None:
-        """Maintain lifelines to these nodes, starting as soon as this process has a name."""
+        """Keep a connection open to each of these nodes, once `rayraft.this_process` has been called."""
         with self._lock:
             for node, handle in handles.items():
                 if (line := self._lines.get((group, node))) is not None:
@@ -145,7 +148,7 @@ lifelines = Lifelines()
 
 
 def _reset_after_fork() -> None:
-    """Drop the parent's lifelines in a forked child."""
+    """Discard the node connections that a forked child inherited from its parent."""
     global lifelines
     lifelines = Lifelines()
 

@@ -135,7 +135,7 @@ def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
 
 
 def process_of(node: Any) -> Any:
-    """Return the Ray actor that runs a node: either the node's own actor or its host."""
+    """Return the Ray actor that runs a node: its own actor, or the host actor that it shares with others."""
     return node.host if isinstance(node, HostedNode) else node
 
 

@@ -53,7 +53,7 @@ class GroupActors:
         return self._handles[node]
 
     def reports(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
-        """Return each node's report, or the exception that prevented it within ``timeout_s`` seconds."""
+        """Return each node's report, or the error if the node did not respond within ``timeout_s`` seconds."""
         reports = self._call_nodes("report", timeout_s)
         leader = newest_leader(reports)
         if leader is None or leader.configuration.members() == self.nodes:
@@ -80,6 +80,7 @@ class GroupActors:
         return answers
 
     def status(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
+        """Return each node's report by node ID, or the error if it did not respond within ``timeout_s`` seconds."""
         return self.reports(timeout_s)
 
     @sets_deadline
@@ -147,7 +148,7 @@ class GroupActors:
         raise self._convergence_error(answers, timeout_s)
 
     def _trigger_comparison(self) -> None:
-        """Trigger a state comparison by making the leader take a snapshot."""
+        """Make the leader take a snapshot, which causes the replicas to compare their state hashes."""
         leading = serving_leader(self.quick_reports())
         if leading is not None:
             result_of(self._handles[leading.leader].take_snapshot.remote(), 5.0)

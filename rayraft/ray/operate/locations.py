@@ -18,7 +18,10 @@ PUBLISH_SECONDS = 2.0  # timeout for a node to store its peers' locations
 
 
 def node_locations(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
-    """Return each node's machine, preferring its own report, then ``record``, then the locations its peers stored."""
+    """Return the machine that each node runs on.
+
+    The node's own report takes precedence, then the Ray head's ``record``, then the locations stored by its peers.
+    """
     reports = list(reports)
     remembered = {node: place for report in reports for node, place in report.places.items()}
     return {**remembered, **(record.places if record else {}), **{report.node_id: report.home for report in reports}}
@@ -44,7 +47,7 @@ def publish_locations(cluster: GroupActors, places: Mapping[NodeId, Place]) -> N
 
 
 def record_members(cluster: GroupActors, places: Mapping[NodeId, Place] | None = None) -> None:
-    """Update the group's record from its nodes' reports and ``places``. Failures are logged, not raised."""
+    """Save the members' locations on the Ray head, from their reports and ``places``. Failures are only logged."""
     try:
         reports = cluster.quick_reports()
         newest = newest_log(reports)

@@ -377,7 +377,7 @@ def _terminate_removed(cluster: GroupActors, node: NodeId) -> None:
 
 
 def retire(cluster: GroupActors, node: NodeId, *, graceful: bool = True) -> None:
-    """Make a non-member flag its disk as removed, then call `terminate_node`."""
+    """Make a node that is no longer a member flag its disk as removed, then terminate its actor."""
     if graceful:
         result_of(cluster.actor(node).retire.remote(), LEAVE_SECONDS)
     terminate_node(cluster, node, graceful=graceful)

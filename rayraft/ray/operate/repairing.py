@@ -39,14 +39,14 @@ def _stuck_nodes(reports: Reports) -> dict[NodeId, Stuck]:
 
 
 def stuck_command(reports: Reports) -> Stuck | None:
-    """Return the command that the most advanced node is stuck at, or None if no node is stuck."""
+    """Return the command that the most advanced node is stuck on, or None if no node is stuck."""
     return max(_stuck_nodes(reports).values(), key=lambda stuck: stuck.index, default=None)
 
 
 def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck | None:
     """Wait as `GroupActors.leader` does, but also accept a stuck group that is waiting for an operator.
 
-    Returns the command that the group is stuck at, or None. Raises NoQuorum.
+    Returns the command that the group is stuck on, or None. Raises NoQuorum.
     """
     end = time.monotonic() + timeout_s
     while True:
@@ -65,7 +65,7 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
 
 
 def is_stuck(reports: Reports) -> bool:
-    """Return whether at least one node is stuck, and so is every other running node except witnesses."""
+    """Return whether a poison command blocks all running nodes other than witnesses, and at least one."""
     return stuck_command(reports) is not None and all(
         replica.stuck is not None or node in replica.configuration.witnesses
         for node, replica in running_replicas(reports).items()
@@ -76,7 +76,7 @@ def is_stuck(reports: Reports) -> bool:
 def skip_command(
     cluster: GroupActors, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
 ) -> Stuck:
-    """Make all nodes skip the command they are stuck at, so that the group is available again. Return the command.
+    """Make all nodes skip the command they are stuck on, so that the group is available again. Return the command.
 
     The command has no effect, and its caller gets CommandFailed. If any node has applied the command, there is nothing
     to skip, because the other nodes automatically adopt that node's state. Every member is therefore queried first.
@@ -107,7 +107,7 @@ def skip_command(
 
 
 def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
-    """Upgrade to ``cls`` and apply the command that all nodes are stuck at. Return the new class version.
+    """Upgrade to ``cls`` and apply the command that all nodes are stuck on. Return the new class version.
 
     A regular upgrade cannot help, because it is a command queued behind the stuck one. Raises the same errors as
     `skip_command`. Raises UpgradeFailed, with nothing changed, if a node cannot load the class or migrate its state.
@@ -272,7 +272,7 @@ def _repair_too_late_error(stuck: Stuck, repair: Repair, reports: Reports, unans
 def _wait_until_past(cluster: GroupActors, before: Stuck) -> Reports:
     """Wait until a leader is serving, which means it has applied its whole log. Return the reports showing that.
 
-    Raises RayraftError if the nodes become stuck at another command.
+    Raises RayraftError if the nodes become stuck on another command.
     """
     for _ in poll():
         reports = cluster.reports()

@@ -32,7 +32,7 @@ class LeaderWatchers:
     waiting: list[LeaderWatcher] = field(default_factory=list)
 
     def add(self, answer: Callable[[bytes], None], term: int, leader: NodeId, link: object, view: View) -> None:
-        """Reply with the next `View` that the client has not seen, which may be ``view`` itself."""
+        """Register a client, and reply once the leader or membership differs from what it knows, possibly at once."""
         watcher = LeaderWatcher(answer, term, leader, view.members, link)
         if watcher.is_outdated_by(view):
             answer(view.encode())
@@ -40,7 +40,7 @@ class LeaderWatchers:
             self.waiting.append(watcher)
 
     def publish(self, view: View) -> None:
-        """Reply to every client that has not seen ``view``."""
+        """Send ``view``, the current leader and membership, to every waiting client that has not seen it."""
         answered = [watcher for watcher in self.waiting if watcher.is_outdated_by(view)]
         if answered:
             self.waiting = [watcher for watcher in self.waiting if not watcher.is_outdated_by(view)]

@@ -120,7 +120,7 @@ class Lifecycle:
     # --- startup ------------------------------------------------------------------------------------------------------
 
     def _open(self) -> None:
-        """Advance as far as the contents of the disk allow."""
+        """Read the node's directory, and start the node if the directory holds a fully bootstrapped identity."""
         try:
             # If this fails, Ray restarts the process with whichever version is installed by then.
             check_version(self._spec.group, self._spec.protocol, self._spec.oldest_protocol)

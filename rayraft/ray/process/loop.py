@@ -209,7 +209,7 @@ class RaftLoop:
         return _wait_for(slot) or reply(Status.BUSY)
 
     def on_greeting(self, node: NodeId, offer: Offer | None) -> Offer | None:
-        """Record that ``node`` has restarted or has no link to this node. Return this node's offer."""
+        """Record that ``node`` has restarted or is disconnected, and return this node's TCP address and key."""
         self.post(lambda _: self._transport.on_greeting(node, offer))
         return self.offer
 
@@ -265,7 +265,10 @@ class RaftLoop:
 
     @property
     def idle_state(self) -> tuple[int, ...] | None:
-        """A value that changes with any activity of a quiesced node, or None if it is not quiesced. Thread-safe."""
+        """A value that changes whenever an idle (quiesced) node does anything, or None if it is not idle.
+
+        Safe to read from any thread.
+        """
         raft = self._replica.raft
         return (raft.term, raft.leader, raft.log.last_index(), raft.log.applied) if raft.quiesced else None
 

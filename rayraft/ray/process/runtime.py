@@ -39,7 +39,7 @@ class Runtime(Protocol):
         ...
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
-        """Send this node's ID and offer to ``actor``, and return the offer of that peer."""
+        """Send this node's ID, TCP address and key to the peer ``actor``, and return the peer's address and key."""
         ...
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
@@ -47,11 +47,11 @@ class Runtime(Protocol):
         ...
 
     def reported(self) -> None:
-        """Signal that all metrics in one report have been set."""
+        """Flush the metrics, after all values for one reporting interval have been set."""
         ...
 
     def report_vitals(self, vitals: Vitals | None) -> None:
-        """Publish the node's vitals. Called periodically, and with None if the node is not running."""
+        """Publish the node's health summary. Called periodically, and with None if the node is not running."""
         ...
 
 

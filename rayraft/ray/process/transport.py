@@ -69,7 +69,7 @@ class Peer:
         self.connecting = False
 
     def is_silent(self, now: float) -> bool:
-        """Record a send at ``now``, and return whether a response to earlier messages is overdue."""
+        """Record a send at ``now``, and return whether the peer's response to earlier messages is overdue."""
         if self.unanswered_since == FOREVER or now - self.last_sent_at > SILENT_SECONDS:  # no recent traffic
             self.unanswered_since = now
         self.last_sent_at = now
@@ -180,7 +180,7 @@ class RayTransport:
             switch.adopt(node, sock)
 
     def register_deadman(self, node: NodeId, link: Connection) -> None:
-        """Register ``link`` as the deadman link of ``node``, which closes as soon as that process exits."""
+        """Register ``link`` as the connection that closes as soon as the process of ``node`` exits."""
         link.node = node
         self._peer(node).deadman = link
 
@@ -275,7 +275,7 @@ class RayTransport:
     # --- remote calls -------------------------------------------------------------------------------------------------
 
     def open_slot(self, src: NodeId, slot: SimpleQueue[bytes]) -> None:
-        """Hold the reply slot of a remote call from ``src``, to piggyback messages to that node."""
+        """Delay the reply to a remote call from ``src``, so that messages for that node can be sent in the reply."""
         peer = self._peers.get(src)
         if peer is not None and len(peer.pending_calls) >= MAX_CALLS_IN_FLIGHT:
             peer.drop_overdue_calls(time.monotonic())

@@ -257,7 +257,10 @@ class ShardedCluster:
         shut_down_empty_shards(self.name)
 
     def take_snapshot(self, timeout_s: float = 600.0) -> dict[int, dict[NodeId, str]]:
-        """Make every node take a snapshot and compact its log. Return each shard's unfinished nodes, with reasons."""
+        """Make every node take a snapshot and compact its log.
+
+        Return, by shard, the nodes that did not finish and why.
+        """
         return self._map_shards(lambda group: group.take_snapshot(timeout_s))
 
     @sets_deadline
@@ -327,8 +330,9 @@ class ShardedCluster:
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> dict[int, BackupHeader]:
         """Write one backup file per shard to the directory ``path``, creating it if needed. See `rayraft.restore`.
 
-        The files are not a single point in time. Each contains every command that its shard acknowledged before this
-        call. Raises BadConfiguration if keys move between shards during the backup, because some would be missing.
+        The files do not represent a single point in time. Each contains every command that its shard acknowledged
+        before this call. Raises BadConfiguration if keys move between shards during the backup, because some would be
+        missing.
         """
         before = self._newest_table()
         if not before.settled:

@@ -138,7 +138,7 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
     """Upgrade an existing group to the code passed to `start`, or warn that the group runs different code.
 
     A resumed group is upgraded unless ``upgrade`` is False. A running group may have other clients, so it is upgraded
-    only if ``upgrade`` is True. The exception is a group stuck at a command, which is upgraded by default because it
+    only if ``upgrade`` is True. The exception is a group stuck on a command, which is upgraded by default because it
     may be waiting for a fix. Raises UpgradeFailed.
     """
     name, upgrade = options.cls.__name__, options.upgrade

@@ -158,7 +158,7 @@ def _is_sealed(report: NodeReport) -> bool:
 
 
 def _bootstrap(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, NodeReport]) -> None:
-    """Bootstrap the group. No node is sealed until all nodes have an identity and identical initial state."""
+    """Bootstrap the group. No node starts Raft until all nodes have an identity and the same initial state."""
     voters = tuple(range(1, options.nodes + 1))
     witnesses = voters[options.nodes - options.witnesses :]
     begun = (report.identity.cluster_id for report in reports.values() if report.identity is not None)
@@ -284,7 +284,7 @@ def _size_mismatch_error(group: str, actual: int, requested: int) -> BadConfigur
 def _raise_fatal(group: str, reports: Iterable[NodeReport]) -> None:
     """Raise errors that need an operator. Lost or corrupt disks are fatal only if no majority remains.
 
-    A node that is stuck at a command counts as started, because it must be running to be repaired.
+    A node that is stuck on a command counts as started, because it must be running to be repaired.
     """
     errors = [None if report.replica and report.replica.stuck else report.error for report in reports]
     failed = [error for error in errors if error is not None]

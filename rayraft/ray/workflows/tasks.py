@@ -34,7 +34,11 @@ _in_flight: dict[Any, None] = {}  # the tasks that this process has launched
 
 
 def externalize(value: Any, is_argument: bool) -> Any:
-    """Implement `Workshop.externalize`: pass references as they are, and use Ray's serializers where better."""
+    """Wrap a step's value for a Ray task, or return None if ordinary pickling suffices.
+
+    Object references and actor handles are passed as they are. Large array arguments and values with a custom Ray
+    serializer go to the object store. Implements `Workshop.externalize`.
+    """
     cls = type(value)
     if isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):
         return [value]

@@ -68,7 +68,10 @@ class Host:
         threading.Thread(target=_exit_with_main_thread, name="rayraft-end", daemon=True).start()
 
     def _has_left(self, spec: NodeSpec) -> bool:
-        """Return whether the node has a tombstone. Ray needs this method to restart hosts from earlier releases."""
+        """Return whether this host has permanently stopped the node.
+
+        Ray needs this method to restart hosts from earlier releases.
+        """
         return has_tombstone(spec, self._name)
 
     async def call(self, group: str, node: NodeId, method: str, *arguments: Any) -> Any:
@@ -79,7 +82,7 @@ class Host:
         return await asyncio.wrap_future(process.pipe.call(method, *arguments))
 
     async def nodes(self) -> dict[NodeKey, Vitals | None]:
-        """Return the hosted nodes, each with its vitals if it reported them recently."""
+        """Return the nodes that this actor runs, each with its health summary if it reported one recently."""
         return {key: process.vitals for key, process in self._nodes.items()}
 
     async def renew(self, group: str, node: NodeId) -> None:
