@@ -1,4 +1,4 @@
-"""The client: a pipeline that closes once it is unused, and returns unexecuted calls when keys have moved."""
+"""The client's lifecycle: closing when unused, and handing back calls whose keys moved to another shard."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class Client(Pipeline):
             return self._polls.add(poll, on_response)
 
     def pending_commands(self) -> list[Packet]:
-        """Return the packets of pending commands, in order. Later calls go into new packets."""
+        """Return the batches of commands that await a reply, in order. Later calls go into new batches."""
         with self._lock:
             self._commands.close_current_packet()
             returned = [packet for packet in self._drained if not packet.done]
@@ -175,7 +175,7 @@ class Client(Pipeline):
 
     @property
     def is_drained(self) -> bool:
-        """Whether this client has been drained, so that new calls must go to a successor."""
+        """Whether `drain` was called after keys moved to another shard, so new calls need a new client."""
         return isinstance(self._error, Elsewhere)
 
     def successor(self, *, keeps_links: bool = False) -> Client:
@@ -189,7 +189,7 @@ class Client(Pipeline):
         return client
 
     def resend(self, packet: Packet, reads: Reads | None) -> None:
-        """Send a packet drained from another client, bypassing admission control."""
+        """Send calls that another client's `drain` returned unexecuted, ignoring the limits on pending calls."""
         with self._lock:
             if self._error is None:
                 self._start_thread()
@@ -224,7 +224,7 @@ class Client(Pipeline):
         return due
 
     def _close_time(self, now: float) -> float:
-        """Return when an unheld client may close, given its current state (invariant 1)."""
+        """Return the earliest time at which a client that no handle uses may close (invariant 1)."""
         self._unheld_since = min(self._unheld_since, now)
         if not self._pending_calls:
             return self._unheld_since + self._linger
@@ -269,7 +269,7 @@ class Client(Pipeline):
 
     @property
     def _retired(self) -> bool:
-        """Whether no more calls can arrive: the client has retired, or its last holder is gone."""
+        """Whether no more calls can arrive, because `retire` was called or no handle uses the client."""
         return isinstance(self._rejection, ClientClosed) or (
             self._keep_alive is not None and self._keep_alive() is None
         )

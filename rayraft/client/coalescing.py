@@ -38,7 +38,7 @@ class Coalescer:
 
     @property
     def due(self) -> float:
-        """When to call `should_wait` next."""
+        """Return the time at which to call `should_wait` again."""
         return self.deadline if self.expected else inf
 
     def count_call(self) -> bool:

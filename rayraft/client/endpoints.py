@@ -20,7 +20,7 @@ class PendingReply(Protocol):
         ...
 
     def detach(self) -> None:
-        """Let another thread receive the reply."""
+        """Leave the reply to a background thread, because the caller will not wait for it now."""
         ...
 
 
@@ -45,7 +45,7 @@ class Endpoints(Protocol):
         ...
 
     def submit(self, node: NodeId, request: bytes, done: ReplyCallback) -> PendingReply | None:
-        """Send commands. Return None if the caller need not call `Pending.wait` or `Pending.detach`."""
+        """Send commands. Return None if the caller need not call `PendingReply.wait` or `PendingReply.detach`."""
         ...
 
     def submit_traced(

@@ -59,7 +59,7 @@ class Group(Protocol):
 
 
 class PassedGroup(Group, Protocol):
-    """A group that was sent to another process. There, only `Access.client` may contact the group or Ray."""
+    """A group that was sent to another process. There, only `ClientProvider.client` may contact the group or Ray."""
 
     def access(self) -> ClientProvider: ...
 
@@ -273,7 +273,7 @@ class Handle:
         return sorted({*super().__dir__(), *self._group.commands, *self._group.queries})
 
     def __repr__(self) -> str:
-        return f"<rayraft handle for {self.name!r}>"
+        return f"<rayraft handle of {self.name!r}>"
 
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
         fence = (self._fence,) if self._fence else ()
@@ -311,7 +311,7 @@ def _encode_single_shard(*call: Any) -> bytes:
 
 
 def _with_owner(kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Replace ``owned=True`` with this process's name, which the object cannot determine itself."""
+    """Replace an ``owned=True`` argument with this process's name, so the object knows the key's owner."""
     return {**kwargs, "owned": this_process()} if kwargs.get("owned") is True else kwargs
 
 
@@ -360,7 +360,10 @@ class Method:
     def marked(
         self, mark: Callable[[bytes], bytes], args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False
     ) -> Result:
-        """Like `remote`, but pass the encoded call through ``mark`` first. See `Client.send` for ``waits``."""
+        """Like `remote`, but wrap the encoded call with ``mark`` first, as sharded handles require.
+
+        ``waits`` means that the caller will block on the result immediately.
+        """
         send, encode, name, sealed, timeout_s, reads = self._bound
         return send(mark(encode(name, args, _with_owner(kwargs), sealed)), timeout_s, reads, waits=waits)
 

@@ -60,7 +60,7 @@ def process_name(process: int | None = None) -> str:
 
 
 def is_named() -> bool:
-    """Return whether this process's name has been handed out, so that its exit matters."""
+    """Return whether `this_process` has been called, in which case groups may be tracking this process's exit."""
     return _pid_and_name[0] == os.getpid()
 
 

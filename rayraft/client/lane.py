@@ -49,7 +49,7 @@ class SentRequest(RetryState):
         return now > deadline and not any(packet.waiter_count for packet in self.packets)
 
     def deliver(self) -> None:
-        """Deliver each packet's part of the outcome. This is idempotent."""
+        """Pass the reply or the error to each batch of calls in this request. This is idempotent."""
         start, outcome = 0, self.outcome
         for packet in self.packets:
             if isinstance(outcome, Reply):
@@ -115,7 +115,7 @@ class Lane:
         return packets
 
     def _is_worth_a_request(self, config: ClientConfig) -> bool:
-        """Return whether enough is queued to justify another request in flight (`ClientConfig.max_window`)."""
+        """Return whether enough calls are queued to justify another concurrent request."""
         in_flight = sum(len(sent.data) for sent in self.sent.values())
         enough = min(max(config.packet_bytes / self.size_factor, in_flight), config.request_bytes / self.size_factor)
         size = calls = 0
@@ -138,7 +138,7 @@ class Lane:
         return [packet for packet in (*self.in_flight(), *self.waiting, self.current_packet) if packet.calls]
 
     def unsent_from(self, first: float) -> tuple[dict[int, SentRequest], deque[Packet]]:
-        """Return ``sent`` and ``waiting`` as if the requests numbered ``first`` and above had not been sent."""
+        """Return the in-flight requests and queued packets after requeuing the requests from number ``first`` on."""
         before = {number: sent for number, sent in self.sent.items() if number < first}
         return before, deque([*self.in_flight(first), *self.waiting])
 
@@ -150,7 +150,7 @@ class Lane:
         return packets
 
     def repair(self) -> None:
-        """Rebuild the lane's state from ``sent`` and the outcomes of its requests (invariant 1)."""
+        """Rebuild the queues after Ctrl-C interrupted an update, so that no call is lost or sent twice."""
         for sent in self.sent.values():
             sent.deliver()
             sent.running_attempts = ()  # the last attempt may not have been sent, or its reply may be lost

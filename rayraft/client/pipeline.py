@@ -367,7 +367,10 @@ class Pipeline(ABC):
         self._capacity_freed.notify_all()
 
     def _lane(self, reads: Reads | None) -> Lane:
-        """Return the lane for ``reads``. Each ``max_staleness_s`` needs its own, so excess idle lanes are dropped."""
+        """Return the call queue for a read consistency level, creating it if necessary.
+
+        Each ``max_staleness_s`` value needs its own queue, so excess idle queues are dropped.
+        """
         if reads is None:
             return self._commands
         if reads not in self._queries and len(self._queries) >= MAX_LANES:

@@ -128,6 +128,6 @@ class Polls:
 
 
 def _decode_response(answer: bytes, took: float) -> PollResponse:
-    """Decode a response that arrived ``took`` seconds after its request, making ``trust`` relative to now."""
+    """Decode a poll response that took ``took`` seconds, and subtract that time from the lease it grants."""
     response = decode_poll_response(answer)
     return response if response.trust is None else msgspec.structs.replace(response, trust=response.trust - took)

@@ -49,7 +49,7 @@ class Reply(Struct, eq=False):
 
 
 class SharedTimer:
-    """A timeout shared by coroutines that started waiting together. One timer each would cost 20% of a call."""
+    """One timeout for coroutines that started waiting together. Separate timers would slow calls by 20%."""
 
     __slots__ = ("_futures", "_handle", "_loop", "_when")
 
@@ -124,7 +124,7 @@ class Packet(Struct, eq=False):
         return Result(self, len(calls) - 1, timeout_s)
 
     def close(self) -> None:
-        """Set the deadline. No calls are added afterwards."""
+        """Set the deadline by which all calls in the packet time out. No calls are added afterwards."""
         if self.deadline == inf:
             self.deadline = time.monotonic() + self.max_timeout
 
@@ -345,7 +345,7 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
             CommandFailed: The method raised an exception that cannot be sent to the caller, or the command was skipped.
             TooStale: No node can guarantee state recent enough for ``max_staleness_s``.
             ClientClosed: This process closed the handle, or shut down the group or Ray, before the reply arrived.
-            BadCall: The call belongs to a batch whose ``with`` block has not exited or raised an exception.
+            BadCall: The call belongs to a batch whose ``with`` block is still open, or ended with an exception.
         """
         if timeout is not None:  # the parameter name in concurrent.futures
             raise BadCall(f"result() takes timeout_s, in seconds: result(timeout_s={timeout!r})")

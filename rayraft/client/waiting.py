@@ -27,7 +27,7 @@ MIN_REPLY_TIMEOUT_SECONDS = 2.0
 
 
 class Waitable(Protocol):
-    """What a generator can wait for: `rayraft.client.results.Result`, `Calling`, `Either` or `Arrival`."""
+    """A value that a generator yields in order to wait for it, such as a `rayraft.client.results.Result`."""
 
     def result(self) -> Any: ...
 
@@ -153,7 +153,10 @@ class SyncOrAsync:
 
 
 def in_thread(work: Callable[[], Any]) -> WaitableFuture:
-    """Run ``work`` in a new thread with the current context. A pool could deadlock on interdependent runs."""
+    """Run ``work`` in a new thread with the current context variables.
+
+    A thread pool could deadlock when workflow runs wait for one another.
+    """
     done = WaitableFuture()
     threading.Thread(target=copy_context().run, args=(done.compute, work), name="rayraft-run", daemon=True).start()
     return done
@@ -192,7 +195,7 @@ class sync_and_async(Generic[Owner, Arguments, Value]):
 
 
 class SyncAndAsyncMethod(Generic[Arguments, Value]):
-    """A bound method created by `both`."""
+    """A bound `sync_and_async` method. Calling it blocks, and `remote` returns a coroutine."""
 
     __slots__ = ("_name", "generator")
 
@@ -206,7 +209,7 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
         return wait(self.generator(*args, **kwargs))
 
     def remote(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
-        """Return a coroutine that does the same without blocking the event loop."""
+        """Return a coroutine that runs the method without blocking the event loop."""
         return wait_async(self.generator(*args, **kwargs))
 
 

@@ -118,7 +118,10 @@ class Watch:
 
     @property
     def position(self) -> str:
-        """The position delivered so far, for the ``after`` argument of `watch`. It advances even without changes."""
+        """The position that the watch has reached. Pass it as the ``after`` argument of `watch` to resume.
+
+        The position advances even when no changes arrive.
+        """
         return self._delivered_position if self._ready else _position(self._poll.home, self._poll.after)
 
     @sync_and_async

@@ -103,8 +103,8 @@ class Flow(Primitive):
     ```
 
     Each `step` is executed once, and its outcome is recorded. After a crash the function is replayed against these
-    outcomes, so it must be deterministic: whatever it reads from outside belongs in a step. Inside a workflow, each
-    method of a `Flow` is recorded too, and a run that it begins is its child.
+    outcomes, so it must be deterministic: do all external reads in steps. Inside a workflow, each
+    method of a `Flow` is recorded too, and any run that the workflow starts becomes its child.
     """
 
     kind = "flow"
@@ -168,7 +168,7 @@ class Flow(Primitive):
         After `start`, this method waits for Ray's workers instead. It raises TimeoutError after ``timeout`` seconds,
         and the run continues.
 
-        A run that failed before this `Flow` was created with a function is retried from the failed step.
+        If this `Flow` was given a function and the run had already failed, it is retried from the failed step.
         """
         limit = check_timeout(timeout)
         if isinstance(scope := SCOPE.get(), Branch):
@@ -365,7 +365,7 @@ class Flow(Primitive):
                 return response
 
     def _may_replace_code(self, signature: bytes, *, keep: bool) -> Waits[bool]:
-        """Compare the arguments with those of a stored run for which the coordinator has no signature."""
+        """Return whether a run stored without an argument hash may get this code, by comparing its arguments."""
         stored = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
         if stored is None or not (keep or (yield from self._status()).get("kept")):
             return True
@@ -512,9 +512,10 @@ class Flow(Primitive):
 
 
 def entries_before(history: list[tuple[str, Step]], step: int) -> int | None:
-    """Return how many entries to keep in order to repeat ``step``, or None if the history ends too early.
+    """Return how many history entries to keep when a run is retried from step number ``step``.
 
-    The decisions and the message that lead up to the step are dropped with it.
+    The recorded decisions and the message that lead up to the step are dropped with it. Return None if the history ends
+    too early.
     """
     steps = [at for at, (key, _) in enumerate(history) if not key.startswith(INTERNAL)]
     if step > len(steps) + 1:

@@ -68,7 +68,7 @@ class Holding:
 
     @property
     def sure_until(self) -> float:
-        """The uptime until which ownership is guaranteed, as far as this process currently knows."""
+        """The time, on the `uptime` clock, until which this process is guaranteed to keep the lock, job or run."""
         return min(self.until, self._mailbox.lease.expires_at)
 
     @property
@@ -97,7 +97,7 @@ class Holding:
             self._lost.set()
 
     def _end(self, command: str, *args: Any) -> None:
-        """Send the command that ends the holding, without waiting for a reply. Later calls do nothing."""
+        """Send the command that releases the lock, job or run, without waiting. Later calls do nothing."""
         if self.ended:
             return
         self.ended = True
@@ -121,7 +121,10 @@ class Holding:
         self._start_ttl(requested_at)
 
     def catch_up(self, asked: float) -> Waits[None]:
-        """Renew if the grant may have come long after ``asked``, because the start of the TTL is then unknown."""
+        """Renew the TTL if the grant arrived long after it was requested at ``asked``.
+
+        This process cannot tell when during that wait the group started the TTL.
+        """
         if self.ttl is not None and uptime() - asked > self.ttl / 4:
             self._start_ttl(uptime())
             try:

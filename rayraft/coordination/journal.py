@@ -80,7 +80,7 @@ class Branch:
         return child
 
     def hand_off(self) -> Branch:
-        """Release ownership of this branch to the next thread that uses it, and return the branch."""
+        """Detach this branch of the workflow from its thread so that another thread can continue it. Return it."""
         self.owner = None
         return self
 
@@ -92,9 +92,9 @@ class Branch:
         self._log_event(key)
 
     def keys_after(self, tick: int) -> Iterator[str]:
-        """Yield the keys that may depend on what this branch saw at ``tick``.
+        """Yield the history keys of the calls that may depend on what this thread or task saw at event ``tick``.
 
-        This includes the keys of its ancestors and of children created after ``tick``.
+        This includes the keys of its ancestors and of children created after that event.
         """
         branch: Branch | None = self
         while branch is not None:

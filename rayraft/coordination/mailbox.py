@@ -1,4 +1,4 @@
-"""Receives the coordinator's notifications for this process: granted requests and lost holdings."""
+"""Receives the coordinator's notifications that this process was granted, or has lost, a lock, job or run."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ class Mailbox:
     # --- tickets ------------------------------------------------------------------------------------------------------
 
     def new_waiter(self, place: str, suffix: str = "") -> Waiter:
-        """Return a `Waiter` with a new ticket. An early response is buffered until the caller waits for it."""
+        """Return a `Waiter` with a new ticket (request ID). An early response is buffered until it is awaited."""
         if self.error is not None:
             raise copy_error(self.error)
         waiter = Waiter(self, f"{self._topic[1:]}#{next(_ticket_numbers)}{suffix}", place)
@@ -188,15 +188,15 @@ class Mailbox:
                 self._revoke(ticket)
 
     def track(self, holding: Holding) -> None:
-        """Register ``holding`` to be notified if it is lost."""
+        """Register a held lock, job or run, so that it is notified if this process loses it."""
         self._held[holding.ticket] = weakref.ref(holding)
 
     def untrack(self, ticket: str) -> None:
-        """Stop tracking the holding for a ticket. It is ending, so it needs no loss notification."""
+        """Stop sending loss notifications for the lock, job or run with this request ID, which is being released."""
         self._held.pop(ticket, None)
 
     def _revoke(self, ticket: str) -> None:
-        """Release the holding for a ticket, and mark it as lost if it still exists."""
+        """Release the lock, job or run with this request ID, and notify its holder of the loss."""
         self._mark_lost(ticket)
         self.post("leave", ticket)
 
@@ -253,7 +253,7 @@ class Mailbox:
         self._update_holding(ticket, response)
 
     def _update_holding(self, ticket: str, response: Any) -> None:
-        """Forward an event to the holding for a ticket."""
+        """Forward a coordinator event to the held lock, job or run with this request ID."""
         if response is None:
             self._mark_lost(ticket)
         elif (held := self._held.get(ticket)) is not None and (holding := held()) is not None:
@@ -313,7 +313,7 @@ class Mailbox:
         self.post("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
 
     def release_later(self, ticket: str) -> None:
-        """Release a ticket's holding in the background. Safe to call from the garbage collector."""
+        """Release a lock, job or run in the background. Safe to call from the garbage collector."""
         defer(partial(self.post, "leave", ticket))
 
     def timeout_error(self, seconds: float) -> CommandTimeout:
@@ -391,10 +391,7 @@ def not_a_coordinator_message(value: object) -> str:
 def request_many(
     coordinator: Handle, command: str, count: int, *args: Any, make: Callable[[str, Any], Any], suffix: str = ""
 ) -> list[Any]:
-    """Send a non-blocking command with ``count`` new tickets, of which the first few are granted.
-
-    See `request`.
-    """
+    """Request up to ``count`` grants in one non-blocking command. See `request` for a single grant."""
     mailbox = Mailbox.of(coordinator)
     waiters = [mailbox.new_waiter("", suffix) for _ in range(count)]
     try:

@@ -72,7 +72,7 @@ def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Dumps = pic
 
 
 def spill(data: bytes, spill_dir: str | None) -> bytes:
-    """Return the data, or the path and hash of a new file that contains it."""
+    """Write large data to a file in ``spill_dir``, if given, and return its path and hash. Otherwise return it."""
     if spill_dir is None or len(data) < SPILL_BYTES:
         return data
     path = Path(spill_dir, f"{secrets.token_hex(16)}.result")  # a worker presumed dead writes a different file
@@ -213,7 +213,7 @@ def _is_faithful_copy(copy: Any, error: BaseException) -> bool:
 
 
 class _Reduced:
-    """Pickles as a call."""
+    """A placeholder that unpickles as the result of calling a function with the given arguments."""
 
     def __init__(self, function: Callable[..., Any], *args: Any) -> None:
         self._call = function, args

@@ -140,7 +140,7 @@ def _wraps_coroutine(function: Callable[..., Any]) -> bool:
 
 
 def scope_of(name: str) -> Branch | ThisStep:
-    """Return the scope of a step call: a branch of a run, or the enclosing step that the call is part of."""
+    """Return where a step is being called: in a workflow's thread or task, or inside another step."""
     scope = SCOPE.get()
     if scope is None and workflow_runtime.runs:
         raise BadCall(

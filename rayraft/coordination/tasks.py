@@ -33,7 +33,7 @@ class Failure(NamedTuple):
     error: str  # the latest error: the end of its traceback, or what happened to the worker
     worker: str  # the process that held the task at that failure
     at: float  # the time of that failure, in log time (`rayraft.now`)
-    rests: float | None  # the stored name of `backoff`
+    rests: float | None  # an alias of `backoff`
 
     @property
     def backoff(self) -> float | None:
@@ -134,7 +134,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         self._reset_prefetching()
 
     def _make_task(self, requested_at: float, ticket: str, response: Any) -> TaskT | None:
-        """Return the task that the coordinator granted to a ticket, if any."""
+        """Return the job or part that the coordinator granted in its response, or None."""
         return self._task(self, ticket, requested_at, *response) if response else None
 
     def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
@@ -180,7 +180,7 @@ class TaskSource(Primitive, Generic[TaskT]):
     # --- finishing tasks ----------------------------------------------------------------------------------------------
 
     def finish(self, ticket: str) -> Waits[bool]:
-        """Mark a task as done and wait until that is committed. Return whether the ticket still held the task."""
+        """Mark a task as done and wait until that is committed. Return whether this worker still held the task."""
         mailbox = Mailbox.of(self._coordinator)
         mailbox.untrack(ticket)
         try:

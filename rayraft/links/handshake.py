@@ -69,7 +69,7 @@ def new_hello(party: LinkParty) -> bytes:
 
 
 def claims_peer(hello: bytes) -> bool:
-    """Return whether a hello claims to come from a node."""
+    """Return whether a handshake's hello message claims to come from a node rather than a client."""
     _, nonce, _, _, node = _HELLO.unpack(hello)
     return bool(node or nonce.startswith(_PEER_TAG))
 

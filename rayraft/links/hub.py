@@ -1,4 +1,4 @@
-"""A hub owns all connections of one thread, both accepted and outgoing."""
+"""`Hub`: an event loop over the accepted and outgoing TCP connections of one thread."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ class LinkCall(Struct):
     number: int
 
     def wait(self, timeout_s: float = INLINE_READ_SECONDS) -> None:
-        """Receive the reply on this thread if it arrives within both ``timeout_s`` and `WAIT_SECONDS`."""
+        """Receive the reply on this thread if it arrives within both ``timeout_s`` and `INLINE_READ_SECONDS`."""
         self.link.read_until_reply(self.number, time.monotonic() + min(timeout_s, INLINE_READ_SECONDS))
 
     def detach(self) -> None:

@@ -141,7 +141,7 @@ class ShardedHandle(Handle):
 
     def __repr__(self) -> str:
         groups = len(self._router.routing.handles)
-        return f"<rayraft handle for {self.name!r}, {groups} shard{'s' * (groups > 1)}>"
+        return f"<rayraft handle of {self.name!r}, {groups} shard{'s' * (groups > 1)}>"
 
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
         settings = tuple({name: value for name, value in each.items() if name != "trace"} for each in self._settings)

@@ -37,7 +37,7 @@ class SplittableCall(bytes):
 
 
 class Routing(NamedTuple):
-    """The current destination of each slot. It is immutable and replaced atomically."""
+    """An immutable snapshot of which shard owns each hash slot. The router replaces it atomically."""
 
     owners: Sequence[int]  # the shard of each slot, or `MOVING`
     handles: tuple[Handle, ...]  # one per shard
@@ -389,7 +389,10 @@ def with_new_client(handle: Handle) -> Handle:
 def _wake_router(
     router: weakref.ref[Router], name: str, routes: Mapping[str, Route], connect: ConnectShard, refusing: Client
 ) -> None:
-    """Wake a client's router. If the application has dropped its handles, a new router sends the remaining calls."""
+    """Notify the router that keys have moved to another shard.
+
+    If the application has dropped its handles, create a new router to resend the remaining calls.
+    """
 
     def replace() -> None:
         Router(name, [connect(0)], routes, connect).wake(refusing)

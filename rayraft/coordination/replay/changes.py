@@ -50,7 +50,10 @@ class ArgumentWatch:
     """
 
     def __init__(self, covered: list[Any], others: list[Any], outer_cells: set[int], *, snapshots: bool) -> None:
-        """Watch the inputs. A replay verifies only the ``covered`` ones, so a result may alias only those."""
+        """Start tracking a step's inputs for mutations.
+
+        A replay verifies only the inputs in ``covered``, so the step's result may refer only to those.
+        """
         self.nodes: dict[int, tuple[Any, int, Any]] = {}  # object id -> (object, parent id, position in the parent)
         self.concurrent_nodes: list[dict[int, Any]] = []  # the nodes of steps that ran concurrently in other threads
         self.is_shared = False  # another task's step may be changing the objects, so patches carry their full content
@@ -277,7 +280,7 @@ def _difference(value: Any, kind: str, before: Any, whole: bool) -> Any:
 
 
 class _Copy:
-    """Pickles as a copy of a watched object, which would otherwise pickle as its path."""
+    """A wrapper that makes a step's argument pickle by value instead of as a reference into the arguments."""
 
     def __init__(self, value: Any) -> None:
         self._value = value
@@ -293,7 +296,10 @@ def _is_equal(one: Any, other: Any) -> bool:
 
 
 def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
-    """Patch an object. With ``concurrent``, other tasks may have made the same change and hold its objects."""
+    """Apply a step's recorded mutation to an object.
+
+    With ``concurrent``, other tasks may have made the same change and may hold references to its objects.
+    """
     if kind == ITEMS:
         same, tail = change
         old = [value.pop() for _ in range(len(value) - same)][::-1]

@@ -1,4 +1,4 @@
-"""Records a workflow's operations on other runs, so that a replay sees the same outcomes without repeats."""
+"""Records a workflow's operations on other runs, so that a replay reuses their outcomes."""
 
 from __future__ import annotations
 

@@ -302,7 +302,7 @@ class RunExecution(Holding):
         return claim if entry is not None else self._reuse(claim, name)
 
     def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
-        """Halt if a seemingly new thread may be a recorded thread whose first call has changed."""
+        """Stop the run if a replay cannot tell whether this thread is new or is a recorded thread that changed."""
         entries, first_steps = self.history.entries, re.compile(rf"{re.escape(parent.path)}/{THREAD_PREFIX}[^/]*:1")
         keys = [key for key in [*self.history.unclaimed] if first_steps.fullmatch(key)]
         keys, left, deadline = [key for key in keys if entries[key].call.startswith(f"{name}(")], 0, 0.0
@@ -328,7 +328,7 @@ class RunExecution(Holding):
         return claim
 
     def decision(self, branch: Branch) -> tuple[str, HistoryEntry | None]:
-        """Return the key of a branch's next decision, and its entry if it has one."""
+        """Return the history key of the next nondeterministic event, such as a timeout, and its entry if recorded."""
         key = branch.next_decision()
         branch.record_claim(key)
         self.history.unclaimed.pop(key, None)
@@ -459,7 +459,7 @@ class RunExecution(Holding):
             return any(operation.kind != WAIT for operation in self.operations.values())
 
     def drain(self) -> None:
-        """Block until the background work has ended and all entries are settled."""
+        """Block until the run's background work has ended and no history entry is waiting to be committed."""
         self.cancel_operations(WAIT)
         while True:
             version = self.history.version
@@ -517,13 +517,17 @@ class RunExecution(Holding):
     # --- cancellation -------------------------------------------------------------------------------------------------
 
     def awaits_cancellation(self, branch: Branch) -> bool:
-        """Return whether the run is cancelled and this branch has neither seen that nor started cleaning up."""
+        """Return whether the run is cancelled, but this thread or task has not seen that or started cleaning up."""
         if not self.cancel_reason or branch.is_cancelled or (branch.is_task and self.root.is_cancelled):
             return False
         return not is_cleaning_up(self.outer_error)
 
     def cancel_at(self, branch: Branch, position: str, *, is_live: bool = True) -> None:
-        """Raise the cancellation if it is recorded at this position, or is unrecorded and the position is live."""
+        """Raise the run's cancellation if the workflow should be cancelled at this history position.
+
+        On replay, that is the position where the cancellation was recorded. A new cancellation is raised only if
+        ``is_live``, meaning that the position is not being replayed.
+        """
         if self.cancel_reason and position and self.records_cancellation(branch, position, is_live=is_live):
             raise self.cancellation(branch)
 
@@ -542,7 +546,10 @@ class RunExecution(Holding):
         return entry is not None and entry.data == position.encode()
 
     def cancellation(self, branch: Branch) -> RunCancelled:
-        """Return the exception to raise in a branch. In the root branch, remote steps and children end first."""
+        """Return the exception that cancels a workflow thread or task.
+
+        In the workflow's main thread, remote steps and child runs end first.
+        """
         branch.is_cancelled = True
         self.history.unclaimed.pop(CANCELLATION + branch.path, None)
         if branch is self.root:
@@ -561,6 +568,6 @@ def _raising(error: BaseException) -> Waits[None]:
 
 
 def current_branch() -> Branch | None:
-    """Return the current branch, or None in a step or outside a run."""
+    """Return the workflow `Branch` of the current thread or task, or None in a step or outside a run."""
     scope = SCOPE.get()
     return scope.run.branch(scope) if isinstance(scope, Branch) else None

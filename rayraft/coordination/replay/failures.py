@@ -63,7 +63,7 @@ class FailureTracker:
         )
 
     def record_call(self, key: str, *, has_effect: bool) -> None:
-        """Record whether the current call could be compensating for an error."""
+        """Record whether the current step call could be cleaning up after an error."""
         if self._observed and (not has_effect or _handles_in_finally()):
             self._non_compensating.add(key)
 
@@ -71,7 +71,10 @@ class FailureTracker:
         return spares.pop(0) if (spares := self._spares.get(digest)) else None
 
     def repeated_compensation(self, key: str, name: str) -> HistoryEntry | None:
-        """Return the spare for this position in an ``except`` block, if it was called with different arguments."""
+        """Return the cleanup step that already ran here before a retry, if its arguments were different.
+
+        A cleanup step is one that the workflow calls in an ``except`` block.
+        """
         if not self._spares or sys.exc_info()[1] is None or key in self._non_compensating:
             return None
         unused = (spare for spares in self._spares.values() for spare in spares)

@@ -101,7 +101,7 @@ class History:
 
     @property
     def horizon(self) -> int:
-        """The sequence number below which all entries are settled. Read it with the lock held."""
+        """The sequence number below which no entry is still being committed. Read it with the lock held."""
         return next(iter(self._in_flight), self.last_seq + 1)
 
     @property

@@ -75,7 +75,7 @@ def call_hash(
 
 
 def thread_hash(arguments: list[Any], function: Any) -> bytes:
-    """Hash what else distinguishes the first calls of two threads: closure variables and picklable state."""
+    """Hash a thread's closure variables and picklable state, to tell apart threads with the same first call."""
     digests = []
     for value in (*arguments, *(getattr(function, "__closure__", None) or ())):
         with suppress(Exception):
@@ -174,7 +174,7 @@ class Inputs:
 
     @contextmanager
     def watching(self, watch: Any) -> Generator[None]:
-        """Link an `ArgumentWatch` to the watches of the steps that run concurrently."""
+        """Link a step's `ArgumentWatch` to those of concurrent steps, which may mutate the same objects."""
         self._watches[watch] = None
         for other in [*self._watches]:
             if other is not watch:

@@ -99,7 +99,7 @@ class Inbox:
                     self._unread.append(_message_number(key))
 
     def has_unread(self) -> Waits[bool]:
-        """Return whether a message is waiting. One may have entered the history as its receiver was cancelled."""
+        """Return whether a message is unread, including one that was fetched for a cancelled `receive` call."""
         return bool(self._unread) or (yield from self._fetch(0.0))
 
     @property

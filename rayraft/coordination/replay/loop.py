@@ -240,7 +240,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return future
 
     def _alarm(self, key: str, until: float, waiter: _Waiter) -> Callable[[], None]:
-        """Record entry ``key`` at ``until`` unless it exists, then deliver it. Return a function that disarms it."""
+        """Set a timer that records history entry ``key`` at time ``until`` and delivers it to the workflow.
+
+        An existing entry is delivered without being recorded again. Return a function that cancels the timer.
+        """
         handle: asyncio.TimerHandle | None = None
 
         def arm() -> None:
@@ -268,7 +271,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     # --- interface for steps ------------------------------------------------------------------------------------------
 
     def expect(self, key: str) -> asyncio.Future[None]:
-        """Return a future that completes when this entry is delivered."""
+        """Return a future that completes when the loop delivers this history entry to the workflow."""
         future = self.create_future()
         self._watch(future, key, _Waiter(partial(future.set_result, None), future.done))
         return future
@@ -291,7 +294,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._wake()
 
     def when_settled(self, record: Callable[[], None]) -> None:
-        """Call a function once all entries so far are delivered, so that the entry it records comes next."""
+        """Call a function once the workflow has received all history entries so far, so its entry comes next."""
         self._when_settled_callbacks.append(record)
         self._wake()
 
@@ -379,7 +382,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return False
 
     def _has_gap(self, seq: int) -> bool:
-        """Return whether to wait for the workflow to reach an entry before ``seq``."""
+        """Return whether to delay history entry ``seq`` because the replay has not reached an earlier entry."""
         history = self._run.history
         if self._skips_gaps or not history.unclaimed or not 0 < history.first_unclaimed() < seq:
             return False

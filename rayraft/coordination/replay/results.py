@@ -128,7 +128,7 @@ class RecordedResult(StepResult):
         return self.run.history.entries[self.key]
 
     def deliver(self, branch: Branch | None) -> Outcome:
-        """Return the recorded outcome to a branch."""
+        """Return the step's recorded outcome to the workflow thread or task that waits for it."""
         entry = self._entry()
         outcome = self.outcome = self.outcome or load_outcome(self.run, entry)
         if branch is not None:
@@ -198,7 +198,7 @@ def _in_arrival_order(results: Sequence[StepResult]) -> Generator[int | None, An
 
 
 def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any, None]:
-    """Yield positions in sequence-number order, which needs no additional history entries."""
+    """Yield the indexes of steps in the order in which the history recorded their outcomes."""
     history, finished = branch.run.history, list[tuple[int, int]]()
     positions: dict[str, list[int]] = {}
     for at, each in enumerate(results):
