@@ -80,9 +80,7 @@ class ChaosPlan:
 
     @property
     def settings(self) -> Settings:
-        """The group's settings. Snapshots and replica comparisons are frequent, unless the run measures outage
-        times.
-        """
+        """The group's settings, with frequent snapshots and replica comparisons unless outages are being measured."""
         settings = Settings(election_timeout=self.election_timeout, rebuild_after=2.0, links=self.links)
         if self.repeats is not None:
             return settings

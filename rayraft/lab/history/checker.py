@@ -248,9 +248,7 @@ class _Search:
         return Violation(key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._completed) - end.depth)
 
     def _possible_outputs(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
-        """Return the outputs that the model allows for ``operation`` in search state ``end`` or other visited
-        states.
-        """
+        """Return the valid outputs of ``operation`` in the search state ``end`` or in other visited states."""
         outputs = [self._apply(end.state, operation)[1]]
         for low, done, state in islice(self._seen, MAX_SCANNED_CONFIGURATIONS):
             if len(outputs) == MAX_EXPECTED_OUTPUTS:

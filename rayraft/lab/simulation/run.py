@@ -57,9 +57,7 @@ class SimulationFailed(AssertionError):
 
 
 class Run(ABC):
-    """Base class for a simulation: inject faults for ``plan.seconds``, undo them, await recovery and check the
-    result.
-    """
+    """Base class for a simulation: inject faults for ``plan.seconds``, undo them, then check the recovery."""
 
     worlds: Sequence[World]
     clients: Sequence[Any]  # each has ``stopped``, ``idle``, ``acknowledged`` and ``read``, like a `SessionClient`
