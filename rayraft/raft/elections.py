@@ -223,7 +223,7 @@ class Elections:
     # --- contact with the leader (thesis §4.2.3, §6.4.1) --------------------------------------------------------------
 
     def on_leader_contact(self) -> None:
-        """Record contact with this term's leader, and renew the promise for another election timeout."""
+        """Record contact with this term's leader, and renew the promise not to vote for one election timeout."""
         raft = self._raft
         self._last_leader_contact = raft.now
         self._promised_until, self.promise_renewed = raft.now + raft.config.election_timeout, True
@@ -231,29 +231,29 @@ class Elections:
         self.reset_timer()
 
     def rebase_quiescence(self, elapsed: float) -> None:
-        """Restart the quiescent period from now, because the previous clock reading may be seconds old."""
+        """Restart the idle leader's heartbeat pause from now, because the last clock reading may be seconds old."""
         self.just_quiesced = False
         self._last_leader_contact += elapsed
         self.campaign_at += elapsed
 
     def quiesce(self, seconds: float) -> None:
-        """Expect the leader's next message ``seconds`` later than usual."""
+        """Delay the election timer, because the idle leader will be silent for ``seconds`` longer than usual."""
         self._last_leader_contact += seconds
         self.campaign_at += seconds
         self.just_quiesced = True
 
     @property
     def quiesced(self) -> bool:
-        """Return whether the quiescent period that the leader announced is still running."""
+        """Return whether the idle leader is still within its announced pause between heartbeats."""
         return self._raft.leader != NO_NODE and self._last_leader_contact > self._raft.now
 
     def wake(self) -> None:
-        """End quiescence and expect heartbeats at the normal interval."""
+        """Expect heartbeats at the normal interval again, after an idle period with fewer heartbeats."""
         self._last_leader_contact = self._raft.now
         self.reset_timer()
 
     def start_promise(self) -> None:
-        """Start the renewed promise now, as the response to the leader is sent.
+        """Start the period in which this node promises not to vote, as its response to the leader is sent.
 
         The clock may have been read well before the leader's message arrived. A promise counted from that reading would
         expire too early.
@@ -272,7 +272,7 @@ class Elections:
         return heard or raft.is_leader or self.is_promised()
 
     def on_leader_down(self, leader: NodeId) -> None:
-        """Start a fast failover because ``leader`` appears to have crashed, but honor any promise to it."""
+        """Schedule an early election because ``leader`` appears to have crashed, but respect its lease."""
         self._last_leader_contact = NEVER
         self._failover.begin(leader, self._promised_until if self.is_promised() else self._raft.now)
 
@@ -288,5 +288,5 @@ class Elections:
             self._failover.end()
 
     def check(self) -> None:
-        """Verify invariant 5, the only one that can be checked locally."""
+        """Verify that votes are discarded once there is a leader (class invariant 5)."""
         assert not (self._raft.is_leader and self._votes), "5: a leader counts no votes"

@@ -72,7 +72,7 @@ class Failover:
     # --- as a candidate -----------------------------------------------------------------------------------------------
 
     def backoff_slots(self) -> int:
-        """Return the minimum number of stagger intervals to wait before campaigning again.
+        """Return the minimum wait before campaigning again, in multiples of `RaftConfig.crash_stagger`.
 
         A newer term means that this node or another is already collecting votes, and yet another term would only
         disrupt a slow election. Otherwise the delay doubles with each failed pre-vote.
@@ -108,7 +108,7 @@ class Failover:
         return True
 
     def on_rival_rejected(self, rival: RequestVote) -> None:
-        """Continue this node's own campaign, because ``rival`` cannot win or comes later in the order."""
+        """Continue this node's campaign, because candidate ``rival`` cannot win or is due to campaign later."""
         if not self.active:
             return
         if self._raft.role is Role.FOLLOWER:

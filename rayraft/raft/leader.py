@@ -95,7 +95,7 @@ class LeaderRole:
 
     @property
     def next_deadline(self) -> float:
-        """Return when the next heartbeat, commit notice, standby message or transfer timeout is due."""
+        """Return when the leader must next send a heartbeat or delayed message, or abort a leadership transfer."""
         deadline = min(self.heartbeat_due, self.commit_notice_due, self.standbys.entries_due, self.standbys.reads_due)
         return deadline if self.transfer is None else min(deadline, self.transfer.deadline)
 
@@ -267,7 +267,7 @@ class LeaderRole:
         return active
 
     def _request_read_confirmation(self, standbys: frozenset[NodeId]) -> None:
-        """Confirm leadership with a quorum for pending reads. Contact standbys only if the others are slow."""
+        """Confirm leadership with a quorum for pending reads. Contact other followers only if the quorum is slow."""
         self.last_active_at = self._raft.now
         if not standbys:
             self._broadcast_heartbeat()
@@ -306,7 +306,7 @@ class LeaderRole:
         )
 
     def _quiesce_if_agreed(self, silence: float) -> None:
-        """Postpone the next heartbeat by ``silence`` seconds if every member has agreed to quiesce."""
+        """Postpone the next heartbeat by ``silence`` seconds if every member has agreed that the group is idle."""
         if self._all_agreed_to_quiesce():
             self.heartbeat_due = self._raft.time_of(self._quiesce_stamp) + silence
             for progress in self.progress.values():
@@ -320,12 +320,14 @@ class LeaderRole:
         return all(progress.quiesced_since >= self._quiesce_stamp for progress in self.progress.values())
 
     def _unquiesce(self) -> None:
-        """Resume the normal heartbeat interval, which members expect after any other message."""
+        """Leave idle mode and resume the normal heartbeat interval, which followers expect after any other message."""
         self._quiesce_stamp = FOREVER
         self.heartbeat_due = min(self.heartbeat_due, self._raft.now + self._raft.config.heartbeat_interval)
 
     def wake(self) -> None:
-        """Send a heartbeat now if quiesced, and keep the normal interval for a while."""
+        """Send a heartbeat now if heartbeats were slowed for an idle group, and keep the normal interval for a
+        while.
+        """
         self.last_active_at = self._raft.now
         if self.quiesced:
             self.heartbeat_due = self._raft.now

@@ -172,7 +172,7 @@ class Raft:
         return self.elections.quiesced if self.leading is None else self.leading.quiesced
 
     def wake(self) -> None:
-        """Make a quiesced leader send a heartbeat soon, to prove that it is alive or to refresh stale state."""
+        """Make an idle leader send a heartbeat soon, to prove that it is alive or to refresh a follower's state."""
         if self.leading is not None:
             self.leading.wake()
         elif self.elections.quiesced:
@@ -192,7 +192,10 @@ class Raft:
         return self._as_leader().propose(payloads)
 
     def propose_digest(self, data: bytes = b"") -> int:
-        """Append a DIGEST entry and return its index. Raise the same exceptions as `propose`."""
+        """Append an entry that compares the replicas' state digests, and return its index.
+
+        Raise the same exceptions as `propose`.
+        """
         return self._as_leader().propose([data], EntryKind.DIGEST)
 
     def propose_repair(self, repair: Repair) -> int:
@@ -393,14 +396,17 @@ class Raft:
         )
 
     def _last_applicable_index(self) -> int:
-        """Return the last index that may be applied: the entry and all its repairs must be committed."""
+        """Return the last index that may be applied. An entry and any operator repairs of it must be committed."""
         log, commit = self.log, self.log.commit
         return min(
             commit if commit < log.repairs.first else log.repairs.safe_commit_index(commit, commit), self.apply_limit
         )
 
     def _next_committed(self) -> list[Entry]:
-        """Return the next entries to apply. Stop at a digest point, since `apply_limit` may hold back the rest."""
+        """Return the next committed entries to apply.
+
+        The batch ends at an entry that triggers a state digest, because `apply_limit` may hold back later entries.
+        """
         last = self._last_applicable_index()
         if self._snapshot is not None or self._applying >= last:
             return []
@@ -456,7 +462,7 @@ class Raft:
         self.vote = candidate
 
     def become_leader(self, tails: Mapping[NodeId, tuple[int, int]]) -> None:
-        """Become the leader after winning an election. See `LeaderRole` for ``tails``."""
+        """Become the leader after winning an election. ``tails`` maps peers to their last log index and term."""
         self.role = Role.LEADER
         self.set_leader(self.id)
         self.leading = LeaderRole(self, tails)
@@ -613,11 +619,11 @@ class Raft:
         self._messages_after.append(message)
 
     def stamp(self) -> float:
-        """Return the current time as a stamp that no other process of this node has used."""
+        """Return a heartbeat timestamp for the current time that no earlier process of this node has used."""
         return floor_to_stamp(self.now) + self._stamp_base
 
     def time_of(self, echo: float) -> float:
-        """Convert an echoed stamp back to local time. Return -inf if this process did not issue it."""
+        """Convert a timestamp that a peer echoed back to local time. Return -inf if this process did not issue it."""
         moment = echo - self._stamp_base
         return moment if self._started <= moment <= self.now else NEVER
 

@@ -95,7 +95,7 @@ class RaftConfig:
 
 
 class LogClock(Protocol):
-    """The source of log time, which the caller writes into entries and which heartbeats carry."""
+    """The source of log time: the leader's timestamps in entries and heartbeats, which drive TTLs and timers."""
 
     def read(self, now: float) -> int: ...
 

@@ -19,7 +19,7 @@ from rayraft.raft.types import Entry, EntryKind
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True):
-    """The data of a REPAIR entry, which says how to apply the poison entry at ``index``.
+    """The data of a REPAIR entry: an operator's fix for the entry at ``index``, which crashes the process.
 
     ``skipped`` is the zero-based (request, call) position of the command to skip. ``upgrade`` is a serialized class
     that replaces the current one before the entry is applied.
@@ -43,7 +43,7 @@ def decode_repair(data: bytes) -> Repair:
 
 
 class Repairs:
-    """The repairs in one log, in log order.
+    """The REPAIR entries in a log. Each records an operator's fix for an earlier entry that crashes nodes.
 
     1. ``first`` is the lowest index that any repair targets, or `UNBOUNDED` if there are no repairs.
     """

@@ -25,7 +25,7 @@ _NODE = itemgetter(-1)
 
 
 class Standbys:
-    """A leader's standbys and their deadlines.
+    """The followers that a leader does not need for its quorum (standbys), whose messages it delays and batches.
 
     ``entries_due`` is when their delayed entries are sent, and ``reads_due`` is when they are asked to confirm reads.
     Each is `FOREVER` while nothing is delayed.
@@ -77,6 +77,6 @@ class Standbys:
         self.reads_due = self._raft.now + self._raft.config.standby_delay
 
     def flush(self) -> None:
-        """Make the delayed entries due now, because the quorum may need the standbys."""
+        """Send the delayed entries at the next opportunity, because the quorum may now need these followers."""
         if self.entries_due != FOREVER:
             self.entries_due = self._raft.now

@@ -178,7 +178,7 @@ class Heartbeat(Message, frozen=True, array_like=True, tag=5):
 
 
 class HeartbeatResponse(Message, frozen=True, array_like=True, tag=6):
-    """The response to a heartbeat. ``silence`` is the quiescent period that the follower accepts."""
+    """The response to a heartbeat. ``silence`` is the extra delay between heartbeats that the follower accepts."""
 
     read_id: int = 0
     stamp: float = 0.0
@@ -238,7 +238,7 @@ class StateDigest(Message, frozen=True, array_like=True, tag=13):
 
 
 class SnapshotRequest(Message, frozen=True, array_like=True, tag=14):
-    """A halted node's request for a snapshot at ``index`` or later."""
+    """A request for a snapshot at ``index`` or later, from a node that must replace its unusable state."""
 
     index: int
 

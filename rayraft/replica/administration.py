@@ -37,7 +37,7 @@ class TransferLeadership(msgspec.Struct, frozen=True, tag=3):
 
 
 class RepairEntry(msgspec.Struct, frozen=True, tag=4):
-    """Make all nodes apply the entry at which they are stuck as ``repair`` specifies."""
+    """An admin request to skip a command or upgrade the class, so that nodes get past an entry that crashes them."""
 
     repair: Repair
 

@@ -43,7 +43,10 @@ class Admission:
         return len(self.waiting)
 
     def admit(self, request: bytes, answer: ReplyCallback) -> list[bytes]:
-        """Return the requests that may enter the log now: this one if it is next, and any held behind it."""
+        """Return the requests that may be proposed now, in session order.
+
+        These are this request, if it is next in its session, and any later requests that were waiting for it.
+        """
         try:
             header = request_header(request)
         except struct.error:

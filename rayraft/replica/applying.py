@@ -103,7 +103,7 @@ class EntryApplier:
         return replies
 
     def repairs_of(self, index: int) -> list[Repair]:
-        """Return the repairs of the entry at ``index``, without the duplicates from repeated admin requests."""
+        """Return the operator's repairs of the entry at ``index``, without duplicates from repeated requests."""
         indexes = self._log.repairs.committed_for(index, self._log.commit)
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
@@ -119,7 +119,10 @@ class EntryApplier:
     # --- resuming -----------------------------------------------------------------------------------------------------
 
     def try_resume(self) -> bool:
-        """Clear the stuck state if there is a new reason to apply the entry. Return whether it was cleared."""
+        """Unblock an entry that kept crashing the process, if there is a new reason to apply it.
+
+        Return whether the entry was unblocked.
+        """
         if self._health.stuck is None:
             return False
         index, commit = self._health.stuck.index, self._log.commit

@@ -99,7 +99,7 @@ class Compaction:
         self._last_attempt_index, self.has_work = max(self._last_attempt_index, index), True
 
     def drop_unrecorded(self) -> None:
-        """Drop any unrecorded or requested snapshot, because the state is incorrect."""
+        """Drop any snapshot that is requested or not yet recorded in the log store, because the state is incorrect."""
         self._pending_snapshot, self._snapshot_requested = None, False
 
     # --- restoring from a snapshot ------------------------------------------------------------------------------------
@@ -122,7 +122,7 @@ class Compaction:
         self.load(snapshot)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState, *, bare: bool) -> None:
-        """Replace the state and the log with the leader's ``snapshot``. A witness's is ``bare`` (no data)."""
+        """Replace the state and the log with the leader's ``snapshot``. ``bare`` means that it contains no state."""
         if bare:
             self._snapshots.save(snapshot, self._machine.save)  # an empty state for a restart to load
         # Entries after the snapshot may already be committed, but they are written later. Until then, the stored commit
@@ -149,7 +149,7 @@ class Compaction:
 
     @property
     def unverified_index(self) -> int:
-        """Return the index of the snapshot that is waiting for a state comparison, or 0."""
+        """Return the index of the snapshot that is waiting to be verified against other replicas, or 0."""
         return self._pending_snapshot.index if self._pending_snapshot is not None else 0
 
     def _snapshot_due(self) -> bool:
@@ -162,7 +162,7 @@ class Compaction:
         return self._health.halted is None and (self._snapshot_requested or self._snapshot_due())
 
     def _may_save(self) -> bool:
-        """Return whether a snapshot can start. A leader prepares first, because its fork stalls every client."""
+        """Return whether a snapshot can start. A leader first prepares its memory, because forking stalls clients."""
         free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED
         return free and (
             not self._raft.is_leader or (not self._transfer_before_pause() and self._snapshotter.prepare())
@@ -239,7 +239,7 @@ class Compaction:
         return count
 
     def _record_if_verified(self) -> None:
-        """Record the pending snapshot once it is durable and verified."""
+        """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
         done = self._snapshotter.poll() if self._snapshotter.busy else None
         if done is not None and self._health.halted is None:
             self._pending_snapshot = done

@@ -15,7 +15,7 @@ QUERY_SEARCH_INDEX = 0  # a pseudo-index that identifies the search for queries 
 
 
 class Digester:
-    """Computes one digest at a time. A new digest replaces the one in progress.
+    """Computes a hash (digest) of the replicated state, one at a time. A new digest cancels the current one.
 
     This base class computes synchronously, so it is deterministic. It suits the simulator and small states.
     """
@@ -30,7 +30,7 @@ class Digester:
         return True
 
     def would_pause(self) -> bool:
-        """Return whether starting a digest now would pause the node."""
+        """Return whether starting a state digest now would stop the node from applying entries for a while."""
         return False
 
     def has_headroom(self, copies: int, extra: int) -> bool:

@@ -13,7 +13,7 @@ from rayraft.versions import between_versions
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
-    """The digests at the digest point ``index``. A majority of ``voters``, which store the state, decides."""
+    """The state digests that the nodes computed at log ``index``. The majority of ``voters`` is taken as correct."""
 
     index: int
     voters: tuple[NodeId, ...]
@@ -26,7 +26,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
         return digest if count >= majority(len(self.voters)) else None
 
     def suspects(self) -> tuple[NodeId, ...]:
-        """Return the nodes that differ from the majority or the largest group. On a tie, return all nodes."""
+        """Return the nodes whose state digest differs from the most common digest. On a tie, return all nodes."""
         groups = Counter(self.digests.values()).most_common(2)
         tied = len(groups) == 2 and groups[0][1] == groups[1][1]
         right = self.majority_digest() or (None if tied or not groups else groups[0][0])

@@ -47,7 +47,7 @@ _decoder = msgspec.msgpack.Decoder(Verdict)
 
 @dataclass(slots=True)
 class Comparison:
-    """One node's view of the comparison at the digest point ``index``, which it reached at time ``began``."""
+    """One node's progress in comparing the replicas' state digests at log ``index``."""
 
     index: int
     began: float
@@ -60,13 +60,13 @@ class Comparison:
 
 
 class DivergenceCheck:
-    """One node's role in the state comparisons.
+    """Detects diverged replicas by comparing this node's state digest with those of the other nodes.
 
     1. A digest reflects the state right after the digest point and no later entry, however late it is computed.
     2. A node is evaluated only by a digest that this process computed from the state it still has, so `reset` must
        follow every replacement of the state.
-    3. ``checked`` is the highest digest point at which a majority shared this node's state. A snapshot at a later index
-       may be incorrect, so the replica neither records nor sends it.
+    3. ``verified_index`` is the highest digest point at which a majority shared this node's state. A snapshot at a
+       later index may be incorrect, so the replica neither records nor sends it.
     4. Witnesses have no state and do not take part. A new witness may not know its role yet, so the leader ignores its
        reports, and no node evaluates itself before it knows that it is a member.
     """
@@ -112,7 +112,7 @@ class DivergenceCheck:
 
     @property
     def digest_point(self) -> int:
-        """Return the index of the newest digest point."""
+        """Return the latest log index at which the replicas compute state digests."""
         return self._comparison.index
 
     @property
@@ -121,7 +121,7 @@ class DivergenceCheck:
         return UNBOUNDED if self._comparison.digest_start_at is None else self.digest_point
 
     def compare(self) -> None:
-        """Collect a finished digest. On the leader, also investigate a divergence that has no majority."""
+        """Collect this node's finished state digest. On the leader, also investigate a mismatch with no majority."""
         self._poll()
         divergence = self._health.divergence
         if divergence is not None and not divergence.by_majority and not divergence.culprit and self._raft.is_leader:
@@ -138,7 +138,7 @@ class DivergenceCheck:
         self.has_work = waits or self.digester.busy or self._health.divergence is not None
 
     def _schedule_next(self, index: int) -> None:
-        """Schedule the next digest point, counting from the last DIGEST entry at ``index``.
+        """Schedule the next state comparison, counting from the last DIGEST entry at ``index``.
 
         A new group compares early, because one with few commands could take months to reach `_interval_entries`
         entries.
@@ -178,7 +178,7 @@ class DivergenceCheck:
             self._comparison.digests[self._raft.id] = None
 
     def _stagger_slot(self) -> int:
-        """Return the number of stagger slots before this node's at the newest digest point."""
+        """Return this node's position in the order in which the nodes start computing their state digests."""
         raft, configuration = self._raft, self._raft.configuration
         if raft.leader in (NO_NODE, raft.id) or raft.id not in configuration.members():
             return 0
@@ -196,7 +196,7 @@ class DivergenceCheck:
         self._comparison.digest_start_at, self._raft.apply_limit = None, self._pause.limit
 
     def _start_digest_if_due(self) -> None:
-        """Start the digest once this node's slot has come. A newly elected leader does not wait."""
+        """Start the state digest once this node's start time has come. A newly elected leader does not wait."""
         turn = self._comparison.digest_start_at
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
             self._release_apply()
@@ -205,7 +205,7 @@ class DivergenceCheck:
             self._pause.pause_for(reader, self.digest_point)
 
     def _poll(self) -> None:
-        """Collect a finished digest, and evaluate any verdict that was waiting for it."""
+        """Collect this node's finished state digest, and compare it with the other digests if they have arrived."""
         if (done := self.digester.poll()) is None:
             return
         index, digest = done
@@ -227,7 +227,7 @@ class DivergenceCheck:
             self._health.divergence = replace(self._health.divergence, culprit=cause, by_query=True)
 
     def _evaluate_verdict(self, index: int, verdict: Verdict) -> None:
-        """Check this node against the ``verdict`` at ``index``, and halt it if its state is incorrect."""
+        """Compare this node's state digest with those in ``verdict``, and stop serving if its state is incorrect."""
         newest, id, trusted = self._comparison, self._raft.id, self._health.halted is None
         own = None
         if verdict.index == newest.index and id in self._raft.configuration.members():
@@ -275,7 +275,7 @@ class DivergenceCheck:
     # --- finding the cause --------------------------------------------------------------------------------------------
 
     def _investigate(self, divergence: Divergence) -> None:
-        """Pass the last verified state and the entries after it to the callback, once per divergence.
+        """Pass the last verified state and later entries to the callback that finds the cause, once per divergence.
 
         Entries beyond `MAX_EVIDENCE_BYTES` are omitted. Everything is read immediately, because the rebuild replaces
         it.
@@ -309,7 +309,7 @@ class DivergenceCheck:
     # --- leader -------------------------------------------------------------------------------------------------------
 
     def propose(self, unchecked: int) -> bool:
-        """Propose a digest point or a verdict if one is due. Return whether an entry was proposed.
+        """Propose an entry that starts a state comparison or records its result, if due. Return whether one was.
 
         Call this only on a leader that may propose. ``unchecked`` is the index of the snapshot that is waiting for a
         comparison, or 0.
@@ -345,7 +345,7 @@ class DivergenceCheck:
         return self._raft.now >= self.due_time and applied > self._counted_from
 
     def _has_enough_reports(self) -> bool:
-        """Return whether every node that can report has done so, or the grace period has passed."""
+        """Return whether every responsive node has reported its state digest, or the grace period has passed."""
         raft = self._raft
         now, timeout = raft.now, raft.config.election_timeout
         newest = self._comparison
@@ -375,7 +375,7 @@ class DivergenceCheck:
     # --- follower -----------------------------------------------------------------------------------------------------
 
     def _report(self) -> StateDigest | None:
-        """Return this node's report when it is due. It is resent until there is a verdict, in case it is lost."""
+        """Return this node's state digest message if it is due. It is resent until the comparison is decided."""
         raft, newest = self._raft, self._comparison
         if newest.index <= self.verdict_index or raft.leader in (NO_NODE, raft.id) or raft.id not in newest.digests:
             return None

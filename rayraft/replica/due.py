@@ -17,7 +17,7 @@ LOG_TIME_CHECKPOINT_SECONDS = (
 
 
 class DueTimers:
-    """The leader's handling of scheduled calls.
+    """Proposes log entries on the leader for timers and process-exit callbacks when they are due.
 
     1. A call is made by a log entry, so it runs at the same index on every node, and never from a deposed leader's
        entry.

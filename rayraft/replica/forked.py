@@ -53,7 +53,7 @@ class ChildFailed(Exception):
 
 
 class OutOfHeadroom(ChildFailed):
-    """A forked child aborted because memory ran low. The work may still fit without a fork."""
+    """A forked child aborted because memory ran low. The work may still succeed in the parent process."""
 
 
 class ForkedChild:
@@ -136,7 +136,7 @@ class ForkedChild:
 
 
 def fork_fits(extra: int = 0) -> bool:
-    """Return whether there is headroom for a child that allocates ``extra`` bytes.
+    """Return whether there is enough free memory to fork a child that allocates ``extra`` bytes.
 
     Reading a Python object updates its reference count, so a pass over the state may duplicate every page.
     """
@@ -223,7 +223,7 @@ def _check_parent(node: int) -> None:
 
 
 def _guard_headroom(abort: Callable[[], None]) -> None:
-    """Abort this child when headroom runs out, since the node and its neighbors may grow after the fork."""
+    """Abort this forked child when free memory runs low, because other processes may grow after the fork."""
 
     def watch() -> None:
         while (left := headroom()) >= 0:

@@ -18,7 +18,7 @@ STUCK_LEADER_WAIT_TIMEOUTS = 3  # election timeouts that a stuck leader waits to
 
 
 class Recovery:
-    """Brings the state of a halted node up to date with its log.
+    """Rebuilds the state of a halted node, which stopped serving because its state is incorrect or stuck.
 
     1. Nothing is applied to an incorrect state, and no snapshot is taken of it. A state that is correct but stuck at
        ``Halt.index`` may resume there.

@@ -25,7 +25,7 @@ class HaltReason(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class Halt:
-    """One halt, which lasts from the entry at ``index`` until the state has caught up with the log again."""
+    """A period in which a node does not serve clients, from log ``index`` until its state has caught up again."""
 
     reason: HaltReason
     index: int
@@ -47,7 +47,7 @@ class StateHealth:
 
     node: NodeId
     halted: Halt | None = None  # set by `Replica` while the node must not serve from its state
-    stuck: Stuck | None = None  # set by `Applying`
+    stuck: Stuck | None = None  # set by `EntryApplier`
     divergence: Divergence | None = None  # the most recent one; set by `DivergenceCheck`
 
     def rejection_reply(self) -> bytes:

@@ -87,7 +87,7 @@ class Liveness:
         return self._active_time - max(self._leader_since, self._keepalives.get(process, (0.0, False))[0])
 
     def is_overdue(self, process: str) -> bool:
-        """Return whether a polling process has missed its usual polls, so perhaps only a proxy is still connected."""
+        """Return whether a client has missed its regular polls, which suggests that only a proxy is still connected."""
         return self._keepalives.get(process, (0.0, False))[1] and self.silent_for(process) > 2 * self.keepalive_interval
 
     def declare_dead(self, processes: Iterable[str]) -> None:

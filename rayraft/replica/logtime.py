@@ -11,7 +11,7 @@ from rayraft.replica.health import StateHealth
 
 
 class LogTime:
-    """The log time, in milliseconds.
+    """The log time: the timestamp in milliseconds that the leader writes into entries to drive TTLs and timers.
 
     1. It starts at the wall-clock time at which the group was bootstrapped. After that, a wrong or jumping wall clock
        has no effect.
@@ -40,7 +40,10 @@ class LogTime:
         self._local_time = 0.0  # the local clock reading that corresponds to ``_time``
 
     def read(self, now: float) -> int:
-        """Return the log time at local time ``now``, or 0 (invariant 4). Call this only on a serving leader."""
+        """Return the timestamp for an entry proposed at local time ``now``, or 0 if this leader is halted.
+
+        Call this only on a leader that has applied all entries of earlier terms.
+        """
         if self._raft.term != self._term:
             if self._health.halted is not None:
                 return 0

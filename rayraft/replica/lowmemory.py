@@ -31,7 +31,10 @@ class Cancelled(MemoryError):
 def save_in_process(
     store: SnapshotStore, meta: SnapshotMeta, save: Callable[[BinaryIO], None], cancelled: threading.Event
 ) -> None:
-    """Save with the C pickler if its memo fits, or else the compact one. Raise MemoryError if neither fits."""
+    """Pickle the state without forking, with the C pickler if memory allows or else a low-memory pickler.
+
+    Raise MemoryError if there is not enough memory for either.
+    """
 
     def check_cancelled() -> None:
         if cancelled.is_set():

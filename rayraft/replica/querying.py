@@ -45,7 +45,7 @@ _SIZE = struct.Struct(">I")
 
 
 class PreparedQuery(msgspec.Struct):
-    """A packet of queries and the format of its reply."""
+    """An encoded batch (packet) of read-only calls, and the format of the reply."""
 
     packet: bytes
     wrong_shard_status: Status = Status.WRONG_SHARD  # the status to return if another shard owns the keys
@@ -81,7 +81,7 @@ class DeferredQuery:
 class QueryRunner:
     """Runs the queries that are ready to be served.
 
-    1. A packet runs on the node's thread until it exceeds its time limit or its `Budget`, and is then deferred. Once a
+    1. A packet runs on the node's thread until it exceeds its time limit or `InlineBudget`, then is deferred. Once a
        turn has used up its time for queries, the remaining packets are deferred too.
     2. All results of a packet come from one state, because a forked child has its own copy and a thread pauses the
        node.
@@ -127,7 +127,7 @@ class QueryRunner:
             job.answer = answer
 
     def _attempt_in_turn(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
-        """Call `_attempt`, unless the node is paused or this turn has used up its time for queries."""
+        """Try to run a query inline, unless the node is paused or this event-loop iteration has no query time left."""
         if self._turn_start != self._clock.turn_start:
             self._turn_start, self._spent = self._clock.turn_start, 0.0
         if self._pause.readers or (self._forks and self._spent > self._limit):
@@ -138,7 +138,7 @@ class QueryRunner:
         return response
 
     def _attempt(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
-        """Return the reply, or None if the job has started in the background or must wait."""
+        """Run a query inline and return its reply, or None if it was moved to the background or must wait."""
         question = job.prepare()
         if isinstance(question, bytes):
             return question
@@ -188,7 +188,7 @@ class QueryRunner:
     def _start(
         self, job: DeferredQuery, question: PreparedQuery, results: list[Any] | None, *, may_pause: bool
     ) -> None:
-        """Start writing the reply if a spool is free. If ``results`` is None, the queries still have to run."""
+        """Start writing a query's reply in the background if a slot is free. Run the query if ``results`` is None."""
         if not self._has_free_spool():
             return
         is_safe = results is not None or self._machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE)
@@ -232,7 +232,7 @@ class QueryRunner:
     # --- deferred queries ---------------------------------------------------------------------------------------------
 
     def fetch(self, request: bytes, answer: ReplyCallback) -> None:
-        """Reply with the next piece once it is ready."""
+        """Send the client the next chunk of a deferred query's reply, once that chunk is ready."""
         ticket, offset = decode_fetch(request)
         job = self.jobs.get(ticket)
         if job is None:
@@ -243,7 +243,7 @@ class QueryRunner:
         self._deliver(job, offset)
 
     def advance(self) -> None:
-        """Start waiting jobs, deliver finished ones and drop abandoned ones. Call this at the end of a turn."""
+        """Start, deliver or drop deferred queries as needed. Call this at the end of each event-loop iteration."""
         now = self._clock.read()
         for job in list(self.jobs.values()):
             if now - job.last_request_at > (ABANDONED_SECONDS if job.pieces else UNFETCHED_SECONDS):
@@ -293,7 +293,7 @@ class QueryRunner:
             (self._end if offset + PIECE_BYTES >= size else self._release)(job, piece)
 
     def _release(self, job: DeferredQuery, data: bytes) -> None:
-        """Reply to the call that is being held, if any."""
+        """Reply to the client request that is waiting on this deferred query, if any."""
         answer, job.answer = job.answer, None
         if answer is not None:
             answer(data)

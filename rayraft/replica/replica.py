@@ -220,7 +220,7 @@ class Replica:
 
     @property
     def halted(self) -> Halt | None:
-        """Return the current halt, during which the node does not serve from its state."""
+        """Return why and since when this node has stopped serving clients, or None if it has not."""
         return self._health.halted
 
     @property
@@ -257,7 +257,7 @@ class Replica:
             self._reading.submit(queries, answer)
 
     def watch(self, poll: bytes, answer: ReplyCallback, link: object = None) -> None:
-        """Accept an encoded `Poll` of the feed. ``link`` identifies its connection for `forget_link`."""
+        """Accept a client's encoded long poll for events. ``link`` identifies its connection for `forget_link`."""
         if self._must_hold_requests():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
@@ -466,7 +466,7 @@ class Replica:
             answer(data)
 
     def halt(self, reason: HaltReason, index: int) -> None:
-        """Stop serving and seek a state at ``index`` or later. Log replication continues in the meantime."""
+        """Stop serving clients until the state is rebuilt at ``index`` or later. Log replication continues."""
         self._health.halted = Halt(reason, index, since=self.raft.now, next_index=index)
         self.compaction.drop_unrecorded()
         self.reject_all(self._health.rejection_reply())

@@ -27,7 +27,7 @@ class SnapshotNotSaved(Exception):
 
 
 class RetryWithoutFork(SnapshotNotSaved):
-    """The forked child ran out of headroom. Retry now, because the next attempt needs less memory."""
+    """The child process saving a snapshot ran low on memory. Retry now without forking, which needs less."""
 
 
 class Snapshotter(Protocol):

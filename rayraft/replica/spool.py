@@ -17,7 +17,7 @@ Write = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
 
 
 class Spool:
-    """One spooled reply. It is kept in memory if possible, because disk writes delay log syncs."""
+    """A temporary file that holds a query's reply. It is in memory if possible, since disk writes delay log syncs."""
 
     def __init__(self) -> None:
         """Create the file. Raise OSError on failure."""

@@ -16,7 +16,7 @@ RepairKey: TypeAlias = tuple[int, tuple[int, int] | None, int]
 
 
 def repair_key(repair: Repair) -> RepairKey:
-    """Return the key that identifies a repair in a status. A checksum stands in for its class."""
+    """Return the key that identifies an operator's repair in a status. An upgraded class is reduced to a checksum."""
     return repair.index, repair.skipped, zlib.crc32(repair.upgrade)
 
 

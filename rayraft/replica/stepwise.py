@@ -20,7 +20,7 @@ Position = tuple[int, int]  # zero-based (request, call) within an entry
 
 
 class CallByCall:
-    """Stands in for a machine during one entry, and forwards the calls one at a time with the same results.
+    """Wraps the state machine to apply an entry's calls one at a time, so a crashing call can be found or skipped.
 
     ``begin`` receives the position of each call before it is made. The calls at ``skipped`` are not made, and their
     callers get a CommandFailed that explains why.

@@ -90,7 +90,7 @@ class Tracing:
     # --- the phases of a turn, in order -------------------------------------------------------------------------------
 
     def store_for(self, ready: Ready) -> LogStore | Tracing:
-        """Ask the followers to report on the next entries, and return the store to write those entries to."""
+        """Ask the followers to time the next entries, and return the log store to write those entries to."""
         if not ready.entries:
             self._before_applying()
             return self._store
@@ -115,7 +115,7 @@ class Tracing:
         self._before_applying()
 
     def _synced(self, then: Callable[[], None]) -> None:
-        """Send the requested reports ahead of the acknowledgment."""
+        """After the log is synced, send this follower's timings to the leader, ahead of the acknowledgment."""
         now, raft, begun, written = self._clock(), self._raft, self._write_started, self._written
         for traced in self._unsent:
             traced.synced = traced.committed = now
@@ -127,7 +127,7 @@ class Tracing:
         then()
 
     def _before_applying(self) -> None:
-        """Record the commit time. The last value wins, which comes from the turn that applies the request."""
+        """Record the commit time of traced requests. Each call overwrites it until the request is applied."""
         now = self._clock()
         for traced in self._in_flight:
             traced.committed = now
@@ -139,7 +139,7 @@ class Tracing:
         self.active = True
 
     def on_report(self, message: StepsReport) -> None:
-        """Record a follower's report. Only the one that completes a majority counts, as the request waits for it."""
+        """Record a follower's timings if its write completed the majority that the traced request was waiting for."""
         voters = self._raft.configuration.voters
         if message.src not in voters:
             return

@@ -35,7 +35,7 @@ class Watchdog:
             self.on_leadership_transfer(now)
 
     def record_turn(self, now: float, took: float) -> None:
-        """Record a turn that ended at ``now`` and took ``took`` seconds."""
+        """Record an event-loop iteration that ended at ``now`` and took ``took`` seconds."""
         if took > self.slow:
             self.slow_turns.append(now)
 

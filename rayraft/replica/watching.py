@@ -126,7 +126,7 @@ class WatchHandler:
         return reply(Status.OK, encode(PollResponse(self._group_id, position, events, state, trust, gone)))
 
     def _lease_seconds(self, process: str) -> float:
-        """Return the liveness lease, in seconds, to grant a polling process."""
+        """Return for how many seconds a polling client can be sure that it will not be declared dead."""
         leading = self._raft.leading
         if leading is None or not leading.noop_committed:
             return 0.0
@@ -219,7 +219,7 @@ class WatchHandler:
 
 
 def process_of(poll: Poll) -> str:
-    """Return the process that is polling for its own events, or "" for any other poll."""
+    """Return the name of the client process if it is polling for its own events, or "" for any other poll."""
     return poll.topic[1:] if poll.topic.startswith("@") else ""
 
 

@@ -41,7 +41,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     term: int
     taken_at: float  # Unix time, by the clock of the process that took the backup
     machine_name: str
-    machine: bytes  # same format as `NodeSpec.machine`
+    machine: bytes  # the pickled class and its constructor arguments
     rayraft: str  # the version that wrote the backup
     snapshot_bytes: int
 

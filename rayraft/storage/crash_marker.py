@@ -84,12 +84,12 @@ class CrashMarker:
 
     @property
     def count(self) -> int:
-        """The number of crashes at the suspect entry since its last repair."""
+        """The number of crashes while applying the same entry, since an operator last repaired that entry."""
         return self.record.crashes
 
     @property
     def position(self) -> tuple[int, int] | None:
-        """The 0-based (request, call) position within the suspect entry, or None if unknown."""
+        """The 0-based (request, call) position of the call that crashed the process, or None if unknown."""
         request, call = self.record.suspect_request, self.record.suspect_call
         return (request - 1, call - 1) if request else None
 
@@ -111,7 +111,7 @@ class CrashMarker:
         self.record.request = self.record.call = 0
 
     def record_repairs(self, repairs: int) -> None:
-        """Record the number of repairs for the suspect entry. A new repair resets its crash count."""
+        """Record how many operator repairs the crashing entry has. A new repair resets its crash count."""
         if self.has_new_repair(repairs):
             self.record.repairs = repairs
             self.record.crashes = self.record.suspect_request = self.record.suspect_call = 0
@@ -120,9 +120,9 @@ class CrashMarker:
         return repairs > self.record.repairs
 
     def reset_count(self) -> None:
-        """Reset the crash count, so that the suspect entry is applied again."""
+        """Reset the crash count, so that the entry that crashed the process is applied again."""
         self.record.crashes = 0
 
     def clear_suspect(self) -> None:
-        """Clear the suspect entry, because it was applied or a later state was installed."""
+        """Clear the record of the crashing entry, because it was applied or a later state was installed."""
         self.record.suspect = self.record.crashes = 0

@@ -130,7 +130,7 @@ def create_identity(
 
 
 def seal(directory: str | Path, initial_class: FoundingClass | None = None) -> Identity:
-    """Durably seal the identity of ``directory`` and return it. This is idempotent.
+    """Durably flag the identity in ``directory`` as sealed, which lets the node start, and return it. Idempotent.
 
     Once it is sealed, the log may contain commands for the initial class, ``initial_class``.
 
@@ -146,12 +146,12 @@ def seal(directory: str | Path, initial_class: FoundingClass | None = None) -> I
 
 
 def record_initial_class(directory: str | Path, initial_class: FoundingClass) -> Identity:
-    """Record the initial class of ``directory`` when it becomes known after sealing. Raises DiskFailed."""
+    """Record the class that the group was created with, if it becomes known after bootstrap. Raises DiskFailed."""
     return _update(directory, founding=initial_class)
 
 
 def record_seeded(directory: str | Path) -> Identity:
-    """Durably record that ``directory`` was seeded from a backup, so that it can be sealed."""
+    """Durably record that a backup was restored into ``directory``, so that bootstrap can complete."""
     return _update(directory, awaiting=False)
 
 

@@ -122,7 +122,7 @@ class DirectoryLease:
         return previous, True
 
     def _is_void(self, lease: LeaseState) -> bool:
-        """Return whether neither the holder of ``lease`` nor a predecessor can still write."""
+        """Return whether neither the holder of ``lease`` nor any earlier holder can still write to the directory."""
         if lease.heartbeat == _PENDING:  # its holder may not have waited for the previous lease to expire
             return not self.shared and not lease.owner.process
         if lease.heartbeat == _RELEASED or self._has_ended(lease.owner.process):

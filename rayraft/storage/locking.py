@@ -17,7 +17,7 @@ from rayraft.errors import DirectoryInUse
 
 _UNSUPPORTED = {errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
 _open_locks: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
-_fork_lock = threading.RLock()  # a child must not inherit a descriptor that `_held` does not list
+_fork_lock = threading.RLock()  # a child must not inherit a descriptor that `_open_locks` does not list
 
 
 class DirectoryLock:

@@ -229,7 +229,7 @@ def _lock_and_verify(plan: RecoveryPlan, stack: ExitStack) -> dict[NodeId, Rocks
 
 
 def _open_survivor(directory: Path, stack: ExitStack) -> tuple[Survivor, RocksLogStore]:
-    """Open the log of a sealed node and keep it locked until ``stack`` exits. Raises StorageError."""
+    """Open a surviving node's log and keep it locked until ``stack`` exits. Raises StorageError."""
     identity = read_identity(directory)
     if identity is None or not identity.sealed:
         raise StorageError(f"{directory} is empty, or its node never joined a group")

@@ -280,7 +280,7 @@ class RocksLogStore:
         check_bounds(self, result.term)
 
     def verify_metadata(self) -> None:
-        """Reread the anchor, hard state and watermark. Raises DamagedLog if they have changed on disk (3)."""
+        """Reread the log start, hard state and sync watermark. Raises DamagedLog if they have changed on disk."""
         if (anchor := self._get(ANCHOR, records.decode_anchor, 1)) != self._anchor:
             raise self._damage_error(1, f"the record of where the log begins is {anchor} instead of {self._anchor}")
         state = self._get(HARD_STATE, records.decode_stored_state, self._last + 1)
@@ -384,7 +384,7 @@ class RocksLogStore:
             raise self._read_error(index, error) from error
 
     def _put(self, batch: WriteBatch, state: HardState, low: int, last: int) -> None:
-        """Write ``batch`` with ``state`` as its last record, which `tail` looks for."""
+        """Write ``batch`` with the hard state as its last record, which crash recovery (`tail`) searches for."""
         if self._failure is not None:
             self._raise_failure()
         if self._fence is not None:

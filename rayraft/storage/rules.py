@@ -20,7 +20,7 @@ def last_write_to_keep(last_intact: int, watermark: int, later_synced: Iterable[
     """Return the last write to keep after a power loss, given the last write before the first lost one.
 
     ``watermark`` is the last synced write according to the watermark file, and ``later_synced`` holds the same
-    according to later writes. See `tail` for the reasoning. Raises SyncedDataGone.
+    according to later writes. See `tail` for the reasoning. Raises SyncedDataLost.
     """
     if (synced := max([watermark, *later_synced])) > last_intact:
         raise SyncedDataLost(f"writes {last_intact + 1} to {synced} had been synced but cannot be read", last_intact)

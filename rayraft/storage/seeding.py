@@ -22,7 +22,7 @@ def seed_chunk(directory: Path, meta: SnapshotMeta, offset: int, data: bytes) ->
 def finish_seeding(
     directory: Path, identity: Identity, meta: SnapshotMeta, write_witness_snapshot: Callable[[BinaryIO], None] | None
 ) -> Identity:
-    """Durably start the log after the snapshot. The identity can be sealed only afterwards.
+    """Finish restoring a backup by durably starting the log after its snapshot. Call this before `seal`.
 
     ``write_witness_snapshot`` writes the snapshot of a witness, which stores no data. The call can be retried after an
     interruption. Raises DamagedSnapshot if the received snapshot is incomplete or corrupt, WrongDirectory or

@@ -92,7 +92,7 @@ def truncate_torn_tail(database: Path, log: int, watermark: int) -> None:
     """Truncate everything after the last intact write. The database must not be in use.
 
     ``log`` is its `log_number`, and ``watermark`` is the last synced write according to the watermark file. Raises
-    SyncedDataGone, leaving all writes unchanged, or OSError.
+    SyncedDataLost, leaving all writes unchanged, or OSError.
     """
     manifest = _manifest(database)
     if manifest is None:
@@ -115,7 +115,7 @@ def truncate_torn_tail(database: Path, log: int, watermark: int) -> None:
 
 
 def _truncate_zeros(wal: Path) -> None:
-    """Truncate a file's tail if it is all zeros (8)."""
+    """Truncate a file's tail if it is all zeros, which indicate preallocated space rather than lost data."""
     data = wal.read_bytes()
     intact_bytes = _intact_length(data, checked=False)
     if intact_bytes is not None and data.count(0, intact_bytes) == len(data) - intact_bytes:
@@ -144,7 +144,7 @@ def _check_no_synced_loss(database: Path, end: _IntactEnd, log: int, watermark: 
 def open_intact_prefix(database: Path) -> Iterator[Rdict]:
     """Open a read-only view of the tables and the writes before the first damaged one.
 
-    The rest is hidden from RocksDB, which loops forever on some damaged logs. Raises SyncedDataGone, OSError and
+    The rest is hidden from RocksDB, which loops forever on some damaged logs. Raises SyncedDataLost, OSError and
     RocksDB's exceptions.
     """
     manifest = _manifest(database)
