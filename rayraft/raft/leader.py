@@ -325,9 +325,7 @@ class LeaderRole:
         self.heartbeat_due = min(self.heartbeat_due, self._raft.now + self._raft.config.heartbeat_interval)
 
     def wake(self) -> None:
-        """Send a heartbeat now if heartbeats were slowed for an idle group, and keep the normal interval for a
-        while.
-        """
+        """Send a heartbeat now if the group is in idle mode, and keep the normal interval for a while."""
         self.last_active_at = self._raft.now
         if self.quiesced:
             self.heartbeat_due = self._raft.now
