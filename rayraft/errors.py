@@ -70,7 +70,7 @@ class LockLost(RayraftError):
 
 
 class FlowStopped(RayraftError):
-    """A workflow run cannot continue: its code does not match its history, or its workers keep crashing."""
+    """A workflow run cannot continue: its code does not match its recorded history, or its workers keep crashing."""
 
 
 class FlowTimeout(RayraftError, futures.CancelledError):
@@ -192,7 +192,10 @@ class DamagedBackup(StorageError):
 
 
 class BadHistory(RayraftError, ValueError):
-    """A history file cannot be parsed. ``line`` is 1-based, and 0 refers to the whole file."""
+    """A history file for the linearizability checker cannot be parsed.
+
+    ``line`` is 1-based, and 0 refers to the whole file.
+    """
 
     def __init__(self, message: str, *, line: int = 0) -> None:
         super().__init__(message)

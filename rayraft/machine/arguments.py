@@ -21,7 +21,7 @@ _STRINGS = frozenset({str})
 
 
 def is_flat(value: Any, plain: frozenset[type] = PLAIN_TYPES) -> bool:
-    """Return whether ``value`` is a list or string-keyed dict of plain values, so a shallow copy suffices."""
+    """Return whether ``value`` is a list or string-keyed dict of primitives, so a shallow copy suffices."""
     kind = type(value)
     if kind is dict:
         return _STRINGS.issuperset(map(type, value)) and plain.issuperset(map(type, value.values()))
@@ -29,7 +29,7 @@ def is_flat(value: Any, plain: frozenset[type] = PLAIN_TYPES) -> bool:
 
 
 def seal(method: str, name: int | str, argument: Any, sealed: Mapping[int | str, bool]) -> Any:
-    """Return an argument as it is sent to the nodes: sealed if they never read it and it is not plain."""
+    """Return a call argument ready to send: pre-pickled as `Sealed` if it is not a primitive and no node reads it."""
     seal_values = sealed.get(name)
     if seal_values is None or type(argument) in PLAIN_TYPES:
         return argument

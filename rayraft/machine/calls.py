@@ -129,7 +129,7 @@ def _fits_msgpack(argument: Any) -> bool:
 def encode_call(
     method: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Mapping[int | str, bool] = {}
 ) -> bytes:
-    """Encode a call, sealing the arguments in ``sealed``. Raise BadCall if one cannot be serialized."""
+    """Encode a method call, pre-pickling the arguments listed in ``sealed``. Raise BadCall if that fails."""
     is_plain = not kwargs
     for each in args:
         is_plain = is_plain and (type(each) in PLAIN_TYPES or is_flat(each))
@@ -153,7 +153,7 @@ def encode_call(
 
 
 def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
-    """Encode a call that runs only if the group has not seen a newer token for ``fence``."""
+    """Encode a call that runs only if the group has not seen a newer fencing token for the lock ``fence``."""
     return _encode((FENCED_CALL, fence, token, call))
 
 
@@ -179,7 +179,7 @@ def decode_call(data: bytes) -> Call:
 
 
 def freeze(result: Any) -> Any:
-    """Return a copy of ``result`` that later mutations cannot affect. Plain values are already immutable."""
+    """Return a copy of a method's result that later commands cannot mutate. Primitives are returned as is."""
     if type(result) in PLAIN_TYPES or type(result) is Raised:
         return result
     if is_flat(result):

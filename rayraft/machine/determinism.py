@@ -125,7 +125,7 @@ def _count_commands(entry: Entry) -> int:
 
 
 def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedState, ReplayedState]]:
-    """Run ``work`` in two different processes and return their states in pairs."""
+    """Replay the same log in two separate processes and return their recorded states in pairs."""
     data, processes, states = pickle.dumps(work), [_start_replay_process(0), _start_replay_process(1)], []
 
     def kill() -> None:
@@ -231,14 +231,14 @@ def check_determinism(
 
 
 def _entry(number: int, command: bytes) -> Entry:
-    """Return a sessionless log entry for a call. ``number`` is both its index and its log time in seconds."""
+    """Build a log entry for one call, without a client session. ``number`` is its index and its time in seconds."""
     return Entry(
         number, 1, EntryKind.COMMAND, encode_batch(CommandBatch(number * 1000, [encode_timer_request([command])]))
     )
 
 
 def _apply(machine: ObjectMachine, number: int, command: bytes) -> bytes:
-    """Run a command as a node applies its `_entry`, and return the encoded result."""
+    """Apply one command the way a node would apply its log entry, and return the encoded result."""
     APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_unpickled = number * 1000, 0, False
     set_recursion_headroom()
     return machine.apply(pack([command]))

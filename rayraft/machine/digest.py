@@ -20,20 +20,20 @@ _STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in pl
 
 
 class _StreamedList(NamedTuple):
-    """Hashes as a list of ``length`` items."""
+    """A wrapper that is hashed like a list of ``length`` items, without building the list."""
 
     length: int
     items: Iterable[Any]
 
 
 class _RawBytes(NamedTuple):
-    """Hashes as the bytes of ``view``."""
+    """A wrapper that is hashed like the bytes of ``view``, without copying them."""
 
     view: memoryview
 
 
 class _Substituting(dict[int, int]):
-    """The ``ancestors`` argument of `_feed`, extended with a function that substitutes objects before hashing."""
+    """A map of the objects being hashed, for cycle detection, plus a callback that substitutes objects."""
 
     def __init__(self, stand_in: Callable[[Any], Any]) -> None:
         self.stand_in = stand_in
@@ -150,7 +150,10 @@ def _reduce(value: Any) -> Any:
 
 
 def _as_hashable_list(value: Any, items: Iterable[Any] | None, position: int) -> Any:
-    """Return a value that hashes as ``list(items)``, the element at ``position`` of ``value``'s reduce tuple."""
+    """Return a value that is hashed like ``list(items)``.
+
+    ``items`` is the element at ``position`` in the tuple that ``value.__reduce_ex__`` returns.
+    """
     if items is None:
         return None
     if isinstance(value, (dict, list, deque)) and len(value) >= _STREAMING_THRESHOLD:

@@ -19,7 +19,7 @@ LEGACY_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle
 
 
 class ForeignClass(NamedTuple):
-    """How to handle instances of one foreign class."""
+    """How to describe, compare and check objects that depend on an external system, such as Ray actor handles."""
 
     description: str
     alternative: str  # advice on what to store instead, in order to look the object up
@@ -31,7 +31,7 @@ _foreign_classes: dict[str, ForeignClass] = {}
 
 
 def foreign_reducer(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any, ...]]:
-    """Register ``cls`` as foreign and return the reducer that pickles its instances for a group."""
+    """Register ``cls`` as depending on an external system, and return a reducer that keeps its instances pickled."""
     _foreign_classes[cls.__name__] = kind
     return lambda found: (Foreign, (cls.__name__, kind.key(found), cloudpickle.dumps(found, 5)))
 

@@ -104,7 +104,7 @@ class KeyValue(HandleMembers):
             self._notes.ends[key] = calls
 
     def _keep(self, key: str) -> None:
-        """Cancel a key's expiry."""
+        """Cancel a key's expiry timer, so that the key is kept."""
         assert self._notes is not None
         for call in self._notes.ends.pop(key, ()):
             cancel(call)

@@ -43,7 +43,7 @@ def route_of(mark: Mark) -> Route | None:
 
 
 def any_time(method: Method) -> Method:
-    """Allow a broadcast command during resharding. It must be harmless to apply twice or late."""
+    """Allow a command that goes to all shards to run during resharding. It must be safe to apply twice or late."""
     mark = getattr(method, MARK)
     mark.route = replace(mark.route, any_time=True)
     return method
@@ -154,7 +154,7 @@ def marked_methods(cls: type) -> dict[str, Mark]:
 
 
 def _mark_of(cls: type, name: str) -> Mark | None:
-    """Return the first mark for ``name`` in the method resolution order."""
+    """Return the `command` or `query` metadata of the method ``name``, from the first class in the MRO that has it."""
     for base in cls.__mro__:
         member = vars(base).get(name)
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)

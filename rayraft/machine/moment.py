@@ -78,7 +78,7 @@ def after_end(process: str, method: Callable[..., Any], *args: Any, **kwargs: An
 
     ``process`` is the value of `this_process` in that process, which the client passes to the command. Whether the
     process is killed or exits normally, the call follows within milliseconds. If its machine becomes unreachable, the
-    call waits until the process is guaranteed to have exited. In all other respects this behaves like `after`.
+    call waits until the process is declared dead, after 90 s. In all other respects this behaves like `after`.
     """
     _check_method(method, "on_process_exit(process, method, ...)")
     if not isinstance(process, str):

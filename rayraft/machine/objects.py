@@ -117,7 +117,7 @@ class ObjectMachine:
 
     @property
     def sealed(self) -> SealedArguments:
-        """The arguments that clients seal because the methods never read them. Subclasses do not inherit this."""
+        """The arguments that nodes keep pickled because the methods never read them. Subclasses do not inherit this."""
         arguments: SealedArguments = vars(self.cls).get("__rayraft_sealed__", {})
         return arguments
 
@@ -133,7 +133,7 @@ class ObjectMachine:
         self._upgraded = upgraded
 
     def _bind(self) -> None:
-        """Rebind both method tables in place, so that a running packet sees the new object after a rollback."""
+        """Bind the command and query tables to the object in place, so calls after a rollback see the new object."""
         self._commands.clear()
         self._queries.clear()
         for name, mark in self._marks.items():
@@ -217,7 +217,7 @@ class ObjectMachine:
             ) from error
 
     def reject_unloadable_calls(self, packet: bytes) -> bytes:
-        """Return the packet to log, with a rejection in place of each call that this node cannot unpickle."""
+        """Return the encoded calls to log, replacing each call that this node cannot unpickle with a rejection."""
         try:
             calls = unpack(packet)
         except msgspec.DecodeError:  # `apply` reports this to the caller
@@ -289,14 +289,14 @@ class ObjectMachine:
             log.warning(text, self.cls.__name__, later.method, type(error).__name__, error)
 
     def _run_broadcast_query(self, last: int, call: bytes) -> Any:
-        """Run a broadcast or shard-local query on a shard that has never moved keys."""
+        """Run a query addressed to all shards, or to this shard only, if this shard has never been resharded."""
         name, args, kwargs = self._load_call(decode_item(call))
         if name not in self._queries:
             raise BadCall(self._unknown_method_message(name))
         return self._queries[name](*args, **kwargs)
 
     def _call_fenced(self, fence: str, token: int, call: bytes) -> Any:
-        """Run a command unless the group has seen a newer token for ``fence``."""
+        """Run a command unless the group has seen a newer fencing token for the lock ``fence``."""
         name, args, kwargs = self._load_call(decode_item(call))
         if name not in self._marks or name not in self._commands:
             raise BadCall(self._unknown_method_message(name))
@@ -395,7 +395,7 @@ class ObjectMachine:
         self._replace(state)
 
     def _replace(self, state: Any) -> None:
-        """Build a new object, because the old one would keep attributes that ``state`` lacks."""
+        """Replace the object with a new one built from ``state``. Reusing the old one would keep stale attributes."""
         self._object = with_state(self.cls, state)
         self._bind()
 

@@ -36,7 +36,7 @@ class Unfrozen(NamedTuple):
 
 
 class Oversized(Exception):
-    """The results of a packet exceed the `InlineBudget`. Pass them to `write_results` instead."""
+    """Query results are too large or too slow to encode in memory. Stream them with `write_results` instead."""
 
     def __init__(self, results: list[Any]) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class _LimitReached(Exception):
 
 
 class InlineBudget:
-    """Freezes the results of one packet until the size or time budget is exhausted."""
+    """Limits the bytes, items and time spent on copying the results of one batch of queries."""
 
     __slots__ = ("_bytes_used", "_deadline", "_items")
 
@@ -57,7 +57,7 @@ class InlineBudget:
         self._deadline = 0.0
 
     def freeze(self, result: Any) -> Any:
-        """Like `rayraft.machine.calls.freeze`, but return `Unfrozen` once the budget is exhausted."""
+        """Return an immutable copy of a query result, or an uncopied `Unfrozen` once the budget is exhausted."""
         kind = type(result)
         if kind is Sealed:
             self._bytes_used += len(result.data)
@@ -84,7 +84,7 @@ class InlineBudget:
         return Unfrozen(result)
 
     def check(self, results: list[Any]) -> None:
-        """Raise Oversized if the results, including the plain ones, exceed the budget."""
+        """Raise `Oversized` if the query results, including primitive values, exceed the budget."""
         if self._bytes_used + sum(map(length_hint, results)) > INLINE_BYTES:
             raise Oversized(results)
 

@@ -52,7 +52,7 @@ def is_fetch(data: bytes) -> bool:
 
 
 def decode_fetch(data: bytes) -> tuple[int, int]:
-    """Return the ticket and the offset."""
+    """Decode a request for a reply chunk into the ID of the deferred query and the byte offset."""
     return _FETCH.unpack(data)[1:]
 
 

@@ -123,7 +123,7 @@ class QueryGuard:
         self._set_checks(self._remaining_checks)
 
     def invalidate(self) -> None:
-        """Discard the outline and hidden caches, because commands are about to run."""
+        """Discard the saved view of the object and the values cached by queries, because commands are about to run."""
         self._outline = None
         if self._hidden_caches:
             self._hidden_caches.clear()
@@ -134,7 +134,7 @@ class QueryGuard:
         return self._outline
 
     def _set_checks(self, checks: dict[str, int]) -> None:
-        """Route the given number of upcoming calls of each query through `_run_checked`."""
+        """Check the given number of upcoming calls of each query for mutations, using `_run_checked`."""
         self._remaining_checks = checks
         for name, count in checks.items():
             check = count > 0 or name in self.mutating_queries
@@ -142,7 +142,7 @@ class QueryGuard:
             self._methods[name] = partial(self._run_checked, name) if check else partial(self._call, method)
 
     def check_next(self, calls: int) -> None:
-        """Give the next ``calls`` calls of each query a full check."""
+        """Compare the whole state before and after each of the next ``calls`` calls of every query."""
         self._set_checks({name: max(calls, count) for name, count in self._remaining_checks.items()})
 
     def run_queries(self, run: Callable[[bytes], list[Any]], packet: bytes) -> list[Any]:

@@ -125,7 +125,7 @@ class ReplicatedMachine:
 
     @property
     def guard(self) -> QueryGuard | None:
-        """The guard against mutating queries, or None if the class's queries are known to be read-only."""
+        """The `QueryGuard` that undoes changes made by queries, or None if the queries are known to be read-only."""
         return self.machine.guard
 
     def digest(self) -> bytes:

@@ -49,12 +49,12 @@ class RequestHeader(NamedTuple):
 
 
 def pack(calls: Sequence[bytes]) -> bytes:
-    """Return a packet: a list of already encoded calls (`rayraft.machine.calls`)."""
+    """Combine already encoded calls (`rayraft.machine.calls`) into one MessagePack list, called a packet."""
     return b"".join((_PACKET.pack(_LIST, len(calls)), *calls))
 
 
 def unpack(packet: bytes) -> list[bytes]:
-    """Invert `pack`. The state machine uses `rayraft.machine.calls.decode_calls` instead, which takes one pass."""
+    """Split a packet into its encoded calls. The state machine uses the faster, single-pass `decode_calls`."""
     return [bytes(call) for call in _packet_decoder.decode(packet)]
 
 
@@ -154,7 +154,7 @@ _MONITORING_HEADER = _QUERY_HEADER.pack(Consistency.LINEARIZABLE, MONITORING_REA
 
 
 def is_monitoring_read(data: bytes) -> bool:
-    """Return whether encoded queries come from a status display."""
+    """Return whether encoded queries were sent by a status display, and so must not be counted as user reads."""
     return data.startswith(_MONITORING_HEADER)
 
 

@@ -39,7 +39,7 @@ def slot_of(key: Any) -> int:
 
 
 def values_at_slots(keys: Collection[Any], values: Sequence[int]) -> set[int]:
-    """Return the items of ``values`` at the slots of ``keys``. Strings without braces take a fast path."""
+    """Return ``values[slot]`` for the hash slot of each key. Strings without braces take a fast path."""
     try:
         if "{" not in "".join(keys):
             return {values[crc32(key.encode()) % SLOTS] for key in keys}

@@ -62,7 +62,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return sum(max(0, count) for count in self._surplus().values())
 
     def next_move(self, most: int) -> Move | None:
-        """Return the next move of up to ``max_slots`` slots, or None if the shards are balanced."""
+        """Return the next move of up to ``most`` slots, or None if the shards are balanced."""
         owners, surplus = array("H", self.owners), self._surplus()
         source, target = max(surplus, key=surplus.__getitem__), min(surplus, key=surplus.__getitem__)
         count = min(surplus[source], -surplus[target], most)
@@ -72,7 +72,9 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return Move(self.last + 1, source, target, list(slots))
 
     def _surplus(self) -> dict[int, int]:
-        """Return each shard's slot count minus its fair share. The largest shards keep the remainder."""
+        """Return how many more hash slots each shard owns than its even share. The largest shards keep the
+        remainder.
+        """
         counts = Counter(dict.fromkeys(range(max(self.groups, len(self.joined))), 0))
         counts.update(array("H", self.owners))
         share, more = divmod(SLOTS, self.groups)
@@ -86,7 +88,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, version=self.version + 1, **changes)
 
     def resized(self, groups: int) -> Table:
-        """Return the table with a new target shard count. Start any new shards, then call `with_shards`."""
+        """Return the table with a new target shard count. Start any new shards, then call `with_groups`."""
         return self._next(groups=groups)
 
     def with_groups(self, last_moves: Sequence[int]) -> Table:

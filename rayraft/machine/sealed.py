@@ -137,7 +137,7 @@ class _NumberUnpickler(_OutlineUnpickler):
 
 
 def number(value: Any) -> Any:
-    """Unseal a value for arithmetic: a number, a date or time, or a NumPy array."""
+    """Unpickle a stored value for arithmetic: a number, a date or time, or a NumPy array."""
     return _NumberUnpickler(value.data).load() if type(value) is Sealed else value
 
 

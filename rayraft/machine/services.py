@@ -1,4 +1,4 @@
-"""The replicated state behind the functions of `rayraft.machine.moment`."""
+"""The replicated state behind `rayraft.after`, `rayraft.emit`, `rayraft.new_token` and related functions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ TOKENS_PER_SECOND = 1_000_000
 
 
 class WithServices(NamedTuple):
-    """Wraps the state in a snapshot if commands used services other than timers. ``used`` may gain new keys."""
+    """A snapshot of the object plus the state of its change feed, fencing tokens or shard.
+
+    It is written only if commands used a service other than timers. ``used`` may gain new keys.
+    """
 
     used: dict[str, Any]
     saved: Any
@@ -47,14 +50,14 @@ class Services:
         return self._last_token
 
     def merge_fences(self, fences: Mapping[str, int]) -> None:
-        """Merge the fences that arrive with keys from another shard."""
+        """Merge the newest fencing token of each lock, received with keys that move here from another shard."""
         for name, token in fences.items():
             self.fences[name] = max(token, self.fences.pop(name, 0))
         while len(self.fences) > MAX_FENCES:
             del self.fences[next(iter(self.fences))]
 
     def check_fence(self, name: str, token: int) -> None:
-        """Record ``token``, or raise StaleFence if an earlier call had a newer one."""
+        """Record a lock's fencing token, or raise StaleFence if an earlier call had a newer one."""
         newest = self.fences.pop(name, 0)
         self.fences[name] = max(newest, token)
         if len(self.fences) > MAX_FENCES:
@@ -77,7 +80,7 @@ class Services:
         self.feed.truncate(events)
 
     def wrap(self, saved: Any) -> Any:
-        """Wrap the object state ``saved`` with the services' state. Return it unchanged if no service was used."""
+        """Combine the object state ``saved`` with the timers, change feed and tokens, if any were used."""
         if self.timers.last:
             saved = WithTimers(self.timers.last, self.timers.waiting, saved)
         parts = {
@@ -91,7 +94,7 @@ class Services:
         return WithServices(used, saved) if used else saved
 
     def unwrap(self, saved: Any) -> Any:
-        """Invert `wrap` and load the services' state."""
+        """Load the timers, change feed and tokens from a snapshot, and return the object's own state."""
         used, saved = saved if isinstance(saved, WithServices) else ({}, saved)
         last, waiting, saved = saved if isinstance(saved, WithTimers) else (0, {}, saved)
         self.timers.replace(last, waiting)

@@ -30,7 +30,7 @@ IMPORT_SLOTS: Final = "__rayraft_join__"  # imports keys into the target shard
 
 
 def commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[str, Callable[..., Any]]:
-    """Return the shard commands bound to an object. ``names`` holds the classes shipped with its class."""
+    """Return the internal resharding commands, bound to an object. ``names`` holds the classes shipped with it."""
     return {
         ASSIGN_SHARD: partial(assign_shard, services),
         ROUTING_TABLE: partial(swap_table, services),

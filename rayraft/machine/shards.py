@@ -30,12 +30,12 @@ def raise_wrong_shard() -> None:
 
 
 def encode_broadcast(call: bytes, last: int) -> bytes:
-    """Wrap an encoded call for all shards. A shard runs it only if ``last`` is the last move that involved it."""
+    """Wrap an encoded call for all shards. A shard runs it only if its latest key migration is number ``last``."""
     return msgspec.msgpack.encode((BROADCAST, last, call)) if last else call
 
 
 class Exported(NamedTuple):
-    """The data that a move removed from this shard."""
+    """The pickled keys and values that resharding removed from this shard."""
 
     move: int
     part: bytes
@@ -91,7 +91,7 @@ class Shard:
     # --- moves --------------------------------------------------------------------------------------------------------
 
     def begin_move(self, move: int) -> bool:
-        """Start a move. Return False if this shard has already taken part in it."""
+        """Start a migration of keys between shards. Return False if this shard has already taken part in it."""
         if not self.initial_shard_count:
             raise BadCall("this group is not a shard of a sharded object")
         if move <= self.last_move:

@@ -18,7 +18,7 @@ _SIZE = struct.Struct("<H")
 
 @between_versions
 class FollowerSteps(msgspec.Struct, frozen=True, array_like=True):
-    """The spans on the follower that completed the quorum, in seconds."""
+    """The latency breakdown of a traced request on the follower that completed the quorum, in seconds."""
 
     link: float  # the round trip, including waking both processes
     turn: float  # processing the entry
@@ -28,7 +28,7 @@ class FollowerSteps(msgspec.Struct, frozen=True, array_like=True):
 
 @between_versions
 class LeaderSteps(msgspec.Struct, frozen=True, array_like=True):
-    """The consecutive spans on the leader, in seconds."""
+    """The latency breakdown of a traced request on the leader: consecutive phases, in seconds."""
 
     turn: float = 0.0  # from the request's arrival until its entry is sent to the followers
     write: float = 0.0
@@ -60,7 +60,7 @@ def prepend_spans(steps: LeaderSteps, answer: bytes) -> bytes:
 
 
 def split_spans(answer: bytes) -> tuple[LeaderSteps, bytes]:
-    """Invert `prepend_spans`."""
+    """Split a traced reply into the latency breakdown that `prepend_spans` added and the reply itself."""
     (size,) = _SIZE.unpack_from(answer)
     end = _SIZE.size + size
     return msgspec.msgpack.decode(answer[_SIZE.size : end], type=LeaderSteps), answer[end:]

@@ -59,7 +59,7 @@ class LocalGroup:
 
     @cached_property
     def _shared_client(self) -> tuple[Client, object]:
-        """The client shared by all unpickled handles, and the token that keeps it open."""
+        """The client shared by all unpickled handles, and the reference that keeps it open."""
         client = self._new_client(ClientConfig())
         return client, client.hold()
 

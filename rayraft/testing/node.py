@@ -35,12 +35,12 @@ _CONFIG = ReplicaConfig(
     snapshot_bytes=_UNLIMITED,
     silence=2 * LIFETIME_SECONDS,
 )
-_replica_lock = threading.RLock()  # `MOMENT` is process-wide, so only one replica runs at a time
+_replica_lock = threading.RLock()  # `APPLY_CONTEXT` is process-wide, so only one replica runs at a time
 
 
 @contextmanager
 def as_node() -> Iterator[None]:
-    """Let this thread run replica code, then restore the process-wide state that the code changes."""
+    """Take the lock for running replica code, and restore the recursion limit and log time on exit."""
     with _replica_lock:
         limit, time = sys.getrecursionlimit(), APPLY_CONTEXT.time
         try:

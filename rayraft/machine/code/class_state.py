@@ -70,7 +70,7 @@ class ClassState:
 
     @property
     def originals(self) -> dict[str, Any]:
-        """The original values by name, excluding large ones."""
+        """The initial value of each class attribute, by name. Large values are omitted."""
         return {name: cloudpickle.loads(item.pickled) for (_, name), item in self._originals.items() if item.pickled}
 
     def inherit(self, attributes: Mapping[Key, Any]) -> None:
@@ -90,7 +90,7 @@ class ClassState:
         return True
 
     def replace(self, attributes: Mapping[Key, Any]) -> None:
-        """Set these attributes, and reset all others to their original values."""
+        """Set the given class attributes, and reset all others to their initial values."""
         if not self._originals and not attributes:
             return
         changed = self.changed()

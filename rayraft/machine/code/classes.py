@@ -82,7 +82,7 @@ class AttachedSources(msgspec.Struct, frozen=True, array_like=True):
 
 @pickled_as("rayraft.machine.classes")
 class Upgraded(NamedTuple):
-    """Precedes the state in a snapshot once the class has been upgraded."""
+    """A snapshot header that records the current class and its version, written once the class has been upgraded."""
 
     version: int  # the number of upgrades so far
     packed: bytes
@@ -160,7 +160,7 @@ def pack_class(cls: type) -> bytes:
 
 
 def with_values(packed: bytes, values: bytes) -> bytes:
-    """Return the same class with ``values`` for the attributes that the old state lacks."""
+    """Return the packed class with initial ``values`` for the attributes that the upgrade adds."""
     return msgspec.structs.replace(unpack_class(packed), values=values).encode()
 
 
@@ -194,7 +194,7 @@ def unpack_class(packed: bytes) -> PackedClass:
 
 
 def load_class(packed: bytes, stand_in: type) -> LoadedClass:
-    """Load a class. If it needs another Python version, use ``stand_in`` provided that it is the same class.
+    """Unpickle a packed class. If it needs another Python version, use the local class ``stand_in`` if it matches.
 
     Raise ClassNotLoadable if this node cannot load it. Other nodes may succeed, so this node must not continue.
     """
@@ -285,7 +285,7 @@ def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapp
 
 
 def with_attached_sources(founding: bytes, sources: Sources) -> bytes:
-    """Return ``founding`` with ``sources`` appended, replacing any existing ones."""
+    """Return the pickled initial class ``founding`` with module ``sources`` appended, replacing any old ones."""
     if (old := read_attached_sources(founding)) is not None:
         founding = founding[: -_TRAILER.size - len(msgspec.msgpack.encode(old))]
     attached = msgspec.msgpack.encode(AttachedSources(PYTHON_VERSION, pack_sources(sources)))
@@ -293,7 +293,7 @@ def with_attached_sources(founding: bytes, sources: Sources) -> bytes:
 
 
 def read_attached_sources(founding: bytes) -> AttachedSources | None:
-    """Return the sources that follow the pickle in ``founding``, or None."""
+    """Return the module sources appended to the pickled initial class ``founding``, or None."""
     if len(founding) < _TRAILER.size or not founding.endswith(_MAGIC):
         return None
     length, _ = _TRAILER.unpack(founding[-_TRAILER.size :])

@@ -86,7 +86,10 @@ def code_of(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) ->
 
 
 def edited_parts(old: Mapping[str, PartHashes], new: Mapping[str, PartHashes]) -> list[str]:
-    """Return the names of the parts that differ. Values defined by the same source count as equal."""
+    """Return the names of the methods, functions and values that differ between two class fingerprints.
+
+    Values defined by the same source count as equal.
+    """
     return [name for name in sorted({*old, *new}) if not _is_same(old.get(name), new.get(name))]
 
 
@@ -117,7 +120,7 @@ class _ClassWalk:
         return self._name(getattr(value, "__module__", None) or "", name)
 
     def visit(self, value: Any) -> None:
-        """Add a user-written class."""
+        """Add a user-written class and its members to the fingerprint."""
         name = self._name_of(value)
         if name not in self.parts:
             self.parts[name] = _hash([self._name_of(base) for base in value.__bases__]), ""
@@ -138,7 +141,7 @@ class _ClassWalk:
             self.parts[name] = self._value_hashes(cls.__module__, f"{cls.__qualname__}.{key}", value)
 
     def _add_functions(self, name: str, member: Any) -> None:
-        """Add a function's code and everything that it uses."""
+        """Add a function's code, and everything that the function uses, to the fingerprint."""
         if name not in self.parts:
             self.parts[name] = "", ""  # a placeholder, since it may be recursive
             self.parts[name] = (
@@ -192,7 +195,7 @@ class _ClassWalk:
         return [self._record_global(module.__name__, each, vars(module)[each], referrer) for each in used]
 
     def _record_functions(self, value: Any, functions: list[FunctionType], is_inner: bool) -> Any:
-        """Record ``value``, which wraps ``functions``."""
+        """Add a wrapper object ``value`` and the ``functions`` that it wraps to the fingerprint."""
         name = self._name_of(functions[0])
         if not self._is_user_code(functions[0]):
             return name

@@ -159,7 +159,7 @@ def _check_pickles(value: Any, names: ShippedClasses) -> None:
 
 
 def generate_hook(cls: type, others: Collection[str]) -> str:
-    """Return the source of a hook that sets the attributes ``others`` to their values from ``__init__``."""
+    """Return the source of a migration method that sets the new attributes ``others`` as ``__init__`` does."""
     written = _init_assignments(cls)
     body = [
         "new = cls.__new__(cls)",
@@ -172,7 +172,7 @@ def generate_hook(cls: type, others: Collection[str]) -> str:
 
 
 def _copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
-    """Yield the lines of a hook that copy the old object's attributes."""
+    """Yield the source lines of a generated migration method that copy the old object's attributes."""
     if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__"):
         yield "new.__setstate__(old.__getstate__())"
         return
@@ -182,7 +182,7 @@ def _copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
 
 
 def _assignment_line(cls: type, name: str, code: str | None) -> str:
-    """Return the line of a hook that sets an attribute to ``code``, or to a placeholder."""
+    """Return the source line of a generated migration method that sets an attribute to ``code`` or a placeholder."""
     value, comment = code or "...", "" if code else "  # the value for the stored data"
     if is_private_field(cls, name):
         name, value = PYDANTIC_PRIVATE, f'{{**(new.{PYDANTIC_PRIVATE} or {{}}), "{name}": {value}}}'

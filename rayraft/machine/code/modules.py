@@ -217,7 +217,7 @@ class Overlay:
         return Overlay.current is self
 
     def install(self) -> None:
-        """Install this overlay until another replaces it."""
+        """Make imports resolve to these stored modules instead of the files, until another overlay is installed."""
         if self.is_installed:
             return
         uninstall_overlay()
@@ -313,7 +313,7 @@ def uninstall_overlay() -> None:
 
 
 def overlay_of(sources: Mapping[str, Source]) -> Overlay:
-    """Return the installed overlay if it has the same sources, or else a new one."""
+    """Return an import `Overlay` for these module sources, reusing the installed one if its sources match."""
     new, now = Overlay(sources), Overlay.current
     return now if now is not None and now.sources == new.sources else new
 

@@ -101,7 +101,7 @@ def loads_result(data: bytes) -> Any:
 
 
 def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
-    """Like `loads_result`, with the unpickler from ``make``. If ``is_plain``, try the fast path first."""
+    """Unpickle a result with the unpickler that ``make`` creates. If ``is_plain``, try the fast path first."""
     if is_plain and not contains(data, _BY_VALUE_MARKER) and not contains(data, _FOREIGN_MARKER):
         try:
             return unpickle(data)

@@ -23,7 +23,7 @@ class BarrierState(NamedPlace):
     waiting: dict[str, None] = {}
 
     def meet(self, ticket: str, coord: Coordinator) -> int | None:
-        """Return the ticket's rank if it is the last to arrive, or None if it must wait."""
+        """Register an arrival at the barrier. Return the caller's rank if it arrives last, or None if it must wait."""
         self.waiting[ticket] = None
         if len(self.waiting) < self.parties:
             return None
@@ -77,7 +77,7 @@ class LatchState(NamedPlace):
         return self.left
 
     def pass_by(self, ticket: str) -> bool | None:
-        """Return True if the count is 0, or None if the ticket must wait."""
+        """Wait on the latch. Return True if the count is 0, or None if the caller is queued."""
         if not self.left:
             return True
         self.waiting[ticket] = None

@@ -1,4 +1,7 @@
-"""`rayraft.Coordinator`: the commands and queries of all coordination primitives, and their clients' tickets."""
+"""`rayraft.Coordinator`: the commands and queries behind locks, queues, workflows and other primitives.
+
+A ticket is the ID of one client request that waits for or holds a lock, a job or another resource.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ ELECTION = "election/"  # the name prefix of locks whose holder is published to 
 
 
 class Coordinator(HandleMembers):
-    """Hosts thousands of named locks, semaphores, elections, queues, ledgers, barriers and latches in one group.
+    """Hosts thousands of named locks, semaphores, elections, queues, batch jobs, barriers and latches in one group.
 
     Start it with ``rayraft.start(rayraft.Coordinator, name="coord", ...)``. Applications do not call its methods
     directly. They pass its handle to `rayraft.Lock`, `rayraft.Semaphore`, `rayraft.Election`, `rayraft.Queue`,
@@ -60,7 +63,7 @@ class Coordinator(HandleMembers):
     # --- primitives ---------------------------------------------------------------------------------------------------
 
     def _place(self, name: str, kind: type[Kind], *fields: int) -> Kind:
-        """Return a primitive, creating it with these leading fields if it does not exist."""
+        """Return the named lock, queue or other primitive, creating it from the given field values if it is missing."""
         place = self._places.get(name)
         if place is None and KINDS.get(name.partition("/")[0]) is kind:
             place = self._places[name] = kind(*fields)
@@ -75,7 +78,7 @@ class Coordinator(HandleMembers):
         return [(name, self._places[name]) for name in sorted(self._places) if name.startswith(prefix)]
 
     def _settle(self, name: str) -> None:
-        """Delete a primitive if it has no state, and schedule the timer for its earliest deadline."""
+        """Delete a lock, queue or other primitive if it is empty, and schedule a timer for its earliest deadline."""
         place = self._places.get(name)
         if isinstance(place, Retrying) and not place.deadlines and not self._alarms and not place.is_idle:
             return  # the common case
@@ -107,7 +110,7 @@ class Coordinator(HandleMembers):
         tickets[ticket] = name, 0
 
     def begin(self, ticket: str, ttl: float | None) -> None:
-        """Start a ticket's TTL, once its request has been granted."""
+        """Start the TTL of a client's request (``ticket``) once it has been granted."""
         if ttl is not None:
             tickets = self._tickets[process_of(ticket)]
             name, timer = tickets[ticket]
@@ -115,7 +118,7 @@ class Coordinator(HandleMembers):
             tickets[ticket] = name, after(ttl, self._time_over, ticket)
 
     def end(self, ticket: str) -> None:
-        """Unregister a ticket that neither waits for nor holds anything."""
+        """Unregister a client's request (``ticket``) that no longer waits for or holds anything."""
         process = process_of(ticket)
         tickets = self._tickets.get(process, {})
         _, timer = tickets.pop(ticket, ("", 0))
@@ -126,16 +129,16 @@ class Coordinator(HandleMembers):
             cancel(self._ends.pop(process))
 
     def tell(self, ticket: str, answer: Any) -> None:
-        """Notify a ticket's process of its result. None means that the ticket lost what it held."""
+        """Send a client the result of its request (``ticket``). None means that it lost its lock or job."""
         emit(f"@{process_of(ticket)}", [ticket, answer])
 
     def _where(self, ticket: str) -> str:
-        """Return the name of the ticket's primitive, or "" if the ticket is unknown."""
+        """Return the name of the lock, queue or other primitive that a request belongs to, or "" if it is unknown."""
         return self._tickets.get(process_of(ticket), {}).get(ticket, ("", 0))[0]
 
     @command
     def leave(self, ticket: str) -> bool:
-        """Stop waiting, or release what the ticket holds to the next waiter. Return whether the ticket was known."""
+        """Cancel a waiting request, or release its lock or job to the next waiter. Return whether it was known."""
         name = self._where(ticket)
         if name:
             led = self._leader(name)
@@ -146,13 +149,13 @@ class Coordinator(HandleMembers):
 
     @command
     def withdraw(self, ticket: str) -> bool:
-        """Stop waiting. Return False if the ticket is not waiting because its response is already in flight."""
+        """Cancel a waiting request. Return False if it has been answered and the response is already in flight."""
         name = self._where(ticket)
         return bool(name) and self._places[name].waits(ticket) and self.leave(ticket)
 
     @command
     def renew(self, ticket: str, ttl: float) -> bool:
-        """Restart the ticket's TTL. Return False if it has expired."""
+        """Restart the TTL of the lock or job that ``ticket`` holds. Return False if it has expired."""
         name = self._where(ticket)
         if not name or self._places[name].waits(ticket):
             return False
@@ -161,9 +164,9 @@ class Coordinator(HandleMembers):
 
     @query
     def answers(self, tickets: list[str]) -> dict[str, Any]:
-        """Return the results of these tickets, for a process that missed their events.
+        """Return the results of the requests with these IDs, for a client that missed their notifications.
 
-        Tickets that are still waiting are omitted, and unknown tickets map to None.
+        Requests that are still waiting are omitted, and unknown IDs map to None.
         """
         found = {}
         for ticket in tickets:
@@ -177,12 +180,15 @@ class Coordinator(HandleMembers):
         self.tell(ticket, None)
 
     def _lose(self, ticket: str, why: str) -> None:
-        """Revoke what a ticket holds. For a job or a part, this counts as a failure."""
+        """Revoke the lock or work item that a request holds. For a work item, this counts as a failed attempt."""
         if not self._give_back(ticket, why):
             self.leave(ticket)
 
     def _process_ended(self, process: str) -> None:
-        """Release a process's tickets. Waiting ones go first, or they would be granted what the others release."""
+        """Release the locks and jobs of a process that has exited.
+
+        Its waiting requests are canceled first, or they would be granted what its other requests release.
+        """
         tickets = [*self._tickets.get(process, {})]
         for ticket in [one for one in tickets if self._places[self._where(one)].waits(one)]:
             self.leave(ticket)
@@ -202,7 +208,10 @@ class Coordinator(HandleMembers):
         ttl: float | None = None,
         value: Any = None,
     ) -> int | None:
-        """Return a fencing token, None if the ticket is queued, or 0 if it is unavailable and ``wait`` is False."""
+        """Acquire a lock or semaphore and return a fencing token.
+
+        If it is unavailable, return None when the request is queued, or 0 when ``wait`` is False.
+        """
         line = self._place(name, Line, size, size)
         if line.size != size and not line.is_resized:
             raise ValueError(f"{name!r} has {line.size} places, not {size}, and is in use: its users must agree")
@@ -248,7 +257,7 @@ class Coordinator(HandleMembers):
 
     @command
     def forget(self, name: str) -> bool:
-        """Delete a ledger or latch unless a ticket is using it. Return False if it is in use."""
+        """Delete a batch job's progress record or a latch. Return False if a client is still using it."""
         if any(place == name for tickets in self._tickets.values() for place, _ in tickets.values()):
             return False
         self._places.pop(name, None)
@@ -257,7 +266,7 @@ class Coordinator(HandleMembers):
 
     @command
     def meet(self, name: str, ticket: str, parties: int) -> int | None:
-        """Arrive at a barrier. Return the ticket's rank if it is the last to arrive, or None if it must wait."""
+        """Arrive at a barrier. Return the caller's rank if it is the last to arrive, or None if it must wait."""
         barrier = self._place(name, BarrierState, parties)
         if barrier.parties != parties:
             raise ValueError(f"{name!r} waits for {barrier.parties} parties, not {parties}: its users must agree")
@@ -273,7 +282,7 @@ class Coordinator(HandleMembers):
 
     @command
     def pass_by(self, name: str, ticket: str, count: int) -> bool | None:
-        """Wait on a latch. Return True if its count is 0, or None if the ticket must wait."""
+        """Wait on a latch. Return True if its count is 0, or None if the caller must wait."""
         open_now = self._place(name, LatchState, count).pass_by(ticket)
         if open_now is None:
             self._register(ticket, name)
@@ -335,7 +344,7 @@ class Coordinator(HandleMembers):
 
     @command
     def plan(self, name: str, keys: list[Hashable], items: str = SHARED, size: int | None = None) -> None:
-        """Add the new parts of a batch job. ``items`` names their work list, and ``size`` is that list's length."""
+        """Register the work items of a batch job. ``items`` names their work list, and ``size`` is its length."""
         self._place(name, Ledger).plan(keys, items, size, self)
 
     @command
@@ -349,10 +358,10 @@ class Coordinator(HandleMembers):
         attempts: int | None = None,
         items: str | None = None,
     ) -> list[Any] | bool | None:
-        """Return a part and its attempt count, None if the ticket must wait, or False.
+        """Claim the next work item of a batch job. Return it with its attempt count, or None if the caller must wait.
 
-        False means that no parts remain, or that none is available and ``wait`` is False. ``items`` names the work list
-        to take from. ``finished`` lists the tickets of completed parts.
+        False means that no items remain, or that none is available and ``wait`` is False. ``items`` names the work list
+        to take from. ``finished`` lists the tickets of completed items.
         """
         for each in finished:
             self.finish(each)
@@ -364,7 +373,7 @@ class Coordinator(HandleMembers):
 
     @query
     def counts(self, name: str, items: str | None = None) -> dict[str, int]:
-        """Return the number of parts in each state, for one work list or for all current lists."""
+        """Return how many work items of a batch job are in each state, for one work list or all current lists."""
         ledger = self._places.get(name)
         return ledger.counts(items) if isinstance(ledger, Ledger) else {}
 
@@ -372,7 +381,7 @@ class Coordinator(HandleMembers):
 
     @command
     def finish(self, ticket: str) -> bool:
-        """Mark a job or part as done. Return False if the ticket no longer holds it."""
+        """Mark a queue job or batch work item as done. Return False if the caller no longer holds it."""
         name = self._where(ticket)
         place = self._places.get(name)
         if not isinstance(place, (Jobs, Ledger)):
@@ -383,17 +392,17 @@ class Coordinator(HandleMembers):
 
     @command
     def fail(self, ticket: str, error: str) -> bool:
-        """Report that a job or part failed. Return whether the ticket was known."""
+        """Report that a queue job or batch work item failed. Return whether the caller's request was known."""
         return self._give_back(ticket, error)
 
     @command
     def put_back(self, ticket: str) -> bool:
-        """Like `leave`, but requeue the ticket's job or part without counting the attempt."""
+        """Requeue the job or work item that the caller holds, without counting the attempt."""
         return self._give_back(ticket, None, begun=False) or self.leave(ticket)
 
     @command
     def decline(self, ticket: str) -> bool:
-        """Requeue a job or part at the back of its queue. Return whether the ticket was known."""
+        """Requeue a job or work item at the back of its queue. Return whether the caller's request was known."""
         name = self._where(ticket)
         if not isinstance(jobs := self._places.get(name), Jobs):
             return self.leave(ticket)
@@ -402,7 +411,7 @@ class Coordinator(HandleMembers):
         return True
 
     def _give_back(self, ticket: str, error: str | None, *, begun: bool = True) -> bool:
-        """Release a ticket's work. Return whether the ticket belongs to a job, a part or a run."""
+        """Release the job, work item or workflow run that a request holds. Return False for other kinds of request."""
         name = self._where(ticket)
         place = self._places.get(name)
         if not isinstance(place, Retrying):
@@ -490,7 +499,7 @@ class Coordinator(HandleMembers):
 
     @command
     def take_runs(self, tickets: Sequence[str], pool: str, generation: int) -> list[list[Any]]:
-        """Take up to half of a pool's queued runs, one per ticket, without waiting. Other workers get the rest."""
+        """Claim up to half of a worker pool's queued workflow runs without waiting, one for each ID in ``tickets``."""
         flows, answers = self._flows(), list[Any]()
         queued = len(flows.pools[pool].line) if flows.is_current(pool, generation) else 0
         for ticket in tickets[: (queued + 1) // 2]:
@@ -500,7 +509,7 @@ class Coordinator(HandleMembers):
 
     @command
     def close_pool(self, pool: str, generation: int, idle_s: float = 0.0, if_empty: bool = False) -> bool:
-        """Close an idle pool. Return whether the actors of this generation may exit. See `Scheduling.close_pool`."""
+        """Close an idle worker pool. Return whether the calling worker actors may exit. See `Scheduling.close_pool`."""
         return self._settled(self._flows().close_pool(pool, generation, idle_s, if_empty, self))
 
     @command
@@ -516,7 +525,7 @@ class Coordinator(HandleMembers):
 
     @query
     def displaced_runs(self, pool: str) -> int:
-        """Return how many runs that were started in this pool are assigned to another one."""
+        """Return how many workflow runs were started in this worker pool but are now assigned to another."""
         flows = self._places.get(RUNS)
         return [*flows.displaced.values()].count(pool) if isinstance(flows, Workflows) else 0
 
@@ -558,7 +567,7 @@ class Coordinator(HandleMembers):
 
     @command
     def adopt_run(self, name: str, ticket: str, former: str, clock: float) -> list[Any] | bool:
-        """Take over the run of the ticket ``former``. Return False if it holds none."""
+        """Take over the workflow run that the request ``former`` holds. Return False if it holds none."""
         self._register(ticket, name)
         answer = self._flows(clock).adopt(ticket, former, self)
         if answer is False:
@@ -567,13 +576,19 @@ class Coordinator(HandleMembers):
 
     @command
     def record_step(self, ticket: str, key: str, call: str, mark: bytes, well: bool, data: bytes) -> bool | str:
-        """Record a history entry. Return True, the run's cancellation reason, or False if the ticket lost its run."""
+        """Append a step's outcome to a workflow run's history.
+
+        Return True, the run's cancellation reason, or False if the calling worker no longer holds the run.
+        """
         flows = self._flows()
         return self._settled(flows.record(ticket, key, call, mark, well, data) and flows.acknowledgement(ticket, self))
 
     @command
     def read_in_run(self, name: str, ticket: str, own: str, key: str, call: str, mark: bytes) -> Any:
-        """Return the next message in a list, None if the ticket must wait, or False if ``own`` holds no run."""
+        """Receive the next message sent to a workflow run.
+
+        Return it in a one-item list, None if the caller must wait, or False if the ticket ``own`` holds no run.
+        """
         self._register(ticket, name)
         message = self._flows().read(ticket, own, key, call, mark)
         if message is not None:
@@ -685,7 +700,7 @@ class Coordinator(HandleMembers):
 
     @query
     def run_modules(self, digest: str) -> bytes | None:
-        """Return the module sources with this hash."""
+        """Return the stored source of a workflow's modules, looked up by its hash."""
         flows = self._places.get(RUNS)
         return flows.modules.get(digest) if isinstance(flows, Workflows) else None
 
@@ -725,7 +740,7 @@ class Coordinator(HandleMembers):
 
     @query
     def look(self, name: str) -> dict[str, Any] | None:
-        """Return a summary of one primitive, or None if it has no state."""
+        """Return a summary of one lock, queue or other primitive, or None if it has no state."""
         place = self._places.get(name)
         return None if place is None else place.summary()
 

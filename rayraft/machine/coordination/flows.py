@@ -90,9 +90,10 @@ class Scheduling(Pooling):
         return True
 
     def ask(self, ticket: str, name: str, works: bool, again: bool, coord: Coordinator) -> list[Any] | bool | None:
-        """Return the `answer` if the ticket is to execute the run, None if it must wait, or False if the run is over.
+        """Request to execute a workflow run in the calling process.
 
-        Runs served by a pool are left to its workers, which pass no ``name``. With ``again``, a failed run is retried.
+        Return the `answer` if the caller is to execute it, None if it must wait, or False if the run is over. Runs
+        served by a pool are left to its workers, which pass no ``name``. With ``again``, a failed run is retried.
         """
         if not name:
             return self.serve(ticket, SHARED_POOL, 0, coord)
@@ -106,7 +107,10 @@ class Scheduling(Pooling):
         return None
 
     def serve(self, ticket: str, key: str, generation: int, coord: Coordinator) -> list[Any] | bool | None:
-        """Return the `answer` with a pool's next run, None if the ticket waits, or False if the pool was closed."""
+        """Assign a pool's next workflow run to a worker.
+
+        Return the `answer`, None if the worker must wait, or False if the pool was closed.
+        """
         if key != SHARED_POOL and not self.is_current(key, generation):
             return False
         line = self.pools[key].line if key in self.pools else (name for name in self.line if name not in self.assigned)
@@ -116,7 +120,10 @@ class Scheduling(Pooling):
         return None
 
     def adopt(self, ticket: str, former: str, coord: Coordinator) -> list[Any] | bool:
-        """Transfer a run that ``former`` holds but has not started to ``ticket``. Return False if it holds none."""
+        """Transfer an assigned but unstarted workflow run from the request ``former`` to the request ``ticket``.
+
+        Return False if ``former`` holds no such run.
+        """
         if former not in self.taken:
             return False
         name = self._take_back(former, coord)
@@ -157,7 +164,10 @@ class Scheduling(Pooling):
     # --- worker pools -------------------------------------------------------------------------------------------------
 
     def open_pool(self, key: str, replaces: Sequence[str], coord: Coordinator) -> int:
-        """Open a pool and return its generation. It takes over the runs of ``replaces`` and reclaims its own."""
+        """Open a worker pool and return its generation number.
+
+        The pool takes over the workflow runs of ``replaces``, and reclaims the runs that were started in it.
+        """
         generation = self._open(key)
         for name in [name for name, origin in self.displaced.items() if origin == key]:
             self._move(name, key, coord)
@@ -169,7 +179,7 @@ class Scheduling(Pooling):
         return generation
 
     def close_pool(self, key: str, generation: int, idle_s: float, if_empty: bool, coord: Coordinator) -> bool:
-        """Close a pool that has no work within ``idle_s`` of now. Return whether this generation is over.
+        """Close a worker pool that has no work due within ``idle_s`` seconds. Return whether its workers may exit.
 
         With ``if_empty``, a pool stays open while it has any run, and the dispatcher's pool while any other pool
         exists.
@@ -240,7 +250,7 @@ class Scheduling(Pooling):
     # --- executing runs -----------------------------------------------------------------------------------------------
 
     def record(self, ticket: str, key: str, call: str, mark: bytes, well: bool, data: bytes) -> bool:
-        """Record a step's outcome. Return False if the ticket no longer holds the run."""
+        """Record a workflow step's outcome. Return False if the calling worker no longer holds the run."""
         if ticket not in self.taken:
             return False
         name = self.taken[ticket]
@@ -254,7 +264,7 @@ class Scheduling(Pooling):
         return True
 
     def read(self, ticket: str, own: str, key: str, call: str, mark: bytes) -> list[bytes] | bool | None:
-        """Deliver the next message to a step of ``own``'s run. Return it in a list, or None if the ticket must wait."""
+        """Deliver the next message to the workflow run held by ``own``. Return it in a list, or None to wait."""
         if own not in self.taken:
             return False
         run = self.runs[self.taken[own]]
@@ -266,7 +276,7 @@ class Scheduling(Pooling):
         return [run.steps[key][3]]
 
     def pause(self, ticket: str, until: float | None, listens: bool, coord: Coordinator) -> bool:
-        """Suspend a run until a wall-clock time or a message. Return False if the ticket no longer holds it."""
+        """Suspend a workflow run until a wall-clock time or a message. Return False if the caller has lost the run."""
         if ticket not in self.taken:
             return False
         name = self._take_back(ticket, coord)
@@ -451,12 +461,12 @@ class Scheduling(Pooling):
         return ticket in self.workers or ticket in self.asking or ticket in self.listeners
 
     def answer(self, ticket: str) -> list[Any] | None:
-        """Return the name of the ticket's run, its fencing token, and the attempt count of its next step."""
+        """Return a worker's assignment: the run's name, its fencing token, and the attempt count of its next step."""
         name = self.taken.get(ticket)
         return None if name is None else [name, self.runs[name].token, self.runs[name].begun]
 
     def shown_state(self, name: str) -> str:
-        """Return the state that users see."""
+        """Return a workflow run's state as it is reported to users."""
         return self.state(name)
 
     def counts(self, prefix: str) -> dict[str, int]:

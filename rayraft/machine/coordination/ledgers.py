@@ -44,7 +44,7 @@ class Ledger(Retrying):
     # --- work lists ---------------------------------------------------------------------------------------------------
 
     def plan(self, keys: list[Hashable], name: str, size: int | None, coord: Coordinator) -> None:
-        """Add the parts that are not done yet to a list. For a new list, ``size`` is its total length."""
+        """Add a batch job's unfinished work items to a work list. For a new list, ``size`` is its total length."""
         todo = self.todo.setdefault(name, OrderedDict())
         self.replaced.pop(name, None)
         others = {each for each in self._lists(None) if each != name} if size is not None else set()
@@ -75,11 +75,11 @@ class Ledger(Retrying):
         )
 
     def _lists(self, name: str | None) -> list[str]:
-        """Return the lists that a worker takes from: ``name``, or all current lists if it is None."""
+        """Return the work lists that a worker takes items from: ``name``, or all current lists if it is None."""
         return [name] if name is not None else [each for each in self.sizes if each not in self.replaced]
 
     def _awaited(self, name: str | None) -> bool:
-        """Return whether a worker with this list, or without one, may still get a part."""
+        """Return whether a worker may still get a work item, from the given work list or from any list."""
         lists = {*self._lists(name)}
         return any(
             key not in self.aside
@@ -99,7 +99,9 @@ class Ledger(Retrying):
         limit: int | None = None,
         name: str | None = None,
     ) -> list[Any] | bool | None:
-        """Return a part and its attempt count, None if the ticket must wait, or False if there is none."""
+        """Claim a work item. Return it with its attempt count, None if the caller must wait, or False if there
+        is none.
+        """
         worker = ttl, name, limit
         if (part := self._give(ticket, worker, coord)) is not None:
             return part
@@ -138,7 +140,7 @@ class Ledger(Retrying):
                 todo.move_to_end(key, last=False)
 
     def _hand_out(self, coord: Coordinator) -> None:
-        """Give each waiting worker a part, or notify it that none remain."""
+        """Give each waiting worker a work item, or notify it that none remain."""
         if not self.workers:
             return
         awaited: dict[str | None, bool] = {}
@@ -159,7 +161,7 @@ class Ledger(Retrying):
     # --- finishing parts ----------------------------------------------------------------------------------------------
 
     def finish(self, ticket: str, coord: Coordinator) -> bool:
-        """Mark the ticket's part as done. Return False if the ticket no longer holds it."""
+        """Mark the caller's work item as done. Return False if the caller no longer holds it."""
         part = self.doing.pop(ticket, None)
         if part is None:
             return False
@@ -194,7 +196,7 @@ class Ledger(Retrying):
     # --- user operations ----------------------------------------------------------------------------------------------
 
     def drop(self, key: Hashable, coord: Coordinator) -> bool:
-        """Mark a part as done and notify its worker. Return whether it was unfinished."""
+        """Skip a work item by marking it as done, and notify its worker. Return whether it was unfinished."""
         if key in self.away:
             self._clear(key)
             for ticket in [ticket for ticket, part in self.doing.items() if part[0] == key]:
@@ -238,7 +240,7 @@ class Ledger(Retrying):
         return None if part is None else [*part]
 
     def counts(self, name: str | None) -> dict[str, int]:
-        """Return the number of parts in each state, for one list or for all current lists."""
+        """Return the number of work items in each state, for one work list or for all current lists."""
         lists = {*self._lists(name)}
         todo = {key for each in lists for key in self.todo.get(each, ())}
         away = [key for key, (_, own) in self.away.items() if not lists.isdisjoint(own)]

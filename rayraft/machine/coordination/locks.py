@@ -42,7 +42,10 @@ class Line(NamedPlace):
     is_resized: bool = False  # the size was set explicitly and overrides the size that clients pass
 
     def enter(self, ticket: str, wish: Wish, wait: bool, coord: Coordinator) -> int | None:
-        """Return a fencing token, None if the ticket is queued, or 0 if it is unavailable and ``wait`` is False."""
+        """Request permits and return a fencing token if they are granted.
+
+        If they are unavailable, return None when the request is queued, or 0 when ``wait`` is False.
+        """
         if wish.amount <= self.free and (not self.waiting or self._first() is None):
             return self._grant(ticket, wish, coord)
         if not wait:
@@ -58,7 +61,7 @@ class Line(NamedPlace):
         return token
 
     def _first(self) -> str | None:
-        """Return the next eligible waiting ticket."""
+        """Return the ID of the oldest waiting request that does not ask for more permits than exist."""
         return next((ticket for ticket, wish in self.waiting.items() if wish.amount <= self.size), None)
 
     def resize(self, size: int, coord: Coordinator) -> None:

@@ -12,7 +12,9 @@ if TYPE_CHECKING:
 
 
 class NamedPlace(Struct):
-    """A named primitive. Each request that waits on it or holds part of it has its own ticket.
+    """The base class of named coordination primitives, such as locks and queues.
+
+    Each client request that waits on a primitive or holds part of it has a unique ID, its ticket.
 
     1. Field values are stored by position, without names. A new field must come last in ``__struct_fields__`` and have
        a default.
@@ -29,18 +31,18 @@ class NamedPlace(Struct):
 
     @property
     def is_idle(self) -> bool:
-        """Whether the primitive has no state to keep. Ledgers and latches always have state."""
+        """Whether the primitive is empty and can be deleted. Batch jobs and latches are always kept."""
         return False
 
     def waits(self, ticket: str) -> bool:
         raise NotImplementedError
 
     def answer(self, ticket: str) -> Any:
-        """Return what the ticket was granted, or None."""
+        """Return the result of a client's request, such as a fencing token or a job, or None if there is none."""
         return None
 
     def leave(self, ticket: str, coord: Coordinator) -> None:
-        """Dequeue a ticket, or release what it holds to the next waiter."""
+        """Cancel a waiting request, or release the lock or job that it holds to the next waiter."""
         raise NotImplementedError
 
     def summary(self) -> dict[str, Any]:

@@ -52,7 +52,7 @@ class Pooling(Retrying, kw_only=True):
         return pool.generation
 
     def _assign(self, name: str, key: str) -> None:
-        """Assign a run that is not queued."""
+        """Assign a workflow run to a worker pool. The run must not be queued."""
         former = self.assigned.pop(name, SHARED_POOL)
         self.displaced.pop(name, None)
         if key != SHARED_POOL:

@@ -142,7 +142,7 @@ class Jobs(Retrying):
     # --- finishing jobs -----------------------------------------------------------------------------------------------
 
     def finish(self, ticket: str, coord: Coordinator) -> bool:
-        """Mark the ticket's job as done. Return False if the ticket no longer holds it."""
+        """Mark the caller's job as done. Return False if the caller no longer holds it."""
         number = self.taken.pop(ticket, None)
         if number is None:
             return False

@@ -24,7 +24,7 @@ KINDS: dict[str, type[NamedPlace]] = {
 
 
 class Places(dict[str, Any]):
-    """The primitives, keyed by ``KIND/NAME``.
+    """A coordinator's locks, queues and other primitives, keyed by ``KIND/NAME``.
 
     1. A primitive stays in its stored form until first use. Building objects for 100,000 locks would take longer than
        loading them.
@@ -42,7 +42,7 @@ class Places(dict[str, Any]):
         return found
 
     def tidy(self, name: str) -> None:
-        """Delete a primitive if it has no state."""
+        """Delete a lock, queue or other primitive if it is empty."""
         found = dict.get(self, name)
         if found is not None and type(found) is not tuple and found.is_idle:
             del self[name]

@@ -52,7 +52,7 @@ class Run(Struct):
     timer: int = 0  # enforces the timeout
 
     def keep_steps(self, steps: dict[str, Step]) -> None:
-        """Replace the history."""
+        """Replace the run's history of recorded steps."""
         self.steps, self.internal = steps, sum(key.startswith(INTERNAL) for key in steps)
 
     @property
@@ -64,7 +64,7 @@ class Run(Struct):
         return [key for key in self.steps if key.startswith(CANCELLATION)]
 
     def first_call(self, keys: Iterable[str]) -> str:
-        """Return the call of the first step among these keys."""
+        """Return the recorded function call of the first workflow step among these history keys."""
         return next((self.steps[key][0] for key in keys if key in self.steps and not key.startswith(INTERNAL)), "")
 
     def page(self, start: int) -> list[tuple[str, Step]]:

@@ -59,7 +59,9 @@ class Workflows(Scheduling, kw_only=True):
     # --- submission ---------------------------------------------------------------------------------------------------
 
     def refusal(self, name: str, code: bytes, submission: Submission, *, keep: bool) -> str:
-        """Return `CONFLICT`, `UNSIGNED`, `NO_MODULES` or `STALE` if this submission must change nothing."""
+        """Return the reason to reject a workflow submission, if any: `CONFLICT`, `UNSIGNED`, `NO_MODULES` or
+        `STALE`.
+        """
         if submission.submitter and submission.submitter not in self.taken:
             return STALE
         run = self.runs.get(name)
@@ -110,7 +112,7 @@ class Workflows(Scheduling, kw_only=True):
             run.timer = after(min(delay + run.timeout, 9e8), coord.run_timed_out, name)
 
     def answer(self, ticket: str) -> list[Any] | None:
-        """Also return the cancellation reason, and the run's code if that is all a worker needs to load."""
+        """Return a worker's assignment, with the cancellation reason and, if it is self-contained, the run's code."""
         answer = super().answer(ticket)
         if answer is None or not ticket.endswith(NOTIFIED):
             return answer
@@ -120,14 +122,17 @@ class Workflows(Scheduling, kw_only=True):
     # --- worker operations --------------------------------------------------------------------------------------------
 
     def acknowledgement(self, ticket: str, coord: Coordinator) -> bool | str:
-        """Return True, or the run's cancellation reason. A worker that cannot clean up loses the run instead."""
+        """Return the reply to a worker's update: True, or the cancellation reason if its run was canceled.
+
+        A worker that cannot clean up loses the run instead.
+        """
         reason = self.runs[self.taken[ticket]].cancel if ticket in self.taken else ""
         if reason and not ticket.endswith(NOTIFIED):
             return not self.drop(self.taken[ticket], coord)
         return reason or True
 
     def suspend(self, ticket: str, until: float | None, listens: bool, knows_cancel: bool, coord: Coordinator) -> bool:
-        """Like `pause`, but reschedule the run immediately if it was canceled meanwhile."""
+        """Suspend a workflow run like `pause`, but reschedule it immediately if it was canceled meanwhile."""
         name = self.taken.get(ticket, "")
         if not self.pause(ticket, until, listens, coord):
             return False
@@ -151,7 +156,7 @@ class Workflows(Scheduling, kw_only=True):
         children: Sequence[str] | None,
         coord: Coordinator,
     ) -> bool | str:
-        """Like `end`, but return `CANCELLED` if the outcome is discarded.
+        """Record a workflow run's outcome like `end`, but return `CANCELLED` if the outcome is discarded.
 
         ``children`` is None if the workflow did not fail by itself but was stopped, for example by an edit.
         """
