@@ -126,7 +126,7 @@ def test_dir_shows_what_can_be_called(handle: Handle) -> None:
 
 
 def test_the_handle_says_what_it_is(handle: Handle, store: Store) -> None:
-    assert repr(handle) == "<rayraft handle for 'store'>"
+    assert repr(handle) == "<rayraft handle of 'store'>"
     assert handle.name == "store"
     assert handle.cluster is store
 

@@ -35,7 +35,7 @@ class Solo:
     """A group with one node, whose thread is here. Clients call it as they call any other."""
 
     nodes = (1,)
-    gone = None
+    shutdown_error = None
 
     def __init__(self, machine: type = Coordinator, name: str = "coord") -> None:
         self.name = name

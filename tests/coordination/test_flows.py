@@ -180,7 +180,7 @@ def test_what_was_done_while_the_group_was_away_is_kept(processes: Processes, mo
     @step
     def work() -> str:
         lease = coord._access.mailbox.lease
-        lease.until = 0.0  # for all that it knows, somebody else may have the run
+        lease.expires_at = 0.0  # for all that it knows, somebody else may have the run
         threading.Timer(0.1, lambda: (lease.renew(None), lease.resume())).start()
         return do.function("work")  # type: ignore[no-any-return]
 

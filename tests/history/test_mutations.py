@@ -62,7 +62,7 @@ def the_cache_forgets_the_operations(patch: Patch) -> None:
 
 def the_cache_forgets_what_was_used(patch: Patch) -> None:
     is_new = _Search._is_new
-    patch.setattr(_Search, "_is_new", lambda self, here: is_new(self, here._replace(used=0)))
+    patch.setattr(_Search, "_is_new", lambda self, here: is_new(self, here._replace(used_unknown=0)))
 
 
 def unknown_operations_certainly_happened(patch: Patch) -> None:

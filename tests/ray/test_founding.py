@@ -97,9 +97,9 @@ def files(tmp_path: Path) -> Files:
     return Files(tmp_path)
 
 
-KEEP = "import tally; store_founding(sys.argv[1], cloudpickle.dumps((tally.Tally, (), {})))"
+KEEP = "import tally; store_initial_class(sys.argv[1], cloudpickle.dumps((tally.Tally, (), {})))"
 ADD = """
-machine = make_founding(founding_machine(sys.argv[1]))
+machine = make_initial_machine(founding_machine(sys.argv[1]))
 print(run(machine, "add", 5), machine.cls.__module__, machine.cls.add.__globals__["__file__"])
 """
 
@@ -110,12 +110,12 @@ def test_the_founding_class_outlives_its_files(files: Files) -> None:
     files.write(TALLY.replace("FACTOR\n", "0\n"), WORTH.replace("* 1", "* 100").replace("= 1", "= 100"))
     assert files.run(ADD) == f"5 tally {files.directory}/tally.py"
     files.write("raise SystemError", "raise SystemError")
-    again = "store_founding(sys.argv[1], cloudpickle.dumps((Purse, (), {})))"
+    again = "store_initial_class(sys.argv[1], cloudpickle.dumps((Purse, (), {})))"
     assert files.run(again + ADD).startswith("5 tally"), "another class does not replace it"
 
 
 def test_a_class_that_is_not_kept_is_noticed(files: Files) -> None:
-    files.run(KEEP.replace("store_founding", "founding.with_sources = lambda machine: machine; store_founding"))
+    files.run(KEEP.replace("store_initial_class", "founding.with_sources = lambda machine: machine; store_initial_class"))
     files.write(TALLY, WORTH.replace("* 1", "* 100"))
     assert not files.run(ADD).startswith("5 tally")
 

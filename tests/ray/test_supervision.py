@@ -65,7 +65,7 @@ def test_a_node_that_stays_away_is_replaced_when_its_time_is_over() -> None:
 @pytest.mark.parametrize("health", [Health.DOWN, Health.NO_ACTOR, Health.DAMAGED])
 def test_a_node_follows_its_disk_at_once_also_without_a_leader(health: Health) -> None:
     for ill_for in (0, 500):
-        assert step(view(member(3, health, ill_for, can_move=True), led=False)) == Operation(Action.MOVE, 3)
+        assert step(view(member(3, health, ill_for, can_move=True), has_leader=False)) == Operation(Action.MOVE, 3)
 
 
 def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
@@ -118,31 +118,31 @@ def test_without_a_majority_that_is_well_nobody_is_replaced() -> None:
 
 
 def test_without_a_free_machine_it_says_so() -> None:
-    assert "no machine is free" in notes(view(member(3, Health.DOWN, 500, room=False)))
+    assert "no machine is free" in notes(view(member(3, Health.DOWN, 500, has_spare_machine=False)))
 
 
 def test_a_change_of_somebody_else_is_waited_for() -> None:
-    assert "in progress" in notes(view(member(3, Health.DOWN, 500), changing=True))
+    assert "in progress" in notes(view(member(3, Health.DOWN, 500), is_reconfiguring=True))
 
 
 def test_a_replacement_is_finished_by_whoever_sees_it() -> None:
-    learner = member(4, votes=False, replaces=3)
+    learner = member(4, is_voter=False, replaces=3)
     assert step(view(member(3, Health.DOWN, 500), learner)) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
 
 
 def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_took_the_place() -> None:
-    assert step(view(member(3), member(4, votes=False, replaces=3))) == Operation(Action.WITHDRAW_REPLACEMENT, 4)
-    assert step(view(member(4, replaces=3), member(5, votes=False, replaces=3))) == Operation(
+    assert step(view(member(3), member(4, is_voter=False, replaces=3))) == Operation(Action.WITHDRAW_REPLACEMENT, 4)
+    assert step(view(member(4, replaces=3), member(5, is_voter=False, replaces=3))) == Operation(
         Action.WITHDRAW_REPLACEMENT, 5
     )
-    two = view(member(3, Health.DOWN, 500), member(4, votes=False, replaces=3), member(5, votes=False, replaces=3))
+    two = view(member(3, Health.DOWN, 500), member(4, is_voter=False, replaces=3), member(5, is_voter=False, replaces=3))
     assert step(two) == Operation(Action.WITHDRAW_REPLACEMENT, 5)
 
 
 def test_a_replacement_that_does_not_come_up_is_given_up() -> None:
     old = member(3, Health.DOWN, 500)
-    assert "is not responding" in notes(view(old, member(4, Health.DOWN, 5, votes=False, replaces=3)))
-    slow = member(4, Health.DOWN, REPLACEMENT_GRACE_SECONDS, votes=False, replaces=3)
+    assert "is not responding" in notes(view(old, member(4, Health.DOWN, 5, is_voter=False, replaces=3)))
+    slow = member(4, Health.DOWN, REPLACEMENT_GRACE_SECONDS, is_voter=False, replaces=3)
     assert step(view(old, slow)) == Operation(Action.WITHDRAW_REPLACEMENT, 4)
 
 
@@ -153,7 +153,7 @@ def test_a_node_that_took_a_place_is_a_member_like_any_other() -> None:
 
 def test_an_actor_that_ray_gave_up_is_created_again_where_its_machine_is_up_also_without_a_leader() -> None:
     assert step(view(member(3, Health.NO_ACTOR))) == Operation(Action.RECREATE_ACTOR, 3)
-    assert step(view(member(3, Health.NO_ACTOR), led=False)) == Operation(Action.RECREATE_ACTOR, 3)
+    assert step(view(member(3, Health.NO_ACTOR), has_leader=False)) == Operation(Action.RECREATE_ACTOR, 3)
     assert step(view(member(3, Health.NO_ACTOR, 500, machine_up=False))) == Operation(Action.BEGIN_REPLACEMENT, 3)
 
 
@@ -163,7 +163,7 @@ def silent(node: int, seconds: float, ended: int = 0, **rest: object) -> Member:
 
 def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
     assert step(view(silent(3, 20))) == Operation(Action.RESTART, 3)
-    assert step(view(silent(3, 20), led=False)) == Operation(Action.RESTART, 3)
+    assert step(view(silent(3, 20), has_leader=False)) == Operation(Action.RESTART, 3)
     assert step(view(silent(3, 19))) is None
     assert step(view(silent(3, 20, machine_up=False))) is None
     assert step(view(silent(3, 20)), Rules(restart_after=None)) is None
@@ -181,22 +181,22 @@ def test_a_node_that_hangs_again_and_again_is_replaced() -> None:
 
 def test_a_learner_that_was_given_up_is_removed_and_not_replaced() -> None:
     for ill_for in (0, 500):
-        learner = member(4, Health.DOWN, ill_for, votes=False, retired=True)
+        learner = member(4, Health.DOWN, ill_for, is_voter=False, retired=True)
         assert step(view(member(3), learner)) == Operation(Action.REMOVE_LEARNER, 4)
-    assert step(view(member(3), learner, led=False)) is None
-    assert step(view(member(3), learner, changing=True)) is None
+    assert step(view(member(3), learner, has_leader=False)) is None
+    assert step(view(member(3), learner, is_reconfiguring=True)) is None
     assert step(view(member(3, Health.DOWN, retired=True))) is None
 
 
 def test_a_removed_node_that_came_back_is_told() -> None:
     back = NonMember(3, was_member=True, since=NOW - REMOVED_GRACE_SECONDS)
-    assert step(view(member(4), strangers=(back,))) == Operation(Action.STOP_NON_MEMBER, 3)
-    assert step(view(member(4), strangers=(replace(back, since=NOW),))) is None
-    assert step(view(member(4), unmarked=frozenset({3}))) == Operation(Action.MARK_DISK, 3)
+    assert step(view(member(4), non_members=(back,))) == Operation(Action.STOP_NON_MEMBER, 3)
+    assert step(view(member(4), non_members=(replace(back, since=NOW),))) is None
+    assert step(view(member(4), unmarked_disks=frozenset({3}))) == Operation(Action.MARK_DISK, 3)
 
 
 def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:
-    new = member(4, votes=False, replaces=3, ordered=True)
+    new = member(4, is_voter=False, replaces=3, operator_requested=True)
     assert "an operator is replacing node 3" in notes(view(member(3), new))
     assert "an operator is replacing node 3" in notes(view(member(3, Health.DOWN, 500), new))
     old_order = replace(new, since=NOW - REPLACEMENT_GRACE_SECONDS)
@@ -204,22 +204,22 @@ def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_wi
     assert step(view(member(3), member(5, Health.DOWN, 500), member(6), old_order)) == Operation(
         Action.FINISH_REPLACEMENT, 3, 4
     ), "then the next"
-    assert step(view(member(4, replaces=3, ordered=True))) is None, "it is done"
+    assert step(view(member(4, replaces=3, operator_requested=True))) is None, "it is done"
 
 
 def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
     joining = NonMember(4, was_member=False, since=NOW - REPLACEMENT_GRACE_SECONDS)
-    assert step(view(member(3), strangers=(joining,))) is None
-    assert step(view(member(3), strangers=(replace(joining, since=NOW - JOIN_GRACE_SECONDS),))) == Operation(
+    assert step(view(member(3), non_members=(joining,))) is None
+    assert step(view(member(3), non_members=(replace(joining, since=NOW - JOIN_GRACE_SECONDS),))) == Operation(
         Action.STOP_NON_MEMBER, 4
     )
-    assert step(view(member(3), strangers=(replace(joining, replaces=3),))) == Operation(Action.STOP_NON_MEMBER, 4)
+    assert step(view(member(3), non_members=(replace(joining, replaces=3),))) == Operation(Action.STOP_NON_MEMBER, 4)
 
 
 def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
     leaving = member(3, Health.DRAINING, machine_up=False)
     assert step(view(leaving)) == Operation(Action.BEGIN_REPLACEMENT, 3), "at once"
-    assert step(view(leaving, member(4, votes=False, replaces=3))) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
+    assert step(view(leaving, member(4, is_voter=False, replaces=3))) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
     assert step(view(member(3, Health.DRAINING), member(4, Health.DRAINING), member(5))) == Operation(
         Action.BEGIN_REPLACEMENT, 3
     ), "they serve"
@@ -228,7 +228,7 @@ def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
 
 
 def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> None:
-    leader = member(3, Health.DRAINING, leads=True)
+    leader = member(3, Health.DRAINING, is_leader=True)
     assert step(view(leader)) == Operation(Action.TRANSFER, 3, 1)
     assert step(GroupView((member(1, may_lead=False), member(2), leader))) == Operation(Action.TRANSFER, 3, 2)
     assert step(GroupView((member(1, Health.DRAINING), member(2, Health.DRAINING), leader))) == Operation(
@@ -246,11 +246,11 @@ members = st.lists(
             node,
             health,
             age,
-            votes=votes,
+            is_voter=votes,
             machine_up=up,
-            room=room,
+            has_spare_machine=room,
             replaces=replaces if replaces != node else 0,
-            ordered=ordered,
+            operator_requested=ordered,
             silence=silence,
             can_move=can_move,
         ),

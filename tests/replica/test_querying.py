@@ -317,7 +317,7 @@ def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.Monkey
 
 def test_a_turn_defers_the_queries_for_which_it_has_no_time() -> None:
     group, leader = filled()
-    vars(leader.query_runner).update(_forks=True, _turn=leader._turn_clock.turn_start, _spent=PATIENCE)
+    vars(leader.query_runner).update(_forks=True, _turn_start=leader._turn_clock.turn_start, _spent=PATIENCE)
     answers = ask(leader, "count")
     group.step(0.0)
     assert not answers

@@ -283,7 +283,7 @@ def standstill(kind: Effect, patch: pytest.MonkeyPatch) -> None:
     scheduler.run_until(5.0 + STANDSTILL + 2.0)
     assert not old.raft.is_leader, "it steps down as it wakes"
     assert old.raft.leader == new.id
-    assert new.leads, "and disturbs nobody"
+    assert new.is_leader, "and disturbs nobody"
     simulation.run()  # to the end: all have applied the same, and the clients' history is linearizable
 
 

@@ -242,7 +242,7 @@ def no_promise_at_all(patch: Patch) -> None:
 def a_lease_that_never_ends(patch: Patch) -> None:
     """A leader answers lease reads for as long as it believes that it leads, even if its lease has ended."""
     patch.setattr(
-        LeaderRole, "holds_lease", lambda self, now: self._raft.config.max_clock_drift is not None and self.established
+        LeaderRole, "holds_lease", lambda self, now: self._raft.config.max_clock_drift is not None and self.noop_committed
     )
 
 

@@ -238,7 +238,7 @@ def test_a_call_waits_for_its_keys_although_nobody_says_at_first_where_they_are(
 ) -> None:
     with spread(9, 2) as diary:
         kv: Any = diary.handle()
-        router, ask, asked = kv._router, kv._router.ask, []
+        router, ask, asked = kv._router, kv._router.fetch_table, []
 
         def ask_twice() -> Any:
             asked.append(True)
@@ -246,8 +246,8 @@ def test_a_call_waits_for_its_keys_although_nobody_says_at_first_where_they_are(
                 raise NoQuorum("the first group has no leader")
             return ask()
 
-        monkeypatch.setattr(router, "ask", ask_twice)
-        router.ways = Routing([MOVING] * SLOTS, router.ways.handles)
+        monkeypatch.setattr(router, "fetch_table", ask_twice)
+        router.routing = Routing([MOVING] * SLOTS, router.routing.handles)
         assert kv.note("ann", 0) == 1
 
 

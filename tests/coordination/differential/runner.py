@@ -95,7 +95,7 @@ class Faults:
                 self._struck.add(place)
                 return self._crash(run)
             written = yield from write(run, entry)
-            if written is not None and entry.well:
+            if written is not None and entry.succeeded:
                 self._calls.append(entry.call)
             if written is not None and self._random.random() < self._chance:
                 self._crash(run)

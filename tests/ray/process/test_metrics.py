@@ -61,7 +61,7 @@ def reporter(replica: Replica, directory: Path) -> Metrics:
     stopped = threading.Event()
     loop = SimpleNamespace(
         run=lambda read: read(replica),
-        links=2,
+        link_count=2,
         timing=replica.timing,
         leader_changes=1,
         stopped=stopped,
