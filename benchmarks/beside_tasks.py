@@ -14,7 +14,7 @@ import typer
 
 from rayraft import Settings
 from rayraft.cli.lab.demo import DataDir, RunAddress
-from rayraft.console import table
+from rayraft.console import make_table
 from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.session import Disks, bench_session
 from rayraft.lab.bench.suite import run
@@ -58,7 +58,7 @@ def main(
     """
     intact = True
     with bench_session(address) as console:
-        output = table(
+        output = make_table(
             "Latency and failover under CPU contention", "", "put p50", "put p99", "downtime p50", "downtime max"
         )
         for name, niceness, busy in ROWS:

@@ -15,7 +15,7 @@ import typer
 
 from rayraft import Handle, connect
 from rayraft.cli.lab.demo import DataDir, RunAddress
-from rayraft.console import format_duration, format_rate, table
+from rayraft.console import format_duration, format_rate, make_table
 from rayraft.lab.bench.session import Disks, bench_session, temporary_group
 
 Call = Callable[[Any, int], None]
@@ -62,7 +62,7 @@ def main(
 ) -> None:
     """Print task throughput and latency."""
     with bench_session(address) as console, temporary_group(Disks(data_dir), nodes=3) as handle:
-        output = table(f"{count} tasks with one command each", "", "tasks/s", "p50", "p50 / baseline")
+        output = make_table(f"{count} tasks with one command each", "", "tasks/s", "p50", "p50 / baseline")
         actor = ray.remote(num_cpus=0)(Bare).remote()
         kinds: tuple[tuple[str, Call, Any], ...] = (
             ("baseline: no-op actor call", bare, actor),

@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 NON_TERMINAL_WIDTH = 120  # columns when stdout is not a terminal
-HEADER_WIDTH: Final = 9  # for numeric columns
+TABLE_HEADER_WIDTH: Final = 9  # for numeric columns
 
 
 def make_console() -> Console:
@@ -20,7 +20,7 @@ def make_console() -> Console:
     return Console(file=sys.stdout, width=None if sys.stdout.isatty() else NON_TERMINAL_WIDTH)
 
 
-def table(title: str, *columns: str) -> Table:
+def make_table(title: str, *columns: str) -> Table:
     """Return an empty table with a text column followed by numeric columns."""
     result = Table(title=title, title_justify="left", title_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     result.collapse_padding = True
@@ -28,7 +28,7 @@ def table(title: str, *columns: str) -> Table:
     for position, column in enumerate(columns):
         # Wrapped headers let most tables fit 80 columns. Numbers fold, because a truncated number would be wrong.
         header = (
-            "\n".join(textwrap.wrap(column, HEADER_WIDTH, break_long_words=False, break_on_hyphens=False))
+            "\n".join(textwrap.wrap(column, TABLE_HEADER_WIDTH, break_long_words=False, break_on_hyphens=False))
             if position
             else column
         )
@@ -52,8 +52,8 @@ def format_duration(seconds: float) -> str:
         return f"{minutes} min {rest:02d} s"
     for unit, scale in (("s", 1.0), ("ms", 1e3)):
         if seconds * scale >= 0.9995:
-            return f"{_three_digits(seconds * scale)} {unit}"
-    return f"{_three_digits(seconds * 1e6)} µs"
+            return f"{_format_three_significant_digits(seconds * scale)} {unit}"
+    return f"{_format_three_significant_digits(seconds * 1e6)} µs"
 
 
 def format_size(size: float) -> str:
@@ -63,11 +63,11 @@ def format_size(size: float) -> str:
     for unit in ("KiB", "MiB", "GiB"):
         size /= 1024
         if size < 1023.5:
-            return f"{_three_digits(size)} {unit}"
-    return f"{_three_digits(size / 1024)} TiB"
+            return f"{_format_three_significant_digits(size)} {unit}"
+    return f"{_format_three_significant_digits(size / 1024)} TiB"
 
 
-def _three_digits(value: float) -> str:
+def _format_three_significant_digits(value: float) -> str:
     """Format a number with three significant digits and no exponent. Numbers above 999 keep all their digits."""
     for digits, limit in ((2, 9.995), (1, 99.95)):
         if value < limit:

@@ -22,7 +22,7 @@ from rich.markup import escape
 from typer.core import TyperCommand
 
 import rayraft
-from rayraft.console import make_console, table
+from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import plain_class
 from rayraft.ray.settings import GROUP_SIZES, bad_size_error
@@ -172,7 +172,7 @@ def print_json(value: Any) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    output = table("", *columns)
+    output = make_table("", *columns)
     for row in rows:
         output.add_row(*(escape(str(cell)) for cell in row))
     make_console().print(output)

@@ -10,7 +10,7 @@ from rich.markup import escape
 
 from rayraft.cli.common import PANEL_OPERATE, Address, AsJson, Group, command, out, print_json, print_table
 from rayraft.cli.groups import LOG_COLUMNS, MEMBER_COLUMNS, PROCESS_COLUMNS, GroupStatus, add_node_row, column_headers
-from rayraft.console import make_console, table
+from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.names import list_groups, shard_number_of
@@ -96,7 +96,7 @@ def _show_group(
         )
         return
     for title, columns in ((f"group {name}", MEMBER_COLUMNS), ("log", LOG_COLUMNS), ("processes", PROCESS_COLUMNS)):
-        output = table(title, *column_headers(columns))
+        output = make_table(title, *column_headers(columns))
         for row in group.rows.values():
             add_node_row(output, columns, row)
         make_console().print(output)
@@ -120,7 +120,7 @@ def _show_sharded(
             }
         )
         return
-    output = table(f"{name} ({shards} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk")
+    output = make_table(f"{name} ({shards} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk")
     for part, group in groups.items():
         leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows[group.leader]
         group.add_summary_row(output, part, leader["machine"], leader["applied"], group.total_size("disk"))

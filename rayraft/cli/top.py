@@ -14,7 +14,7 @@ from rich.text import Text
 
 from rayraft.cli.common import PANEL_OPERATE, Address, Group, command
 from rayraft.cli.groups import PHASE_LABELS, GroupStatus, add_node_row, column_headers
-from rayraft.console import format_duration, format_rate, make_console, table
+from rayraft.console import format_duration, format_rate, make_console, make_table
 from rayraft.errors import RayraftError
 from rayraft.machine.steps import LEADER_SPANS
 from rayraft.ray.cluster import find_cluster
@@ -85,7 +85,7 @@ def _fetch_status(name: str) -> dict[str, GroupStatus]:
 
 def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str, GroupStatus]) -> Lines:
     """Render a sharded object, one line per shard."""
-    output = table("", *SHARD_COLUMNS)
+    output = make_table("", *SHARD_COLUMNS)
     for column in output.columns:
         column.min_width = 7  # keeps the columns from shifting between refreshes
     commands, reads, problems = 0.0, 0.0, []
@@ -111,7 +111,7 @@ def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str
 
 def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
     """Render a single group."""
-    output = table("", *column_headers(NODE_COLUMNS))
+    output = make_table("", *column_headers(NODE_COLUMNS))
     for column, width in zip(output.columns, MIN_WIDTHS, strict=True):
         column.min_width = width  # keeps the columns from shifting between refreshes
     for node, row in now.rows.items():

@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.console import table
+from rayraft.console import make_table
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.metrics import Series
@@ -129,7 +129,7 @@ class Comparison:
     def table(self, *, only_changed: bool = False) -> Table:
         before, after = (run.surroundings.get("commit", "") for run in (self.before, self.after))
         title = f"{self.before.path} (commit {before}) → {self.after.path} (commit {after})"
-        output = table(title, "", "before", "after", "change", "p", "")
+        output = make_table(title, "", "before", "after", "change", "p", "")
         colors = {"better": "green", "worse": "bold red"}
         for change in self.changes:
             if only_changed and change.verdict not in colors:

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.console import format_duration, format_rate, table
+from rayraft.console import format_duration, format_rate, make_table
 from rayraft.errors import CommandTimeout, StateDiverged
 from rayraft.lab.bench.faults import LeaderKill, kill_leader, wait_until_caught_up
 from rayraft.lab.bench.load import WRITES, ClientStyle, Load, LoadResult
@@ -173,7 +173,7 @@ def _print_summary(stage: ProgressDisplay, outcomes: list[Outcome]) -> None:
 
 
 def _table(outcomes: list[Outcome]) -> Table:
-    output = table("", "", *(f"YCSB {one.workload}" if one.workload != "W" else "writes only" for one in outcomes))
+    output = make_table("", "", *(f"YCSB {one.workload}" if one.workload != "W" else "writes only" for one in outcomes))
     for name, cell in _ROWS.items():
         cells = [cell(outcome) for outcome in outcomes]
         if any(cells):

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.console import format_size, table
+from rayraft.console import format_size, make_table
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.compare import Comparison, compare
 from rayraft.lab.bench.metrics import Series, environment
@@ -182,7 +182,7 @@ class Report:
 
     def medians(self) -> Table:
         """Return a table of all metrics with their medians and ranges."""
-        output = table(f"Medians of {len(self.repeats)} repeats", "", "median", "min", "max")
+        output = make_table(f"Medians of {len(self.repeats)} repeats", "", "median", "min", "max")
         for name, series in self.figures().items():
             output.add_row(
                 name, series.formatted_median, *(series.unit.display(end(series.values)) for end in (min, max))

@@ -14,7 +14,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from rayraft.console import table
+from rayraft.console import make_table
 from rayraft.lab.bench.metrics import Metric
 
 TEXT_WIDTH: Final = 100
@@ -55,7 +55,7 @@ class Results:
         return {**asdict(replace(self, rows=(), hidden=()))["details"], "intact": self.intact}
 
     def table(self) -> Table:
-        output = table(escape(self.title), self.first_header, *self.columns)
+        output = make_table(escape(self.title), self.first_header, *self.columns)
         for row in self.rows:
             output.add_row(escape(row.name), *(escape(str(row.cells.get(column, ""))) for column in self.columns))
         output.caption = escape("\n".join(self.notes)) or None

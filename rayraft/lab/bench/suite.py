@@ -8,7 +8,7 @@ from typing import Final
 
 from rich.console import Console
 
-from rayraft.console import format_duration, table
+from rayraft.console import format_duration, make_table
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_key, section_label
 from rayraft.lab.bench.metrics import cpu_ticks, machines
@@ -51,7 +51,7 @@ def _run(
     plan: Plan, chosen: Mapping[str, Measure], console: Console, repeats: int, report: Report, stage: ProgressDisplay
 ) -> Report:
     report.surroundings["machines"] = machines()
-    heading = table("rayraft bench", "", "")
+    heading = make_table("rayraft bench", "", "")
     heading.show_header = False
     heading.columns[1].justify = "left"
     for row in report.heading():

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from rich.table import Table
 
-from rayraft.console import table
+from rayraft.console import make_table
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.metrics import Unit
 from rayraft.lab.bench.plan import PUT_BYTES, Plan, SharedGroup
@@ -277,7 +277,7 @@ TARGETS: Final = (
 
 def targets_table(report: Report, *, only_measured: bool = False) -> Table:
     """Return a table of the targets and whether each is met, based on the median over the repeats."""
-    output = table("Performance targets", "", "target", "measured", "met")
+    output = make_table("Performance targets", "", "target", "measured", "met")
     output.caption = f"{TARGET_NOTE}\n{baselines.RELAY_NOTE}\n{baselines.CALL_NOTE}\n{baselines.PIPE_NOTE}"
     for target in TARGETS:
         what, measured = target.label.format_map(report.settings), target.measure(report)

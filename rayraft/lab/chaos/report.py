@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.console import format_duration, table
+from rayraft.console import format_duration, make_table
 from rayraft.lab.bench.metrics import environment
 from rayraft.lab.bench.plots import (
     EVENT_COLORS,
@@ -60,7 +60,7 @@ def write_json(outcome: Outcome, path: Path) -> None:
 
 
 def summary_table(outcome: Outcome) -> Table:
-    summary = table("", "", "value")
+    summary = make_table("", "", "value")
     rows = {
         "duration": format_duration(outcome.seconds),
         "commands acknowledged": f"{outcome.commands:,}",
@@ -87,7 +87,7 @@ def summary_table(outcome: Outcome) -> Table:
 
 def outage_table(outcome: Outcome) -> Table:
     """Return a table of outage durations by fault kind."""
-    outages = table("", "outage by fault", "count", "p50", "p90", "max")
+    outages = make_table("", "outage by fault", "count", "p50", "p90", "max")
     labels = {kind.value: kind.label for kind in FaultKind}
     for kind, gaps in sorted(outcome.gaps.items()):
         outages.add_row(
