@@ -349,7 +349,7 @@ def test_a_module_that_can_not_be_imported_is_one_line(
 
 def test_a_semaphore_that_nobody_holds_is_free() -> None:
     """It is listed although nobody uses it, once it was resized."""
-    assert cli.coordination._describe_primitive({"size": 6, "holding": [], "waiting": []}) == "free"
+    assert cli.coordination._describe_coordination_primitive({"size": 6, "holding": [], "waiting": []}) == "free"
 
 
 def test_an_error_names_the_options_of_its_command(monkeypatch: pytest.MonkeyPatch) -> None:

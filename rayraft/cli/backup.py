@@ -10,18 +10,18 @@ import typer
 from rich.markup import escape
 
 from rayraft.cli.common import (
-    PANEL_BACKUP,
-    Address,
-    AsJson,
-    Group,
-    Nodes,
+    HELP_PANEL_BACKUP,
+    GroupNameArgument,
+    JsonFlag,
+    NodeCountOption,
+    RayAddressOption,
     add_cwd_to_path,
     command,
     find_class,
     flag,
-    out,
     plural,
     print_json,
+    stdout_console,
 )
 from rayraft.console import format_size
 from rayraft.ray.cluster import find_cluster
@@ -33,16 +33,16 @@ from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 from rayraft.spread.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
 
-File = Annotated[Path, typer.Argument(metavar="FILE", help="Path of the backup on this machine.")]
+BackupFileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Path of the backup on this machine.")]
 
 
-@command(PANEL_BACKUP)
+@command(HELP_PANEL_BACKUP)
 def backup(
-    name: Group,
-    file: File,
-    address: Address = None,
+    name: GroupNameArgument,
+    file: BackupFileArgument,
+    address: RayAddressOption = None,
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for the whole backup.", min=1.0)] = 3600.0,
-    as_json: AsJson = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Back up a running group to a file.
 
@@ -60,8 +60,8 @@ def backup(
         _print_summary(into, header, as_json)
 
 
-@command(PANEL_BACKUP, "backup-info", "0 if the backup is intact, 1 if it is corrupt or unreadable.")
-def backup_info(file: File, as_json: AsJson = False) -> None:
+@command(HELP_PANEL_BACKUP, "backup-info", "0 if the backup is intact, 1 if it is corrupt or unreadable.")
+def backup_info(file: BackupFileArgument, as_json: JsonFlag = False) -> None:
     """Verify a backup and show its metadata.
 
     Reads the whole file and verifies its checksums. Does not run any code from the file or need a Ray cluster.
@@ -71,9 +71,9 @@ def backup_info(file: File, as_json: AsJson = False) -> None:
         _print_summary(each, header, as_json)
 
 
-@command(PANEL_BACKUP)
+@command(HELP_PANEL_BACKUP)
 def restore(
-    file: File,
+    file: BackupFileArgument,
     name: Annotated[str, typer.Option(metavar="NAME", help="Name of the new group.")],
     data_dir: Annotated[
         Path,
@@ -101,7 +101,7 @@ def restore(
             min=1,
         ),
     ] = None,
-    nodes: Nodes = 3,
+    nodes: NodeCountOption = 3,
     allow_colocated: Annotated[
         bool,
         flag(
@@ -110,7 +110,7 @@ def restore(
             "then take the group down.",
         ),
     ] = False,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Start a new group from a backup.
 
@@ -146,5 +146,5 @@ def _print_summary(file: Path, header: BackupHeader, as_json: bool) -> None:
         return
     summary["bytes"] = format_size(header.snapshot_bytes)
     for label, value in summary.items():
-        out.print(f"[dim]{label:>10}[/]  {escape(str(value))}")
-    out.print("[green]The backup is intact: all checksums match.[/]")
+        stdout_console.print(f"[dim]{label:>10}[/]  {escape(str(value))}")
+    stdout_console.print("[green]The backup is intact: all checksums match.[/]")

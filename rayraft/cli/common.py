@@ -30,18 +30,18 @@ from rayraft.ray.settings import GROUP_SIZES, bad_size_error
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 # Section headings in `rayraft --help`.
-PANEL_TRY: Final = "Try it"
-PANEL_OPERATE: Final = "Inspect and manage groups"
-PANEL_DATA: Final = "Read and write data"
-PANEL_COORDINATE: Final = "Locks, jobs and workflows"
-PANEL_BACKUP: Final = "Backups"
-PANEL_REPAIR: Final = "Repair an unavailable group"
-PANEL_LAB: Final = "Benchmark and test rayraft"
+HELP_PANEL_GETTING_STARTED: Final = "Try it"
+HELP_PANEL_OPERATIONS: Final = "Inspect and manage groups"
+HELP_PANEL_DATA: Final = "Read and write data"
+HELP_PANEL_COORDINATION: Final = "Locks, jobs and workflows"
+HELP_PANEL_BACKUP: Final = "Backups"
+HELP_PANEL_REPAIR: Final = "Repair an unavailable group"
+HELP_PANEL_BENCH_AND_TEST: Final = "Benchmark and test rayraft"
 
-EXIT_CODES: Final = "0 on success, 1 on failure, 2 on a usage error."
+EXIT_CODES_HELP: Final = "0 on success, 1 on failure, 2 on a usage error."
 
 # Options that are not named after their Python argument.
-OPTION_NAMES: Final = {
+OPTION_NAME_BY_PARAMETER: Final = {
     "although_answered": "--allow-acknowledged",
     "in_parts": "--chunked",
     "without_absent": "--ignore-unreachable",
@@ -57,8 +57,8 @@ app = typer.Typer(
     pretty_exceptions_show_locals=False,
     add_completion=False,
 )
-err = Console(stderr=True, highlight=False, soft_wrap=True)
-out = Console(highlight=False, soft_wrap=True)
+stderr_console = Console(stderr=True, highlight=False, soft_wrap=True)
+stdout_console = Console(highlight=False, soft_wrap=True)
 
 
 class CommandWithAliases(TyperCommand):
@@ -76,14 +76,16 @@ class CommandWithAliases(TyperCommand):
 
 
 def command(
-    panel: str | None, name: str | None = None, exit_codes: str = EXIT_CODES, group: typer.Typer = app
+    panel: str | None, name: str | None = None, exit_codes: str = EXIT_CODES_HELP, group: typer.Typer = app
 ) -> Callable[[Function], Function]:
     """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text."""
 
     def register(function: Function) -> Function:
         help_text = build_help(function.__doc__, exit_codes)
-        owner = lab_app if panel in (PANEL_TRY, PANEL_LAB) else group
-        owner.command(name, cls=CommandWithAliases, help=help_text, rich_help_panel=panel)(one_line_errors(function))
+        owner = lab_app if panel in (HELP_PANEL_GETTING_STARTED, HELP_PANEL_BENCH_AND_TEST) else group
+        owner.command(name, cls=CommandWithAliases, help=help_text, rich_help_panel=panel)(
+            with_one_line_errors(function)
+        )
         return function
 
     return register
@@ -96,7 +98,7 @@ def subcommands(name: str, panel: str, help: str) -> typer.Typer:
     return group
 
 
-def build_help(docstring: str | None, exit_codes: str = EXIT_CODES) -> str:
+def build_help(docstring: str | None, exit_codes: str = EXIT_CODES_HELP) -> str:
     """Build a command's help text. Paragraphs are unwrapped for the terminal to reflow, unless they are indented."""
 
     def flow(paragraph: str) -> str:
@@ -119,25 +121,27 @@ def check_node_count(nodes: int) -> int:
     return nodes
 
 
-Address = Annotated[
+RayAddressOption = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
         help="Address of the Ray cluster. Default: RAY_ADDRESS if set, otherwise the cluster on this machine.",
     ),
 ]
-Group = Annotated[str, typer.Argument(metavar="NAME", help="Name of the group, as shown by `rayraft list`.")]
-Nodes = Annotated[
+GroupNameArgument = Annotated[
+    str, typer.Argument(metavar="NAME", help="Name of the group, as shown by `rayraft list`.")
+]
+NodeCountOption = Annotated[
     int,
     typer.Option(
         metavar="N", help="Number of nodes, each holding a replica: 1, 3, 5, 7 or 9.", callback=check_node_count
     ),
 ]
-Timeout = Annotated[
+TimeoutOption = Annotated[
     float, typer.Option(metavar="SECONDS", help="Timeout for the whole operation. Increase it for gigabytes of data.")
 ]
-AsJson = Annotated[bool, flag("--json", help="Print the output as JSON.")]
-Yes = Annotated[bool, flag("--yes", help="Do not ask for confirmation.")]
+JsonFlag = Annotated[bool, flag("--json", help="Print the output as JSON.")]
+SkipConfirmationFlag = Annotated[bool, flag("--yes", help="Do not ask for confirmation.")]
 
 
 def find_class(path: str) -> type:
@@ -188,11 +192,11 @@ def plural(count: int, noun: str) -> str:
 
 def fail(message: str, code: int = 1) -> NoReturn:
     """Print an error message and exit with ``code``."""
-    err.print(f"[bold red]error:[/] {escape(message)}")
+    stderr_console.print(f"[bold red]error:[/] {escape(message)}")
     raise typer.Exit(code) from None
 
 
-def one_line_errors(function: Function) -> Function:
+def with_one_line_errors(function: Function) -> Function:
     """Wrap a command to print rayraft errors as one line, then exit with 2 for a usage error and 1 otherwise."""
 
     @functools.wraps(function)
@@ -200,17 +204,17 @@ def one_line_errors(function: Function) -> Function:
         try:
             return function(*args, **options)
         except RayraftError as error:
-            fail(_format_for_cli(str(error), options), 2 if isinstance(error, BadConfiguration) else 1)
+            fail(_format_error_for_cli(str(error), options), 2 if isinstance(error, BadConfiguration) else 1)
 
     return cast("Function", run)
 
 
-def _format_for_cli(message: str, options: Collection[str]) -> str:
+def _format_error_for_cli(message: str, options: Collection[str]) -> str:
     """Collapse a message to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
 
     def option(match: re.Match[str]) -> str:
         name = match[1].removesuffix("_s")
-        return OPTION_NAMES.get(name, f"--{name.replace('_', '-')}") if name in options else match[0]
+        return OPTION_NAME_BY_PARAMETER.get(name, f"--{name.replace('_', '-')}") if name in options else match[0]
 
     return re.sub(
         r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, " ".join(message.split())

@@ -7,7 +7,17 @@ from typing import Annotated, Any
 
 import typer
 
-from rayraft.cli.common import PANEL_COORDINATE, Address, AsJson, Group, command, fail, flag, print_json, print_table
+from rayraft.cli.common import (
+    HELP_PANEL_COORDINATION,
+    GroupNameArgument,
+    JsonFlag,
+    RayAddressOption,
+    command,
+    fail,
+    flag,
+    print_json,
+    print_table,
+)
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.client.watch import watch as follow
 from rayraft.coordination.locks import Lock
@@ -17,12 +27,12 @@ from rayraft.ray.session import ray_session
 
 
 @command(
-    PANEL_COORDINATE,
+    HELP_PANEL_COORDINATION,
     exit_codes="0 if COMMAND succeeds, otherwise its exit code; also 1 if waiting for the lock timed out or the group "
     "is unavailable, 2 on a usage error.",
 )
 def lock(
-    name: Group,
+    name: GroupNameArgument,
     lock_name: Annotated[str, typer.Argument(metavar="LOCK", help="Name of the lock.")],
     command_line: Annotated[
         list[str], typer.Argument(metavar="COMMAND", help="Command to run while holding the lock. Put -- before it.")
@@ -35,7 +45,7 @@ def lock(
             help="Maximum time to wait for the lock; 0 fails immediately. Default: wait forever.",
         ),
     ] = None,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Run a command while holding a lock.
 
@@ -53,8 +63,8 @@ def lock(
     raise typer.Exit(code)
 
 
-@command(PANEL_COORDINATE)
-def locks(name: Group, address: Address = None, as_json: AsJson = False) -> None:
+@command(HELP_PANEL_COORDINATION)
+def locks(name: GroupNameArgument, address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
     """List a coordinator's locks, queues and other primitives.
 
     Shows holders and waiters. Each process is identified by its machine, its PID and a unique suffix. Unused primitives
@@ -70,15 +80,17 @@ def locks(name: Group, address: Address = None, as_json: AsJson = False) -> None
     elif not primitives:
         typer.echo(f"{name} has no locks, queues or other primitives in use")
     else:
-        print_table(("kind", "name", "state"), [_primitive_row(path, state) for path, state in primitives.items()])
+        print_table(
+            ("kind", "name", "state"), [_coordination_primitive_row(path, state) for path, state in primitives.items()]
+        )
 
 
-def _primitive_row(path: str, state: dict[str, Any]) -> tuple[str, str, str]:
+def _coordination_primitive_row(path: str, state: dict[str, Any]) -> tuple[str, str, str]:
     kind, _, name = path.partition("/")
-    return kind, name, _describe_primitive(state)
+    return kind, name, _describe_coordination_primitive(state)
 
 
-def _describe_primitive(state: dict[str, Any]) -> str:
+def _describe_coordination_primitive(state: dict[str, Any]) -> str:
     if "holding" not in state:
         text = ", ".join(f"{name} {count}" for name, count in state.items() if isinstance(count, int))
         return f"{text}; workers: {', '.join(state['workers'])}" if state.get("workers") else text
@@ -89,11 +101,11 @@ def _describe_primitive(state: dict[str, Any]) -> str:
 
 
 @command(
-    PANEL_COORDINATE,
+    HELP_PANEL_COORDINATION,
     exit_codes="0 if the output pipe is closed, 1 on failure, 2 on a usage error, 130 on Ctrl-C.",
 )
 def watch(
-    name: Group,
+    name: GroupNameArgument,
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only watch keys with this prefix.")] = "",
     key: Annotated[str | None, typer.Option(metavar="KEY", help="Only watch this key.")] = None,
     after: Annotated[
@@ -101,8 +113,8 @@ def watch(
         typer.Option(metavar="POSITION", help="Resume after this position. --json shows the position of each change."),
     ] = None,
     old: Annotated[bool, flag("--old", help="Show the previous value of deleted keys.")] = False,
-    as_json: AsJson = False,
-    address: Address = None,
+    as_json: JsonFlag = False,
+    address: RayAddressOption = None,
 ) -> None:
     """Print an object's current contents, then stream its changes until Ctrl-C.
 

@@ -12,7 +12,17 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from rayraft.cli.common import PANEL_DATA, Address, AsJson, Group, add_cwd_to_path, command, fail, flag, plural
+from rayraft.cli.common import (
+    HELP_PANEL_DATA,
+    GroupNameArgument,
+    JsonFlag,
+    RayAddressOption,
+    add_cwd_to_path,
+    command,
+    fail,
+    flag,
+    plural,
+)
 from rayraft.cli.values import format_cell, format_json, format_raw, parse_argument, parse_json
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
@@ -21,11 +31,11 @@ from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 from rayraft.spread.handle import ShardedHandle
 
-PAGE_SIZE: Final = 256
+SCAN_PAGE_SIZE: Final = 256
 
-Key = Annotated[str, typer.Argument(metavar="KEY", help="The key.")]
-CallTimeout = Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for each request.")]
-Fence = Annotated[
+KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key.")]
+CallTimeoutOption = Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for each request.")]
+FencingTokenOption = Annotated[
     str | None,
     typer.Option(
         metavar="TOKEN",
@@ -41,7 +51,7 @@ class ValueType(str, enum.Enum):
 
 
 @contextlib.contextmanager
-def _connected(name: str, address: str | None, timeout: float, fence: str | None = None) -> Iterator[Handle]:
+def _connected_handle(name: str, address: str | None, timeout: float, fence: str | None = None) -> Iterator[Handle]:
     check_timeout(timeout)
     with ray_session(address, local=False):
         handle = connect(name, timeout_s=timeout)
@@ -53,7 +63,7 @@ def _method_names(handle: Handle) -> list[str]:
     return sorted(handle._group.commands | handle._group.queries)
 
 
-def _require_key_value(handle: Handle) -> None:
+def _require_key_value_store(handle: Handle) -> None:
     if not {"get_many", "put", "delete", "scan"}.issubset(_method_names(handle)):
         raise BadConfiguration(
             f"{handle.name!r} is not a rayraft.KeyValue: use `rayraft call {handle.name} METHOD` with one of "
@@ -61,7 +71,7 @@ def _require_key_value(handle: Handle) -> None:
         )
 
 
-def _invoke(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
+def _invoke_method(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method and report any exception it raises as a one-line error."""
     try:
         return getattr(handle, method)(*args, **kwargs)
@@ -71,22 +81,22 @@ def _invoke(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
         fail(f"{method} raised {type(error).__name__}: {error}")
 
 
-@command(PANEL_DATA, exit_codes="0 if the key exists, 1 if it does not or the request failed, 2 on a usage error.")
+@command(HELP_PANEL_DATA, exit_codes="0 if the key exists, 1 if it does not or the request failed, 2 on a usage error.")
 def get(
-    name: Group,
-    key: Key,
+    name: GroupNameArgument,
+    key: KeyArgument,
     no_newline: Annotated[bool, flag("--no-newline", "-n", help="Do not print a trailing newline.")] = False,
-    as_json: AsJson = False,
-    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
-    address: Address = None,
+    as_json: JsonFlag = False,
+    timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
+    address: RayAddressOption = None,
 ) -> None:
     """Print the value of a key in a KeyValue.
 
     Strings and bytes are printed as they are, other values as their Python repr.
     """
-    with _connected(name, address, timeout) as handle:
-        _require_key_value(handle)
-        values = _invoke(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
+    with _connected_handle(name, address, timeout) as handle:
+        _require_key_value_store(handle)
+        values = _invoke_method(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
     if key not in values:
         fail(f"{name!r} has no key {key!r}")
     typer.echo(
@@ -94,10 +104,10 @@ def get(
     )
 
 
-@command(PANEL_DATA)
+@command(HELP_PANEL_DATA)
 def put(
-    name: Group,
-    key: Key,
+    name: GroupNameArgument,
+    key: KeyArgument,
     value: Annotated[
         str | None, typer.Argument(metavar="VALUE", help="The value. Default: read from standard input.")
     ] = None,
@@ -107,10 +117,10 @@ def put(
     ttl: Annotated[
         float | None, typer.Option(metavar="SECONDS", help="Expire the key after this many seconds.")
     ] = None,
-    fence: Fence = None,
-    as_json: AsJson = False,
-    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
-    address: Address = None,
+    fence: FencingTokenOption = None,
+    as_json: JsonFlag = False,
+    timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
+    address: RayAddressOption = None,
 ) -> None:
     """Set a key in a KeyValue.
 
@@ -120,9 +130,9 @@ def put(
     if ttl is not None and not 0 < ttl < float("inf"):
         raise BadConfiguration(f"--ttl must be a positive number of seconds, not {ttl:g}")
     parsed = _parse_value(sys.stdin.buffer.read() if value is None else os.fsencode(value), value_type)
-    with _connected(name, address, timeout, fence) as handle:
-        _require_key_value(handle)
-        _invoke(handle, "put", key, parsed, **({} if ttl is None else {"ttl": ttl}))
+    with _connected_handle(name, address, timeout, fence) as handle:
+        _require_key_value_store(handle)
+        _invoke_method(handle, "put", key, parsed, **({} if ttl is None else {"ttl": ttl}))
     typer.echo(format_json({"key": key}) if as_json else "OK")
 
 
@@ -137,15 +147,15 @@ def _parse_value(data: bytes, value_type: ValueType) -> Any:
         raise BadConfiguration(f"the value is not valid JSON ({error}): use --type text for a string") from None
 
 
-@command(PANEL_DATA)
+@command(HELP_PANEL_DATA)
 def delete(
-    name: Group,
-    key: Key,
+    name: GroupNameArgument,
+    key: KeyArgument,
     prefix: Annotated[bool, flag("--prefix", help="Delete every key that starts with KEY. Not atomic.")] = False,
-    fence: Fence = None,
-    as_json: AsJson = False,
-    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
-    address: Address = None,
+    fence: FencingTokenOption = None,
+    as_json: JsonFlag = False,
+    timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
+    address: RayAddressOption = None,
 ) -> None:
     """Delete a key from a KeyValue.
 
@@ -153,23 +163,23 @@ def delete(
     """
     if prefix and not key:  # usually an unset shell variable
         raise BadConfiguration("--prefix with an empty KEY would delete every key: give at least one character")
-    with _connected(name, address, timeout, fence) as handle:
-        _require_key_value(handle)
-        deleted = _delete_prefix(handle, key) if prefix else int(_invoke(handle, "delete", key))
+    with _connected_handle(name, address, timeout, fence) as handle:
+        _require_key_value_store(handle)
+        deleted = _delete_prefix(handle, key) if prefix else int(_invoke_method(handle, "delete", key))
     typer.echo(format_json({"deleted": deleted}) if as_json else deleted)
 
 
 def _delete_prefix(handle: Handle, prefix: str) -> int:
     deleted = 0
-    for page in _scan_pages(handle, prefix, None, PAGE_SIZE, None):
+    for page in _scan_pages(handle, prefix, None, SCAN_PAGE_SIZE, None):
         in_flight = [handle.delete.remote(key) for key, _ in page]
         deleted += sum(result.result() for result in in_flight)
     return deleted
 
 
-@command(PANEL_DATA)
+@command(HELP_PANEL_DATA)
 def scan(
-    name: Group,
+    name: GroupNameArgument,
     prefix: Annotated[
         str, typer.Argument(metavar="PREFIX", help="Only list keys with this prefix. Default: all keys.")
     ] = "",
@@ -178,23 +188,23 @@ def scan(
     keys_only: Annotated[bool, flag("--keys-only", help="Print keys without values.")] = False,
     page_size: Annotated[
         int, typer.Option(metavar="N", min=1, help="Keys per request. Lower it for multi-megabyte values.")
-    ] = PAGE_SIZE,
-    as_json: AsJson = False,
-    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
-    address: Address = None,
+    ] = SCAN_PAGE_SIZE,
+    as_json: JsonFlag = False,
+    timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
+    address: RayAddressOption = None,
 ) -> None:
     """List the keys and values of a KeyValue in key order.
 
     Each line holds a tab-separated key and value, or one object with --json. Keys are read page by page, so the output
     is not a consistent snapshot. If --limit truncates the output, a hint on standard error shows how to continue.
     """
-    with _connected(name, address, timeout) as handle:
-        _require_key_value(handle)
+    with _connected_handle(name, address, timeout) as handle:
+        _require_key_value_store(handle)
         printed = 0
         for page in _scan_pages(handle, prefix, start, page_size, limit):
             typer.echo("\n".join(_format_item(key, value, keys_only=keys_only, as_json=as_json) for key, value in page))
             printed, start = printed + len(page), page[-1][0]
-        if printed == limit and _invoke(handle, "scan", prefix, 1, start):
+        if printed == limit and _invoke_method(handle, "scan", prefix, 1, start):
             resume = shlex.quote(f"--start={start}")
             typer.echo(f"stopped after {plural(printed, 'key')}, but there are more: continue with {resume}", err=True)
 
@@ -204,7 +214,7 @@ def _scan_pages(
 ) -> Iterator[list[tuple[str, Any]]]:
     """Yield up to ``limit`` items in pages. Only an empty page ends the scan: a subclass may return short ones."""
     left = sys.maxsize if limit is None else limit
-    while left > 0 and (page := _invoke(handle, "scan", prefix, min(size, left), start)):
+    while left > 0 and (page := _invoke_method(handle, "scan", prefix, min(size, left), start)):
         yield page
         left, start = left - len(page), page[-1][0]
 
@@ -214,9 +224,9 @@ def _format_item(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str
     return format_json(fields) if as_json else "\t".join(map(format_cell, fields.values()))
 
 
-@command(PANEL_DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
+@command(HELP_PANEL_DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
 def call(
-    name: Group,
+    name: GroupNameArgument,
     method: Annotated[str, typer.Argument(metavar="METHOD", help="A command or query of the object.")],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="Positional arguments.")] = None,
     keywords: Annotated[
@@ -230,30 +240,30 @@ def call(
             help="Split a command whose keys span shards into one call per shard. The command is then not atomic.",
         ),
     ] = False,
-    fence: Fence = None,
-    as_json: AsJson = False,
-    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
-    address: Address = None,
+    fence: FencingTokenOption = None,
+    as_json: JsonFlag = False,
+    timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
+    address: RayAddressOption = None,
 ) -> None:
     """Call a method on any object and print the result.
 
     Arguments are parsed as JSON if possible, and otherwise passed as strings: 7 is a number, while '"7"' and seven are
     strings. Put -- before an argument that starts with a dash. A result of None prints nothing, or null with --json.
     """
-    args, kwargs = map(parse_argument, arguments or ()), _parse_keywords(keywords or [])
-    with _connected(name, address, timeout, fence) as handle:
+    args, kwargs = map(parse_argument, arguments or ()), _parse_keyword_arguments(keywords or [])
+    with _connected_handle(name, address, timeout, fence) as handle:
         if method not in _method_names(handle):
             raise BadConfiguration(f"{name!r} has no method {method!r}: use one of {', '.join(_method_names(handle))}")
         if in_parts and isinstance(handle, ShardedHandle):
             handle = handle.options(in_parts=True)
-        result = _invoke(handle, method, *args, **kwargs)
+        result = _invoke_method(handle, method, *args, **kwargs)
     if as_json:
         typer.echo(format_json(result))
     elif result is not None:
         typer.echo(format_raw(result))
 
 
-def _parse_keywords(keywords: list[str]) -> dict[str, Any]:
+def _parse_keyword_arguments(keywords: list[str]) -> dict[str, Any]:
     kwargs: dict[str, Any] = {}
     for keyword in keywords:
         name, equals, text = keyword.partition("=")

@@ -8,7 +8,16 @@ from typing import Annotated
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import PANEL_OPERATE, Address, AsJson, Group, command, err, format_time, print_json
+from rayraft.cli.common import (
+    HELP_PANEL_OPERATIONS,
+    GroupNameArgument,
+    JsonFlag,
+    RayAddressOption,
+    command,
+    format_time,
+    print_json,
+    stderr_console,
+)
 from rayraft.cli.flows import failed_run_events
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.operate.events import MergedEvent, fetch_events
@@ -16,14 +25,14 @@ from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
 
-@command(PANEL_OPERATE, exit_codes="0 if at least one node responded, 1 if none did, 2 on a usage error.")
+@command(HELP_PANEL_OPERATIONS, exit_codes="0 if at least one node responded, 1 if none did, 2 on a usage error.")
 def events(
-    name: Group,
+    name: GroupNameArgument,
     hours: Annotated[
         float, typer.Option(metavar="HOURS", min=0, help="Only show events from the last HOURS hours.")
     ] = 168.0,
-    as_json: AsJson = False,
-    address: Address = None,
+    as_json: JsonFlag = False,
+    address: RayAddressOption = None,
 ) -> None:
     """Show a group's recent events: elections, membership changes, snapshots and failures.
 
@@ -51,6 +60,6 @@ def events(
             typer.echo(f"{format_time(event.time)}  {source}{' '.join(event.what.split())}")
     for group, node in unreachable:
         source = f"node {node} of {group}" if several else f"node {node}"
-        err.print(f"[yellow]{escape(source)} is unreachable: its events are missing[/]")
+        stderr_console.print(f"[yellow]{escape(source)} is unreachable: its events are missing[/]")
     if len(unreachable) == sum(len(cluster.nodes) for cluster in clusters.values()):
         raise typer.Exit(1)

@@ -10,10 +10,10 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from rayraft.cli.common import (
-    PANEL_COORDINATE,
-    Address,
-    AsJson,
-    Group,
+    HELP_PANEL_COORDINATION,
+    GroupNameArgument,
+    JsonFlag,
+    RayAddressOption,
     command,
     format_time,
     print_json,
@@ -30,16 +30,20 @@ from rayraft.ray.connecting import connect
 from rayraft.ray.operate.events import MergedEvent
 from rayraft.ray.session import ray_session
 
-flows = subcommands(
+flows_app = subcommands(
     "flows",
-    PANEL_COORDINATE,
+    HELP_PANEL_COORDINATION,
     "List, retry, cancel and delete workflow runs (rayraft.Flow).",
 )
-COLUMNS = ("run", "state", "duration", "steps done", "current step", "worker or error")
+RUN_TABLE_COLUMNS = ("run", "state", "duration", "steps done", "current step", "worker or error")
 DEFAULT_LIST_LIMIT = 1000  # default number of runs shown by `flows list`
-Prefix = Annotated[str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")]
-CONNECT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
-Run = Annotated[str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")]
+RunPrefixArgument = Annotated[
+    str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")
+]
+CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
+RunNameArgument = Annotated[
+    str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")
+]
 
 
 class RunRow(NamedTuple):
@@ -82,7 +86,7 @@ class RunRow(NamedTuple):
 def failed_run_events(name: str) -> list[MergedEvent]:
     """Return an event for each failed workflow run, or an empty list if there are none or the group is down."""
     try:
-        with connect(name, timeout_s=CONNECT_SECONDS) as handle:
+        with connect(name, timeout_s=CONNECT_TIMEOUT_SECONDS) as handle:
             failed_runs = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
     except RayraftError:
         return []
@@ -102,7 +106,7 @@ def _connect(name: str) -> Handle:
     return handle
 
 
-def _require_run(handle: Handle, run: str) -> Flow:
+def _require_existing_run(handle: Handle, run: str) -> Flow:
     if not handle.runs(run, exact=True):
         raise BadConfiguration(f"there is no run {run!r}: see `rayraft flows list {handle.name}`")
     return Flow(handle, run)
@@ -118,17 +122,17 @@ def recent_runs(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, 
     return failed | dict(others[max(0, len(others) + len(failed) - limit) :])
 
 
-def describe_omitted(counts: dict[str, int], shown: dict[str, dict[str, Any]]) -> str:
+def describe_omitted_runs(counts: dict[str, int], shown: dict[str, dict[str, Any]]) -> str:
     """Describe how many runs in each state a listing omits. Return an empty string if it is complete."""
     rest = Counter(counts) - Counter(facts["state"] for facts in shown.values())
     parts = ", ".join(f"{count:,} {state}" for state, count in rest.items())
     return f"{rest.total():,} more runs are not shown ({parts})" if rest else ""
 
 
-@command(None, group=flows, name="list")
+@command(None, group=flows_app, name="list")
 def list_runs(
-    name: Group,
-    prefix: Prefix = "",
+    name: GroupNameArgument,
+    prefix: RunPrefixArgument = "",
     state: Annotated[
         list[str] | None,
         typer.Option(metavar="STATE", help=f"Only list runs in this state: {', '.join(STATES)}. Repeatable."),
@@ -139,8 +143,8 @@ def list_runs(
     limit: Annotated[
         int, typer.Option(metavar="N", min=0, help="Maximum number of runs to list; 0 lists all.")
     ] = DEFAULT_LIST_LIMIT,
-    address: Address = None,
-    as_json: AsJson = False,
+    address: RayAddressOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """List runs with their state, current step, and worker or error.
 
@@ -156,7 +160,7 @@ def list_runs(
             note = f"there are more runs: add --after {shlex.quote([*listing][-1])}" if has_more else ""
         else:
             listing = recent_runs(handle, prefix, limit)
-            note = describe_omitted(runs.counts(prefix), listing) if len(listing) == limit else ""
+            note = describe_omitted_runs(runs.counts(prefix), listing) if len(listing) == limit else ""
             note = note and f"{note}: use --limit 0, --state or a prefix"
     if as_json:
         print_json(listing)
@@ -164,20 +168,22 @@ def list_runs(
         filters = (f" that start with {prefix}" if prefix else "") + (" that match" if state or after else "")
         typer.echo(f"{name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
     else:
-        print_table(COLUMNS, [RunRow.from_summary(run, facts).cells() for run, facts in listing.items()])
+        print_table(RUN_TABLE_COLUMNS, [RunRow.from_summary(run, facts).cells() for run, facts in listing.items()])
     if note:
         typer.echo(note, err=True)
 
 
-@command(None, group=flows)
-def steps(name: Group, run: Run, address: Address = None, as_json: AsJson = False) -> None:
+@command(None, group=flows_app)
+def steps(
+    name: GroupNameArgument, run: RunNameArgument, address: RayAddressOption = None, as_json: JsonFlag = False
+) -> None:
     """List a run's completed steps with their arguments and completion times.
 
     Pass a step's number to `rayraft flows retry --step`. A run's history is discarded once the run succeeds.
     """
     with ray_session(address, local=False):
         handle = _connect(name)
-        _require_run(handle, run)
+        _require_existing_run(handle, run)
         clock_offset = handle.runs(run, exact=True)[run]["ahead"]  # offset from log time to wall-clock time
         history: list[Any] = []
         while more := handle.run(run, len(history))[-1]:
@@ -197,15 +203,15 @@ def steps(name: Group, run: Run, address: Address = None, as_json: AsJson = Fals
         typer.echo(f"{run} has no completed steps")
 
 
-@command(None, group=flows)
+@command(None, group=flows_app)
 def retry(
-    name: Group,
-    run: Run,
+    name: GroupNameArgument,
+    run: RunNameArgument,
     step: Annotated[
         int | None,
         typer.Option(metavar="NUMBER", min=1, help="Rerun this step and all later ones; see `rayraft flows steps`."),
     ] = None,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Resume a failed or cancelled run.
 
@@ -213,18 +219,18 @@ def retry(
     """
     with ray_session(address, local=False):
         handle = _connect(name)
-        if not _require_run(handle, run).retry(step):
+        if not _require_existing_run(handle, run).retry(step):
             raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
         resumes_automatically = handle.runs(run, exact=True)[run]["kept"]
     typer.echo(f"{run} resumed" if resumes_automatically else f"{run} will resume when a client requests its result")
 
 
-@command(None, group=flows)
+@command(None, group=flows_app)
 def cancel(
-    name: Group,
+    name: GroupNameArgument,
     runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Names of the runs to cancel.")],
     terminate: Annotated[bool, typer.Option("--terminate", help="Skip or interrupt the runs' cleanup.")] = False,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Cancel runs and their children.
 
@@ -232,31 +238,31 @@ def cancel(
     """
     with ray_session(address, local=False):
         handle = _connect(name)
-        known = [_require_run(handle, run) for run in runs]
+        known = [_require_existing_run(handle, run) for run in runs]
         finished = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
     typer.echo(f"{len(runs) - len(finished)} cancelled")
     if finished:
         raise BadConfiguration(f"{', '.join(finished)}: already finished")
 
 
-@command(None, group=flows)
+@command(None, group=flows_app)
 def send(
-    name: Group,
-    run: Run,
+    name: GroupNameArgument,
+    run: RunNameArgument,
     message: Annotated[str, typer.Argument(metavar="MESSAGE", help="The message, sent as a string.")],
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Send a message to a run.
 
     The workflow function receives the message from `rayraft.receive`.
     """
     with ray_session(address, local=False):
-        _require_run(_connect(name), run).send(message)
+        _require_existing_run(_connect(name), run).send(message)
 
 
-@command(None, group=flows)
+@command(None, group=flows_app)
 def forget(
-    name: Group,
+    name: GroupNameArgument,
     prefix: Annotated[
         str, typer.Argument(metavar="PREFIX", help='Delete runs whose names have this prefix; "" matches all.')
     ],
@@ -267,7 +273,7 @@ def forget(
     older_than: Annotated[
         float, typer.Option(metavar="DAYS", min=0, help="Only delete runs that finished at least DAYS days ago.")
     ] = 0.0,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Delete finished runs and their results.
 

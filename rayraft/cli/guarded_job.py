@@ -19,8 +19,16 @@ from collections.abc import Iterator
 from typing import Any
 
 from rayraft.cli import job_guard
-from rayraft.cli.common import err
-from rayraft.cli.job_guard import FINISHED, GRACE_SECONDS, INTERRUPT, KILL, POLL_SECONDS, TERMINATE, Descendants
+from rayraft.cli.common import stderr_console
+from rayraft.cli.job_guard import (
+    INTERRUPT_REQUEST,
+    JOB_FINISHED_REPLY,
+    KILL_GRACE_PERIOD_SECONDS,
+    KILL_REQUEST,
+    POLL_INTERVAL_SECONDS,
+    TERMINATE_REQUEST,
+    Descendants,
+)
 from rayraft.client.identity import acting_for
 from rayraft.coordination.locks import Held
 
@@ -57,8 +65,8 @@ class GuardedJob:
     """The command that `rayraft lock` runs, controlled through a guard process that starts it on request."""
 
     def __init__(self, guard: subprocess.Popen[bytes], channel: socket.socket) -> None:
-        self._guard, self._channel = guard, channel
-        self._signal = 0  # the last termination signal received
+        self._guard_process, self._guard_socket = guard, channel
+        self._last_signal_received = 0  # the last termination signal received
 
     def run(self, held: Held) -> int:
         """Run the job and return its exit code once all its processes have exited, even if a signal arrives."""
@@ -67,25 +75,25 @@ class GuardedJob:
         try:
             with self._forwarding_signals():
                 self._send_request(held.fence.encode().hex().encode() + b"\n")
-                threading.Thread(target=self._stop_if_lost, args=(held,), daemon=True).start()
-                code = self._guard.wait()
+                threading.Thread(target=self._stop_if_lock_lost, args=(held,), daemon=True).start()
+                code = self._guard_process.wait()
                 if not self._has_finished():
                     _stop_orphans(Descendants(unrelated))
-                    err.print("[bold red]error:[/] the guard process was killed, so the command was stopped")
+                    stderr_console.print("[bold red]error:[/] the guard process was killed, so the command was stopped")
                     code = 128 - code if code < 0 else 1
         except BaseException:  # the caller releases the lock next
-            self._send_request(KILL)
-            self._guard.wait()
+            self._send_request(KILL_REQUEST)
+            self._guard_process.wait()
             raise
         finally:
             job_guard.adopt_orphans(False)
-        return 128 + self._signal if self._signal else code
+        return 128 + self._last_signal_received if self._last_signal_received else code
 
     @contextlib.contextmanager
     def _forwarding_signals(self) -> Iterator[None]:
         def forward(number: int, _: Any) -> None:
-            self._signal = number
-            self._send_request(INTERRUPT if number == signal.SIGINT else TERMINATE)
+            self._last_signal_received = number
+            self._send_request(INTERRUPT_REQUEST if number == signal.SIGINT else TERMINATE_REQUEST)
 
         with contextlib.ExitStack() as restore:
             for number in (signal.SIGTERM, signal.SIGINT):
@@ -95,26 +103,26 @@ class GuardedJob:
 
     def _send_request(self, request: bytes) -> None:
         with contextlib.suppress(OSError):  # the guard has exited
-            self._channel.sendall(request)
+            self._guard_socket.sendall(request)
 
     def _has_finished(self) -> bool:
         with contextlib.suppress(OSError):
-            return self._channel.recv(1, socket.MSG_DONTWAIT) == FINISHED
+            return self._guard_socket.recv(1, socket.MSG_DONTWAIT) == JOB_FINISHED_REPLY
         return False
 
-    def _stop_if_lost(self, held: Held) -> None:
+    def _stop_if_lock_lost(self, held: Held) -> None:
         held.lost.wait()
-        if self._guard.returncode is None:
-            self._send_request(KILL)
-            err.print("[bold red]error:[/] the lock was lost: stopping the command")
+        if self._guard_process.returncode is None:
+            self._send_request(KILL_REQUEST)
+            stderr_console.print("[bold red]error:[/] the lock was lost: stopping the command")
 
 
 def _stop_orphans(orphans: Descendants) -> None:
     """Stop the job's processes that this process adopted because their guard process was killed."""
-    kill_at = time.monotonic() + GRACE_SECONDS
+    kill_at = time.monotonic() + KILL_GRACE_PERIOD_SECONDS
     while orphans.refresh() or orphans.refresh():  # a single scan can miss the child of a process that exits mid-scan
         if time.monotonic() < kill_at:
             orphans.terminate()
         else:
             orphans.kill()
-        time.sleep(POLL_SECONDS)
+        time.sleep(POLL_INTERVAL_SECONDS)

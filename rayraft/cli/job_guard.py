@@ -18,24 +18,26 @@ import time
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple, NoReturn
 
-GRACE_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is regranted after 9 s at the earliest
-POLL_SECONDS: Final = 0.25
-NOTICE_DELAY_SECONDS: Final = 1.0  # delay after the command exits before the remaining processes are listed
-NEVER: Final = float("inf")
+KILL_GRACE_PERIOD_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is regranted after 9 s at the earliest
+POLL_INTERVAL_SECONDS: Final = 0.25
+LEFTOVER_PROCESS_NOTICE_DELAY_SECONDS: Final = (
+    1.0  # delay after the command exits before the remaining processes are listed
+)
+NO_DEADLINE: Final = float("inf")
 # One-byte requests, sent after the line with the fencing token. End of stream counts as KILL.
 # The terminal sent SIGINT to the job: TERMINATE once the command exits or the grace period ends.
-INTERRUPT: Final = b"i"
-TERMINATE: Final = b"t"  # send SIGTERM
-KILL: Final = b"k"  # send SIGTERM, then SIGKILL after the grace period
-FINISHED: Final = b"f"  # the guard's only reply: all descendants have exited
+INTERRUPT_REQUEST: Final = b"i"
+TERMINATE_REQUEST: Final = b"t"  # send SIGTERM
+KILL_REQUEST: Final = b"k"  # send SIGTERM, then SIGKILL after the grace period
+JOB_FINISHED_REPLY: Final = b"f"  # the guard's only reply: all descendants have exited
 _SET_PARENT_DEATH_SIGNAL, _SET_CHILD_SUBREAPER = 1, 36
 
 
-class ListedProcess(NamedTuple):
+class ProcessIdentity(NamedTuple):
     """A process, identified by PID and start time to guard against PID reuse."""
 
     pid: int
-    started: str
+    start_time: str
 
 
 def _prctl(option: int, value: int) -> bool:
@@ -48,34 +50,34 @@ def adopt_orphans(enable: bool = True) -> bool:
     return _prctl(_SET_CHILD_SUBREAPER, enable)
 
 
-def _process_table() -> Iterator[tuple[ListedProcess, int]]:
+def _process_table() -> Iterator[tuple[ProcessIdentity, int]]:
     """Yield each running process with its parent's PID."""
     if os.path.exists("/proc/self/stat"):
         for pid in filter(str.isdecimal, os.listdir("/proc")):
             with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
                 fields = file.read().rpartition(b")")[2].decode().split()
                 if fields[0] != "Z" or int(fields[17]) > 1:  # a zombie's other threads may still run
-                    yield ListedProcess(int(pid), fields[19]), int(fields[1])
+                    yield ProcessIdentity(int(pid), fields[19]), int(fields[1])
         return
     columns = ["-o", "pid=", "-o", "ppid=", "-o", "stat=", "-o", "lstart="]
     with subprocess.Popen(["/bin/ps", "-A", *columns], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as ps:
         rows = [line.split(None, 3) for line in ps.communicate()[0].decode(errors="replace").splitlines()]
     for pid, parent, state, started in rows:
         if int(pid) != ps.pid and not state.startswith("Z"):
-            yield ListedProcess(int(pid), started), int(parent)
+            yield ProcessIdentity(int(pid), started), int(parent)
 
 
 class Descendants:
     """Tracks and signals this process's descendants. Once seen, a process stays tracked even if it is orphaned."""
 
-    def __init__(self, excluded: Collection[ListedProcess] = ()) -> None:
+    def __init__(self, excluded: Collection[ProcessIdentity] = ()) -> None:
         """Processes in ``excluded`` and their descendants are ignored."""
-        self.running: set[ListedProcess] = set()
+        self.running: set[ProcessIdentity] = set()
         self._excluded = excluded
-        self._terminated: set[ListedProcess] = set()
+        self._terminated: set[ProcessIdentity] = set()
 
-    def refresh(self) -> set[ListedProcess]:
-        children: dict[int, list[ListedProcess]] = {}
+    def refresh(self) -> set[ProcessIdentity]:
+        children: dict[int, list[ProcessIdentity]] = {}
         pending = []
         for process, parent in _process_table():
             children.setdefault(parent, []).append(process)
@@ -99,7 +101,7 @@ class Descendants:
         _send_signal(self.refresh(), signal.SIGKILL)
 
 
-def _send_signal(processes: Collection[ListedProcess], number: int) -> None:
+def _send_signal(processes: Collection[ProcessIdentity], number: int) -> None:
     for process in sorted(processes):  # parents usually come first, so a script does not advance to its next line
         # Another user's process cannot be signaled, only waited for.
         with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -116,11 +118,11 @@ class JobGuard:
     """
 
     def __init__(self, channel: socket.socket) -> None:
-        self._channel = channel
+        self._control_socket = channel
         self._is_subreaper = adopt_orphans()
         self._descendants = Descendants()
         self._exit_code: int | None = None  # the command's exit code, once it has exited
-        self._terminate_at = self._kill_at = self._notice_at = NEVER
+        self._terminate_at = self._kill_at = self._report_leftover_processes_at = NO_DEADLINE
         self._terminated = False
 
     def run(self, command_line: list[str], fence: str) -> int:
@@ -132,37 +134,39 @@ class JobGuard:
         signal.signal(signal.SIGCHLD, (lambda *_: None) if self._is_subreaper else signal.SIG_DFL)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             if signal.getsignal(number) is not signal.SIG_IGN:  # the job inherits ignored signals, as under nohup
-                signal.signal(number, lambda *_: self._handle_request(TERMINATE))
+                signal.signal(number, lambda *_: self._handle_request(TERMINATE_REQUEST))
         liveness_pipe, inherited = os.pipe()
         os.set_inheritable(inherited, not self._is_subreaper)
         if (command := os.fork()) == 0:
-            _execute(command_line, fence)
+            _exec_command(command_line, fence)
         os.close(inherited)
         with contextlib.suppress(OSError):
             os.setpgid(0, 0)
         signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # the guard may print from the background
-        watched = {self._channel.fileno(), wakeups, liveness_pipe}
+        watched = {self._control_socket.fileno(), wakeups, liveness_pipe}
         while self._reap(command) or (
             not self._is_subreaper and (self._descendants.refresh() or liveness_pipe in watched)
         ):
             self._run_due_actions(command_line[0])
-            is_idle = self._is_subreaper and min(self._terminate_at, self._notice_at) == NEVER
-            for ready in select.select(watched, [], [], None if is_idle else POLL_SECONDS)[0]:
+            is_idle = self._is_subreaper and min(self._terminate_at, self._report_leftover_processes_at) == NO_DEADLINE
+            for ready in select.select(watched, [], [], None if is_idle else POLL_INTERVAL_SECONDS)[0]:
                 data = b""
                 with contextlib.suppress(ConnectionError):
                     data = os.read(ready, 1)
                 if not data:
                     watched.remove(ready)
-                if ready == self._channel.fileno():
-                    self._handle_request(data or KILL)
+                if ready == self._control_socket.fileno():
+                    self._handle_request(data or KILL_REQUEST)
         assert self._exit_code is not None
         return 128 - self._exit_code if self._exit_code < 0 else self._exit_code
 
     def _handle_request(self, request: bytes) -> None:
         now = time.monotonic()
-        self._terminate_at = min(self._terminate_at, now + GRACE_SECONDS if request == INTERRUPT else now)
-        if request == KILL:
-            self._kill_at = min(self._kill_at, now + GRACE_SECONDS)
+        self._terminate_at = min(
+            self._terminate_at, now + KILL_GRACE_PERIOD_SECONDS if request == INTERRUPT_REQUEST else now
+        )
+        if request == KILL_REQUEST:
+            self._kill_at = min(self._kill_at, now + KILL_GRACE_PERIOD_SECONDS)
 
     def _reap(self, command: int) -> bool:
         """Reap exited children. Return whether any children remain."""
@@ -170,7 +174,7 @@ class JobGuard:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == command and self._exit_code is None:
                     self._exit_code = os.waitstatus_to_exitcode(ended[1])
-                    self._notice_at = time.monotonic() + NOTICE_DELAY_SECONDS
+                    self._report_leftover_processes_at = time.monotonic() + LEFTOVER_PROCESS_NOTICE_DELAY_SECONDS
         except ChildProcessError:
             return False
         if not self._is_subreaper:
@@ -181,18 +185,18 @@ class JobGuard:
         now = time.monotonic()
         if now >= self._kill_at:
             self._descendants.kill()
-        elif self._exit_code is not None and self._terminate_at != NEVER:
+        elif self._exit_code is not None and self._terminate_at != NO_DEADLINE:
             self._descendants.terminate()
         elif now >= self._terminate_at and not self._terminated:  # only once: the command may spawn cleanup processes
             self._terminated = True
             self._descendants.terminate()
-        if now >= self._notice_at:
-            self._notice_at = NEVER
+        if now >= self._report_leftover_processes_at:
+            self._report_leftover_processes_at = NO_DEADLINE
             pids = ", ".join(str(process.pid) for process in sorted(self._descendants.refresh())) or "unknown"
             _print_notice(f"{program} has exited; holding the lock until its child processes exit (pid {pids})")
 
 
-def _execute(command_line: list[str], fence: str) -> NoReturn:
+def _exec_command(command_line: list[str], fence: str) -> NoReturn:
     try:
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
             signal.signal(number, signal.SIG_DFL)
@@ -218,7 +222,7 @@ def main() -> int:
         line = stream.readline()
     code = JobGuard(channel).run(sys.argv[2:], bytes.fromhex(line.decode()).decode()) if line.endswith(b"\n") else 1
     with contextlib.suppress(OSError):
-        channel.send(FINISHED)
+        channel.send(JOB_FINISHED_REPLY)
     return code
 
 

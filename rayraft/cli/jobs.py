@@ -7,7 +7,16 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from rayraft.cli.common import PANEL_COORDINATE, Address, AsJson, Group, command, print_json, print_table, subcommands
+from rayraft.cli.common import (
+    HELP_PANEL_COORDINATION,
+    GroupNameArgument,
+    JsonFlag,
+    RayAddressOption,
+    command,
+    print_json,
+    print_table,
+    subcommands,
+)
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration
 from rayraft.coordination.tasks import Failure
@@ -15,11 +24,13 @@ from rayraft.errors import BadConfiguration
 from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 
-KINDS = ("queue", "progress", "flow")
+JOB_SOURCE_KINDS = ("queue", "progress", "flow")
 NO_LIMIT = 1 << 60  # effectively no limit: the listing must include every failure
-COLUMNS = ("queue or batch job", "id", "failures", "next retry", "last error", "worker")
-jobs = subcommands("jobs", PANEL_COORDINATE, "List, retry and drop failed jobs and failed parts of batch jobs.")
-Place = Annotated[
+FAILED_JOB_COLUMNS = ("queue or batch job", "id", "failures", "next retry", "last error", "worker")
+jobs_app = subcommands(
+    "jobs", HELP_PANEL_COORDINATION, "List, retry and drop failed jobs and failed parts of batch jobs."
+)
+JobSourceArgument = Annotated[
     str, typer.Argument(metavar="PLACE", help="A queue or batch job, such as queue/jobs or progress/embed.")
 ]
 
@@ -35,24 +46,24 @@ def _connect(name: str) -> Handle:
 
 
 def _check_job_source(place: str) -> str:
-    if place.partition("/")[0] not in KINDS or not place.partition("/")[2]:
+    if place.partition("/")[0] not in JOB_SOURCE_KINDS or not place.partition("/")[2]:
         raise BadConfiguration(f"{place!r} must be queue/NAME or progress/NAME, as shown by `rayraft jobs failed`")
     return place
 
 
-def format_id(id: Hashable) -> str:
+def format_job_id(id: Hashable) -> str:
     """Format a job ID the way a user would type it."""
     return id if isinstance(id, str) else repr(id)
 
 
-@command(None, group=jobs)
+@command(None, group=jobs_app)
 def failed(
-    name: Group,
+    name: GroupNameArgument,
     place: Annotated[
         str, typer.Argument(metavar="PLACE", help="Only list this queue or batch job, such as queue/jobs.")
     ] = "",
-    address: Address = None,
-    as_json: AsJson = False,
+    address: RayAddressOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """List failed jobs and parts.
 
@@ -67,21 +78,23 @@ def failed(
     elif not failures:
         typer.echo(f"{place or name} has no failed jobs")
     else:
-        print_table(COLUMNS, [_failure_row(path, each) for path, all_of in failures.items() for each in all_of])
+        print_table(
+            FAILED_JOB_COLUMNS, [_failure_row(path, each) for path, all_of in failures.items() for each in all_of]
+        )
 
 
 def _failure_row(place: str, failure: Failure) -> tuple[object, ...]:
     again = "never" if failure.rests is None else f"in {format_duration(failure.rests)}"
     error = failure.error.strip().rpartition("\n")[2]
-    return place, format_id(failure.id), failure.failures, again, error, failure.worker
+    return place, format_job_id(failure.id), failure.failures, again, error, failure.worker
 
 
-@command(None, group=jobs)
+@command(None, group=jobs_app)
 def retry(
-    name: Group,
-    place: Place,
+    name: GroupNameArgument,
+    place: JobSourceArgument,
     ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="IDs to retry. Default: all.")] = None,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Retry failed jobs or parts.
 
@@ -91,23 +104,23 @@ def retry(
     with ray_session(address, local=False):
         handle = _connect(name)
         if ids:
-            _call_for_ids(handle, _check_job_source(place), ids, "retry")
+            _call_for_each_job_id(handle, _check_job_source(place), ids, "retry")
         typer.echo(f"{place}: {len(ids) if ids else handle.retry(_check_job_source(place))} requeued")
 
 
-@command(None, group=jobs)
+@command(None, group=jobs_app)
 def cancel(
-    name: Group,
-    place: Place,
+    name: GroupNameArgument,
+    place: JobSourceArgument,
     ids: Annotated[list[str], typer.Argument(metavar="ID", help="IDs to drop.")],
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Drop jobs or parts, whether or not they have failed.
 
     Dropped jobs are never processed. A worker holding one is notified that it has lost the job.
     """
     with ray_session(address, local=False):
-        _call_for_ids(_connect(name), _check_job_source(place), ids, "drop")
+        _call_for_each_job_id(_connect(name), _check_job_source(place), ids, "drop")
         typer.echo(f"{place}: {len(ids)} dropped")
 
 
@@ -118,15 +131,15 @@ def retry_or_drop(handle: Handle, place: str, action: Literal["retry", "drop"], 
     known = {repr(each[0]): each[0] for each in handle.failed(_check_job_source(place), NO_LIMIT).get(place, ())}
     if id not in known or not getattr(handle, action)(place, [known[id]]):
         raise BadConfiguration(f"{place} no longer has a failed job with ID {id}")
-    return f"{place} {format_id(known[id])} {'requeued' if action == 'retry' else 'dropped'}"
+    return f"{place} {format_job_id(known[id])} {'requeued' if action == 'retry' else 'dropped'}"
 
 
-def _call_for_ids(handle: Handle, place: str, ids: list[str], method: str) -> None:
+def _call_for_each_job_id(handle: Handle, place: str, ids: list[str], method: str) -> None:
     """Call ``method`` for each ID, which may be a string, a number or any ID that `failed` lists.
 
     Raises BadConfiguration naming the IDs that did not match.
     """
-    known = {format_id(each[0]): each[0] for each in handle.failed(place, NO_LIMIT).get(place, ())}
+    known = {format_job_id(each[0]): each[0] for each in handle.failed(place, NO_LIMIT).get(place, ())}
     unknown = []
     for typed in ids:
         candidates = [known[typed]] if typed in known else [typed, *([int(typed)] if typed.isdecimal() else [])]

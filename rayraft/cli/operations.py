@@ -12,17 +12,17 @@ import yaml
 from rich.markup import escape
 
 from rayraft.cli.common import (
-    PANEL_OPERATE,
-    Address,
-    Group,
-    Timeout,
+    HELP_PANEL_OPERATIONS,
+    GroupNameArgument,
+    RayAddressOption,
+    TimeoutOption,
     check_node_count,
     command,
-    err,
     find_class,
     flag,
-    out,
     plural,
+    stderr_console,
+    stdout_console,
 )
 from rayraft.errors import BadConfiguration
 from rayraft.machine.routes import SLOTS
@@ -39,10 +39,10 @@ from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 @contextmanager
 def _progress_line() -> Iterator[Progress]:
     """Show progress on stderr: a single updating line on a terminal, otherwise one line per update."""
-    if not err.is_terminal:
-        yield lambda text: err.print(escape(text))
+    if not stderr_console.is_terminal:
+        yield lambda text: stderr_console.print(escape(text))
         return
-    with err.status("") as status:
+    with stderr_console.status("") as status:
         yield lambda text: status.update(escape(text))
 
 
@@ -51,14 +51,14 @@ def _with_shard_prefix(progress: Progress, group: str) -> Progress:
     return (lambda text: progress(f"{group}: {text}")) if "#" in group else progress
 
 
-@command(PANEL_OPERATE)
+@command(HELP_PANEL_OPERATIONS)
 def scale(
-    name: Group,
+    name: GroupNameArgument,
     nodes: Annotated[
         int, typer.Argument(metavar="N", help="New number of nodes: 1, 3, 5, 7 or 9.", callback=check_node_count)
     ],
-    timeout: Timeout = 600.0,
-    address: Address = None,
+    timeout: TimeoutOption = 600.0,
+    address: RayAddressOption = None,
 ) -> None:
     """Change the number of nodes without downtime.
 
@@ -75,12 +75,12 @@ def scale(
         typer.echo(f"{group} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
 
 
-@command(PANEL_OPERATE)
+@command(HELP_PANEL_OPERATIONS)
 def reshard(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of a sharded object.")],
     shards: Annotated[int, typer.Argument(metavar="N", help="New number of shards.", min=1)],
-    timeout: Timeout = 3600.0,
-    address: Address = None,
+    timeout: TimeoutOption = 3600.0,
+    address: RayAddressOption = None,
 ) -> None:
     """Change the number of shards without downtime.
 
@@ -101,9 +101,9 @@ def reshard(
     typer.echo(f"{name} now has {plural(shards, 'shard')}")
 
 
-@command(PANEL_OPERATE)
+@command(HELP_PANEL_OPERATIONS)
 def restart(
-    name: Group,
+    name: GroupNameArgument,
     allow_downtime: Annotated[
         bool,
         flag(
@@ -112,8 +112,8 @@ def restart(
             "nodes.",
         ),
     ] = False,
-    timeout: Timeout = 600.0,
-    address: Address = None,
+    timeout: TimeoutOption = 600.0,
+    address: RayAddressOption = None,
     runtime_env: Annotated[
         Path | None,
         typer.Option(
@@ -149,9 +149,9 @@ def _read_runtime_env(path: Path) -> dict[str, Any]:
         raise typer.BadParameter(f"{path} is not a valid runtime environment: {error}") from None
 
 
-@command(PANEL_OPERATE)
+@command(HELP_PANEL_OPERATIONS)
 def upgrade(
-    name: Group,
+    name: GroupNameArgument,
     machine: Annotated[
         str,
         typer.Argument(
@@ -167,7 +167,7 @@ def upgrade(
             help="Proceed even if some nodes are unreachable. They may be unable to load the class.",
         ),
     ] = False,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Upgrade the object's class without downtime.
 
@@ -182,8 +182,8 @@ def upgrade(
     typer.echo(f"{name} now runs {cls.__name__} (class version {version})")
 
 
-@command(PANEL_OPERATE, exit_codes="0 if at least one node took a snapshot, 1 if none did, 2 on a usage error.")
-def snapshot(name: Group, address: Address = None) -> None:
+@command(HELP_PANEL_OPERATIONS, exit_codes="0 if at least one node took a snapshot, 1 if none did, 2 on a usage error.")
+def snapshot(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     """Take a snapshot and compact the log on every node.
 
     Nodes also do this automatically. Use this command to free disk space or speed up the next start. Nodes take their
@@ -195,7 +195,7 @@ def snapshot(name: Group, address: Address = None) -> None:
     saved = False
     for (group, cluster), failed in zip(clusters.items(), failures, strict=True):
         for node, reason in failed.items():
-            out.print(f"[yellow]node {node} did not take a snapshot:[/] {escape(' '.join(reason.split()))}")
+            stdout_console.print(f"[yellow]node {node} did not take a snapshot:[/] {escape(' '.join(reason.split()))}")
         if done := [node for node in cluster.nodes if node not in failed]:
             saved = True
             typer.echo(f"{group}: took a snapshot on node{'s' * (len(done) > 1)} {', '.join(map(str, done))}")
@@ -203,8 +203,8 @@ def snapshot(name: Group, address: Address = None) -> None:
         raise typer.Exit(1)
 
 
-@command(PANEL_OPERATE)
-def shutdown(name: Group, address: Address = None) -> None:
+@command(HELP_PANEL_OPERATIONS)
+def shutdown(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     """Stop a group and keep its data on disk.
 
     To start the group again with all its data, call rayraft.start with the same name and data_dir.
@@ -217,8 +217,8 @@ def shutdown(name: Group, address: Address = None) -> None:
     typer.echo(f"{name} is shut down; its data directories are kept")
 
 
-@command(PANEL_OPERATE)
-def forget(name: Group, address: Address = None) -> None:
+@command(HELP_PANEL_OPERATIONS)
+def forget(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     """Forget a stopped group's data location, so that it can start empty.
 
     rayraft.start refuses to bootstrap a group whose data was on machines that have left the cluster. Use this command

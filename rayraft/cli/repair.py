@@ -8,7 +8,15 @@ from typing import Annotated
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import PANEL_REPAIR, Address, Group, Yes, command, flag, out
+from rayraft.cli.common import (
+    HELP_PANEL_REPAIR,
+    GroupNameArgument,
+    RayAddressOption,
+    SkipConfirmationFlag,
+    command,
+    flag,
+    stdout_console,
+)
 from rayraft.errors import BadConfiguration
 from rayraft.ray.leases import refuse_if_leased
 from rayraft.ray.operate.repairing import retry_command, skip_command, stuck_command
@@ -19,8 +27,8 @@ from rayraft.storage.recovery import plan_recovery
 from rayraft.storage.recovery import recover as run_recovery
 
 
-@command(PANEL_REPAIR)
-def retry(name: Group, address: Address = None) -> None:
+@command(HELP_PANEL_REPAIR)
+def retry(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     """Retry the command that a group is stuck on.
 
     A group is stuck when a poison command has crashed every node; `rayraft status` shows the command. Use this after
@@ -31,9 +39,9 @@ def retry(name: Group, address: Address = None) -> None:
     typer.echo(f"{name} applied {stuck.command} and is available again")
 
 
-@command(PANEL_REPAIR)
+@command(HELP_PANEL_REPAIR)
 def skip(
-    name: Group,
+    name: GroupNameArgument,
     without_absent: Annotated[
         bool,
         flag(
@@ -52,8 +60,8 @@ def skip(
             "caller.",
         ),
     ] = False,
-    yes: Yes = False,
-    address: Address = None,
+    yes: SkipConfirmationFlag = False,
+    address: RayAddressOption = None,
 ) -> None:
     """Skip the command that a group is stuck on.
 
@@ -71,7 +79,7 @@ def skip(
     typer.echo(f"{name} skipped {stuck.command} and is available again")
 
 
-@command(PANEL_REPAIR)
+@command(HELP_PANEL_REPAIR)
 def recover(
     directories: Annotated[
         list[Path],
@@ -81,7 +89,7 @@ def recover(
             "node-2, etc.) or individual node directories.",
         ),
     ],
-    yes: Yes = False,
+    yes: SkipConfirmationFlag = False,
 ) -> None:
     """Recover a group that has permanently lost a majority of its disks.
 
@@ -97,7 +105,7 @@ def recover(
         refuse_if_leased(node)
     plan = plan_recovery(nodes)
     for directory, reason in plan.unreadable.items():
-        out.print(f"[yellow]unusable:[/] {escape(str(directory))}: {escape(reason)}")
+        stdout_console.print(f"[yellow]unusable:[/] {escape(str(directory))}: {escape(reason)}")
     typer.echo(plan.explain())
     if not yes and not typer.confirm("Continue?"):
         raise typer.Exit(1)

@@ -8,7 +8,16 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import PANEL_OPERATE, Address, AsJson, Group, command, out, print_json, print_table
+from rayraft.cli.common import (
+    HELP_PANEL_OPERATIONS,
+    GroupNameArgument,
+    JsonFlag,
+    RayAddressOption,
+    command,
+    print_json,
+    print_table,
+    stdout_console,
+)
 from rayraft.cli.groups import LOG_COLUMNS, MEMBER_COLUMNS, PROCESS_COLUMNS, GroupStatus, add_node_row, column_headers
 from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration
@@ -21,8 +30,8 @@ from rayraft.ray.supervision import Supervision
 from rayraft.ray.survey import alive_machines
 
 
-@command(PANEL_OPERATE, "list")
-def list_(address: Address = None, as_json: AsJson = False) -> None:
+@command(HELP_PANEL_OPERATIONS, "list")
+def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
     """List the running groups and their nodes."""
     with ray_session(address, local=False):
         groups = list_groups()
@@ -35,9 +44,10 @@ def list_(address: Address = None, as_json: AsJson = False) -> None:
 
 
 @command(
-    PANEL_OPERATE, exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error."
+    HELP_PANEL_OPERATIONS,
+    exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error.",
 )
-def status(name: Group, address: Address = None, as_json: AsJson = False) -> None:
+def status(name: GroupNameArgument, address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
     """Show the state of each node in a group, and any problems.
 
     Prints tables for membership, the log and the processes, then one line per problem. Lines that start with
@@ -56,14 +66,16 @@ def status(name: Group, address: Address = None, as_json: AsJson = False) -> Non
         if len(groups) > 1:
             shards = ShardedCluster(name).table().groups
             statuses = {group: GroupStatus(find_cluster(group).status()) for group in groups}
-            _show_sharded(name, statuses, shards, _zone_warnings(statuses), as_json)
+            _show_sharded_object(name, statuses, shards, _zone_failure_warnings(statuses), as_json)
         else:
             cluster = find_cluster(groups[0])
             group_status = GroupStatus(cluster.status())
-            _show_group(name, group_status, cluster.supervision(), _zone_warnings({name: group_status}), as_json)
+            _show_group(
+                name, group_status, cluster.supervision(), _zone_failure_warnings({name: group_status}), as_json
+            )
 
 
-def _zone_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
+def _zone_failure_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
     """Return a warning for each group that would lose its quorum if a single zone failed."""
     try:
         machines = alive_machines(MACHINE_LABEL)
@@ -71,11 +83,11 @@ def _zone_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
         return [str(error)]
     warnings = []
     for name, group in groups.items():
-        zones = zones_of(group.voters, machines)
-        if zone := majority_zone(group.voters, zones):
+        zones = zones_of(group.voter_machines, machines)
+        if zone := majority_zone(group.voter_machines, zones):
             count = sum(each == zone for each in zones.values())
             warnings.append(
-                f"zone {zone} holds {count} of the {len(group.voters)} voters of {name}, so losing it "
+                f"zone {zone} holds {count} of the {len(group.voter_machines)} voters of {name}, so losing it "
                 "stops the group: move nodes to other zones with replace_node(node, machine=...)"
             )
     return warnings
@@ -89,7 +101,7 @@ def _show_group(
         print_json(
             {
                 "group": name,
-                "nodes": [*group.rows.values()],
+                "nodes": [*group.rows_by_node.values()],
                 "supervisor": msgspec.to_builtins(supervisor),
                 "warnings": warnings,
             }
@@ -97,17 +109,17 @@ def _show_group(
         return
     for title, columns in ((f"group {name}", MEMBER_COLUMNS), ("log", LOG_COLUMNS), ("processes", PROCESS_COLUMNS)):
         output = make_table(title, *column_headers(columns))
-        for row in group.rows.values():
+        for row in group.rows_by_node.values():
             add_node_row(output, columns, row)
         make_console().print(output)
     for line in group.problem_lines():
-        out.print(line)
+        stdout_console.print(line)
     _print_warnings(warnings)
-    for line in _supervisor_lines(supervision, group.running):
+    for line in _supervisor_activity_lines(supervision, group.running_nodes):
         typer.echo(f"supervisor: {line}")
 
 
-def _show_sharded(
+def _show_sharded_object(
     name: str, groups: Mapping[str, GroupStatus], shards: int, warnings: list[str], as_json: bool
 ) -> None:
     """Show one line per shard of a sharded object. ``shards`` is the target number of shards."""
@@ -115,32 +127,32 @@ def _show_sharded(
         print_json(
             {
                 "object": name,
-                "groups": {part: [*group.rows.values()] for part, group in groups.items()},
+                "groups": {part: [*group.rows_by_node.values()] for part, group in groups.items()},
                 "warnings": warnings,
             }
         )
         return
     output = make_table(f"{name} ({shards} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk")
     for part, group in groups.items():
-        leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows[group.leader]
+        leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows_by_node[group.leader]
         group.add_summary_row(output, part, leader["machine"], leader["applied"], group.total_size("disk"))
     make_console().print(output)
     for part, group in groups.items():
         for line in group.problem_lines(f"{part}: "):
-            out.print(line)
+            stdout_console.print(line)
     _print_warnings(warnings)
     for part in groups:
         if shard_number_of(part) >= shards:
             typer.echo(f"{part} will shut down once it has no keys and no connected clients")
-    out.print(f"[dim]for details on a shard, run: rayraft status '{escape(next(iter(groups)))}'[/]")
+    stdout_console.print(f"[dim]for details on a shard, run: rayraft status '{escape(next(iter(groups)))}'[/]")
 
 
 def _print_warnings(warnings: list[str]) -> None:
     for warning in warnings:
-        out.print(f"[yellow]warning:[/] {escape(warning)}")
+        stdout_console.print(f"[yellow]warning:[/] {escape(warning)}")
 
 
-def _supervisor_lines(supervision: Supervision | Exception | None, healthy: Collection[int]) -> list[str]:
+def _supervisor_activity_lines(supervision: Supervision | Exception | None, healthy: Collection[int]) -> list[str]:
     """Return the latest actions of the supervisor, which replaces lost nodes, and its reasons for waiting.
 
     Its status can be a few seconds old, so messages about nodes that are now ``healthy`` are omitted.

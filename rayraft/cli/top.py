@@ -12,8 +12,8 @@ from rich.console import Group as Lines
 from rich.live import Live
 from rich.text import Text
 
-from rayraft.cli.common import PANEL_OPERATE, Address, Group, command
-from rayraft.cli.groups import PHASE_LABELS, GroupStatus, add_node_row, column_headers
+from rayraft.cli.common import HELP_PANEL_OPERATIONS, GroupNameArgument, RayAddressOption, command
+from rayraft.cli.groups import LATENCY_PHASE_LABELS, GroupStatus, add_node_row, column_headers
 from rayraft.console import format_duration, format_rate, make_console, make_table
 from rayraft.errors import RayraftError
 from rayraft.machine.steps import LEADER_SPANS
@@ -24,16 +24,18 @@ from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
 NODE_COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
-MIN_WIDTHS = (4, 9, 8, 9, 8, 8, 8, 8, 8)  # of `NODE_COLUMNS`
+MIN_COLUMN_WIDTHS = (4, 9, 8, 9, 8, 8, 8, 8, 8)  # of `NODE_COLUMNS`
 SHARD_COLUMNS = ("shard", "nodes up", "leader", "writes", "reads", "p50", "p99", "memory", "disk")
 EMPTY_STATUS = GroupStatus({})  # placeholder for a group that has not reported yet
 
 
-@command(PANEL_OPERATE, exit_codes="0 if the group exists, 1 if it does not, 2 on a usage error, 130 on Ctrl-C.")
+@command(
+    HELP_PANEL_OPERATIONS, exit_codes="0 if the group exists, 1 if it does not, 2 on a usage error, 130 on Ctrl-C."
+)
 def top(
-    name: Group,
+    name: GroupNameArgument,
     interval: Annotated[float, typer.Option("--interval", metavar="SECONDS", min=0.1, help="Refresh interval.")] = 1.0,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Show a group's live throughput, latency and node states until Ctrl-C.
 
@@ -61,7 +63,7 @@ def top(
                 except RayraftError as error:
                     if not console.is_terminal:
                         raise
-                    live.update(_timestamped(str(error), "red"), refresh=True)
+                    live.update(_timestamped_line(str(error), "red"), refresh=True)
                     continue
                 if len(now) > 1:
                     shown = render_shards(name, before, now)
@@ -91,13 +93,15 @@ def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str
     commands, reads, problems = 0.0, 0.0, []
     for part, group in now.items():
         earlier = before.get(part, EMPTY_STATUS)
-        read = sum(traffic.reads for node in group.running if (traffic := group.traffic(earlier, node)))
+        read = sum(
+            traffic.reads_per_second for node in group.running_nodes if (traffic := group.traffic(earlier, node))
+        )
         leader_traffic = group.traffic(earlier, group.leader)
         reads += read
-        commands += leader_traffic.commands if leader_traffic else 0.0
-        rates = format_rate(leader_traffic.commands) if leader_traffic else "-", format_rate(read)
+        commands += leader_traffic.writes_per_second if leader_traffic else 0.0
+        rates = format_rate(leader_traffic.writes_per_second) if leader_traffic else "-", format_rate(read)
         times = (
-            (format_duration(leader_traffic.median), format_duration(leader_traffic.p99))
+            (format_duration(leader_traffic.p50_latency), format_duration(leader_traffic.p99_latency))
             if leader_traffic
             else ("-", "-")
         )
@@ -106,38 +110,41 @@ def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str
     headline = f"{name}: {len(now)} shards, writes {format_rate(commands)}, reads {format_rate(reads)}"
     if leaderless := [part for part, group in now.items() if group.leader is None]:
         headline += f"; unavailable (no leader): {', '.join(leaderless)}"
-    return Lines(_timestamped(headline), output, *map(Text.from_markup, problems))
+    return Lines(_timestamped_line(headline), output, *map(Text.from_markup, problems))
 
 
 def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
     """Render a single group."""
     output = make_table("", *column_headers(NODE_COLUMNS))
-    for column, width in zip(output.columns, MIN_WIDTHS, strict=True):
+    for column, width in zip(output.columns, MIN_COLUMN_WIDTHS, strict=True):
         column.min_width = width  # keeps the columns from shifting between refreshes
-    for node, row in now.rows.items():
+    for node, row in now.rows_by_node.items():
         traffic = now.traffic(before, node)
-        commands, reads = (format_rate(traffic.commands), format_rate(traffic.reads)) if traffic else (None, None)
+        commands, reads = (
+            (format_rate(traffic.writes_per_second), format_rate(traffic.reads_per_second)) if traffic else (None, None)
+        )
         add_node_row(output, NODE_COLUMNS, row | {"commands": commands, "reads": reads})
-    head = [_timestamped(f"{name}: {_headline(before, now)}")]
+    head = [_timestamped_line(f"{name}: {_group_summary_line(before, now)}")]
     if now.latency_breakdown:
         phases = ", ".join(
-            f"{PHASE_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}" for phase in LEADER_SPANS
+            f"{LATENCY_PHASE_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}"
+            for phase in LEADER_SPANS
         )
         head.append(Text(f"mean latency by phase: {phases}"))
     return Lines(*head, output, *map(Text.from_markup, now.problem_lines()))
 
 
-def _headline(before: GroupStatus, now: GroupStatus) -> str:
+def _group_summary_line(before: GroupStatus, now: GroupStatus) -> str:
     if now.leader is None:
         return "unavailable (no leader)"
     leads, traffic = f"node {now.leader} is the leader", now.traffic(before, now.leader)
     if traffic is None:
         return leads
-    if math.isnan(traffic.median):
+    if math.isnan(traffic.p50_latency):
         return f"{leads}, no writes"
-    median, p99 = format_duration(traffic.median), format_duration(traffic.p99)
-    return f"{leads}, writes {format_rate(traffic.commands)}, latency p50 {median}, p99 {p99}"
+    median, p99 = format_duration(traffic.p50_latency), format_duration(traffic.p99_latency)
+    return f"{leads}, writes {format_rate(traffic.writes_per_second)}, latency p50 {median}, p99 {p99}"
 
 
-def _timestamped(line: str, style: str = "") -> Text:
+def _timestamped_line(line: str, style: str = "") -> Text:
     return Text(f"{time.strftime('%H:%M:%S')}  {line}", style=style)

@@ -14,10 +14,10 @@ import msgspec
 
 def parse_json(text: str | bytes) -> Any:
     """Parse strict JSON, which does not allow NaN or Infinity. Raises ValueError."""
-    return json.loads(text, parse_constant=_reject_constant)
+    return json.loads(text, parse_constant=_reject_nan_and_infinity)
 
 
-def _reject_constant(name: str) -> NoReturn:
+def _reject_nan_and_infinity(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a JSON value")
 
 
@@ -48,10 +48,10 @@ def format_cell(value: Any) -> str:
 
 def format_json(value: Any) -> str:
     """Format any value as one line of valid JSON. Values that JSON cannot represent fall back to `repr`."""
-    return json.dumps(_jsonable(value, ()))
+    return json.dumps(_to_json_compatible(value, ()))
 
 
-def _jsonable(value: Any, parents: tuple[int, ...]) -> Any:
+def _to_json_compatible(value: Any, parents: tuple[int, ...]) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
         return repr(float(value))
     if value is None or isinstance(value, str | int | float):
@@ -60,15 +60,20 @@ def _jsonable(value: Any, parents: tuple[int, ...]) -> Any:
         return repr(value)
     parents = (*parents, id(value))
     if isinstance(value, Mapping):
-        return {key if isinstance(key, str) else repr(key): _jsonable(each, parents) for key, each in value.items()}
+        return {
+            key if isinstance(key, str) else repr(key): _to_json_compatible(each, parents)
+            for key, each in value.items()
+        }
     if isinstance(value, list | tuple | Set | deque):
-        return [_jsonable(each, parents) for each in value]
+        return [_to_json_compatible(each, parents) for each in value]
     if dataclasses.is_dataclass(value):
-        return {field.name: _jsonable(getattr(value, field.name), parents) for field in dataclasses.fields(value)}
+        return {
+            field.name: _to_json_compatible(getattr(value, field.name), parents) for field in dataclasses.fields(value)
+        }
     for converter in ("tolist", "model_dump"):  # numpy, pydantic
         if callable(convert := getattr(value, converter, None)):
-            return _jsonable(convert(), parents)
+            return _to_json_compatible(convert(), parents)
     try:
-        return _jsonable(msgspec.to_builtins(value), parents)  # bytes as base64, times as ISO 8601
+        return _to_json_compatible(msgspec.to_builtins(value), parents)  # bytes as base64, times as ISO 8601
     except (TypeError, RecursionError):
         return repr(value)

@@ -146,7 +146,7 @@ def test_the_guard_passes_on_the_exit_code(command: list[str], code: int, output
             [*GUARD_COMMAND, str(far.fileno()), *command],
             pass_fds=[far.fileno()], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         )  # fmt: skip
-        assert (done.returncode, done.stdout, near.recv(1)) == (code, output, job_guard.FINISHED)
+        assert (done.returncode, done.stdout, near.recv(1)) == (code, output, job_guard.JOB_FINISHED_REPLY)
 
 
 def test_no_job_starts_without_the_lock(tmp_path: Path) -> None:

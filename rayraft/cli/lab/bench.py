@@ -13,7 +13,16 @@ from typing import Annotated, Any, Final, get_type_hints
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import PANEL_LAB, Function, build_help, command, err, flag, lab_app, one_line_errors
+from rayraft.cli.common import (
+    HELP_PANEL_BENCH_AND_TEST,
+    Function,
+    build_help,
+    command,
+    flag,
+    lab_app,
+    stderr_console,
+    with_one_line_errors,
+)
 from rayraft.cli.lab.demo import DataDir, Keep, RunAddress
 from rayraft.console import make_console
 from rayraft.errors import BadConfiguration
@@ -57,7 +66,7 @@ def _help() -> str:
 
 
 bench = typer.Typer(invoke_without_command=True)
-lab_app.add_typer(bench, name="bench", help=_help(), rich_help_panel=PANEL_LAB)
+lab_app.add_typer(bench, name="bench", help=_help(), rich_help_panel=HELP_PANEL_BENCH_AND_TEST)
 
 
 def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
@@ -92,7 +101,7 @@ def _option(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> ins
 
 
 @bench.callback()
-@one_line_errors
+@with_one_line_errors
 @_with_plan_options()
 def measure(
     context: typer.Context,
@@ -198,7 +207,7 @@ def measure(
         try:
             _write(report, json_file, html)
         except Exception as second:
-            err.print(f"[bold red]error:[/] the report could not be written either: {escape(str(second))}")
+            stderr_console.print(f"[bold red]error:[/] the report could not be written either: {escape(str(second))}")
         raise
     _write(report, json_file, html)
     _exit_if_data_lost(report)
@@ -245,7 +254,7 @@ def _write(report: Report, json_file: Path | None, html: Path | None) -> None:
 
 def _exit_if_data_lost(report: Report) -> None:
     if report.broken:
-        err.print(f"[bold red]error:[/] {report.complaint}")
+        stderr_console.print(f"[bold red]error:[/] {report.complaint}")
         raise typer.Exit(1)
 
 

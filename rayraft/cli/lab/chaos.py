@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from rayraft.cli.common import PANEL_LAB, check_node_count, command, fail, flag
+from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, check_node_count, command, fail, flag
 from rayraft.console import make_console
 from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
@@ -20,7 +20,7 @@ PANEL_GROUP: Final = "Group options"
 
 
 @command(
-    PANEL_LAB,
+    HELP_PANEL_BENCH_AND_TEST,
     exit_codes="0 if all responses and recoveries were correct, 1 if not or if the run failed, 2 on a usage error.",
 )
 def chaos(

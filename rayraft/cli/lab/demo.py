@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import PANEL_TRY, Nodes, command, flag
+from rayraft.cli.common import HELP_PANEL_GETTING_STARTED, NodeCountOption, command, flag
 from rayraft.lab.bench.demo import run_demo
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.session import Disks, bench_session
@@ -36,7 +36,10 @@ WorkloadName = enum.Enum("WorkloadName", {name: name for name in ALL_WORKLOADS},
 DEFAULT_WORKLOAD = WorkloadName("A")
 
 
-@command(PANEL_TRY, exit_codes="0 if nothing was lost; 1 if data was lost or the run failed; 2 for an invalid option.")
+@command(
+    HELP_PANEL_GETTING_STARTED,
+    exit_codes="0 if nothing was lost; 1 if data was lost or the run failed; 2 for an invalid option.",
+)
 def demo(
     workload: Annotated[
         WorkloadName,
@@ -54,7 +57,7 @@ def demo(
         ),
     ] = 20,
     records: Annotated[int, typer.Option(metavar="N", help="Number of records in the store.", min=1)] = 10_000,
-    nodes: Nodes = 3,
+    nodes: NodeCountOption = 3,
     value_size: Annotated[int, typer.Option(metavar="BYTES", help="Record size in bytes.", min=16)] = 1000,
     out_dir: Annotated[
         Path, typer.Option("--out", metavar="DIR", help="Directory for the plots and demo.json.")

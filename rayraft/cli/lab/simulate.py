@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import PANEL_LAB, command, err, flag
+from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, command, flag, stderr_console
 from rayraft.console import make_console
 from rayraft.errors import BadHistory
 from rayraft.ray.settings import MAX_NODES
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rayraft.lab.history import Limits, Verdict
 
 
-@command(PANEL_LAB, exit_codes="0 if every run passed, 1 if any failed, 2 on a usage error.")
+@command(HELP_PANEL_BENCH_AND_TEST, exit_codes="0 if every run passed, 1 if any failed, 2 on a usage error.")
 def simulate(
     seeds: Annotated[
         int,
@@ -68,12 +68,12 @@ def simulate(
             raise typer.BadParameter("requires --seed to select the run to trace", param_hint="--trace")
         raise typer.Exit(campaign.print_trace(seed, setting))
     chosen = range(first, first + seeds) if seed is None else range(seed, seed + 1)
-    totals = campaign.run_with_progress(chosen, setting, jobs, make_console(), err)
+    totals = campaign.run_with_progress(chosen, setting, jobs, make_console(), stderr_console)
     raise typer.Exit(1 if totals.failures else 0)
 
 
 @command(
-    PANEL_LAB,
+    HELP_PANEL_BENCH_AND_TEST,
     "check-history",
     "0 if all histories are linearizable, 1 if any is not, 2 if any is undecided or unreadable.",
 )
@@ -118,7 +118,7 @@ def _check_history(path: Path, limits: Limits) -> Verdict | None:
         recorded = read(path)
         report = check(recorded.history, recorded.model, limits)
     except (BadHistory, OSError) as error:
-        err.print(f"[bold red]error:[/] {escape(str(error))}", soft_wrap=True, highlight=False)
+        stderr_console.print(f"[bold red]error:[/] {escape(str(error))}", soft_wrap=True, highlight=False)
         return None
     style = {Verdict.LINEARIZABLE: "green", Verdict.VIOLATED: "bold red"}.get(report.verdict, "yellow")
     out = make_console()

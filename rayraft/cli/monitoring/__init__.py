@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import PANEL_OPERATE, command, flag
+from rayraft.cli.common import HELP_PANEL_OPERATIONS, command, flag
 from rayraft.cli.monitoring.dashboard import grafana_dashboard
 from rayraft.errors import BadConfiguration
 
@@ -21,7 +21,7 @@ def alerts() -> str:
     return (resources.files(__name__) / "alerts.yml").read_text()
 
 
-@command(PANEL_OPERATE)
+@command(HELP_PANEL_OPERATIONS)
 def monitoring(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory.")],
     replace: Annotated[bool, flag("--replace", help="Overwrite files that have been edited.")] = False,

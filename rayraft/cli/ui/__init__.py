@@ -8,21 +8,21 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import PANEL_OPERATE, Address, command, flag
+from rayraft.cli.common import HELP_PANEL_OPERATIONS, RayAddressOption, command, flag
 from rayraft.cli.ui.polling import ClusterPoller
 from rayraft.cli.ui.server import Server
 from rayraft.errors import BadConfiguration
 from rayraft.ray.session import ray_session
 
 
-@command(PANEL_OPERATE, exit_codes="0 on Ctrl-C, 1 on failure, 2 on a usage error.")
+@command(HELP_PANEL_OPERATIONS, exit_codes="0 on Ctrl-C, 1 on failure, 2 on a usage error.")
 def ui(
     port: Annotated[
         int, typer.Option(metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free one.")
     ] = 7800,
     no_browser: Annotated[bool, flag("--no-browser", help="Print the URL without opening a browser.")] = False,
     read_only: Annotated[bool, flag("--read-only", help="Disable the retry and drop buttons.")] = False,
-    address: Address = None,
+    address: RayAddressOption = None,
 ) -> None:
     """Serve a live web UI for all groups until Ctrl-C.
 

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from rayraft.cli.flows import RunRow, describe_omitted, recent_runs
-from rayraft.cli.groups import PHASE_LABELS, GroupStatus, Traffic
-from rayraft.cli.jobs import format_id, retry_or_drop
+from rayraft.cli.flows import RunRow, describe_omitted_runs, recent_runs
+from rayraft.cli.groups import LATENCY_PHASE_LABELS, GroupStatus, NodeTraffic
+from rayraft.cli.jobs import format_job_id, retry_or_drop
 from rayraft.cli.ui.server import JobAction
 from rayraft.cli.ui.shards import MAX_ITEMS, with_sharded_objects
 from rayraft.client.handle import Handle
@@ -37,7 +37,7 @@ STOP_SECONDS = 5.0
 MAX_CHART_POINTS = 300
 MAX_FAILED_JOBS = 20  # per queue
 RAY_THREAD_NAME = "rayraft-ui"  # the name of every thread that calls Ray
-IDLE = Traffic(0.0, 0.0, math.nan, math.nan)
+IDLE = NodeTraffic(0.0, 0.0, math.nan, math.nan)
 
 
 def _start_poller(
@@ -179,7 +179,10 @@ class GroupPoller:
         return {
             "name": self.name,
             "leader": now.leader,
-            "nodes": [row | {"well": node in now.running and not now.error(node)} for node, row in now.rows.items()],
+            "nodes": [
+                row | {"well": node in now.running_nodes and not now.error(node)}
+                for node, row in now.rows_by_node.items()
+            ],
             "steps": _breakdown_rows(now.latency_breakdown) if now.latency_breakdown else [],
             "troubles": [{"nodes": nodes, "text": text} for nodes, text in now.problems()],
             "points": list(self._points.copy()),
@@ -196,12 +199,12 @@ def _fetch_primitives(handle: Handle) -> dict[str, Any]:
         "places": dict(list(handle.overview().items())[:MAX_ITEMS]),
         "places_at": time.time(),
         "runs": [RunRow.from_summary(run, facts)._asdict() for run, facts in reversed(runs.items())],
-        "runs_omitted": describe_omitted(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS else "",
+        "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS else "",
         "failed": [
             {
                 "place": path,
                 "id": repr(id),
-                "shown": format_id(id),
+                "shown": format_job_id(id),
                 "failures": failures,
                 "error": error,
                 "worker": worker,
@@ -215,8 +218,8 @@ def _fetch_primitives(handle: Handle) -> dict[str, Any]:
 
 def _breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
     """Return the latency breakdown of recent commands: the leader's phases, then a follower's concurrent phases."""
-    lanes = [{"who": "leader", "steps": [[PHASE_LABELS[name], getattr(steps, name)] for name in LEADER_SPANS]}]
+    lanes = [{"who": "leader", "steps": [[LATENCY_PHASE_LABELS[name], getattr(steps, name)] for name in LEADER_SPANS]}]
     if steps.follower is not None:
-        meanwhile = [[PHASE_LABELS[name], getattr(steps.follower, name)] for name in FOLLOWER_SPANS]
+        meanwhile = [[LATENCY_PHASE_LABELS[name], getattr(steps.follower, name)] for name in FOLLOWER_SPANS]
         lanes.append({"who": "follower (in parallel)", "steps": meanwhile})
     return lanes
