@@ -13,7 +13,7 @@ import ray
 import typer
 
 from rayraft import Settings
-from rayraft.cli.lab.demo import DataDir, RunAddress
+from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
 from rayraft.console import make_table
 from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.session import Disks, bench_session
@@ -49,8 +49,8 @@ def tasks(count: int) -> Iterator[None]:
 
 def main(
     kills: Annotated[int, typer.Option(min=1, help="Number of leader kills per row.")] = 10,
-    data_dir: DataDir = None,
-    address: RunAddress = None,
+    data_dir: DataDirOption = None,
+    address: OptionalClusterAddressOption = None,
 ) -> None:
     """Measure put latency and leader failover while all CPUs are busy.
 

@@ -14,7 +14,7 @@ import ray
 import typer
 
 from rayraft import Handle, connect
-from rayraft.cli.lab.demo import DataDir, RunAddress
+from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
 from rayraft.console import format_duration, format_rate, make_table
 from rayraft.lab.bench.session import Disks, bench_session, temporary_group
 
@@ -57,8 +57,8 @@ def measure(call: Call, target: Any, count: int) -> tuple[float, float]:
 
 def main(
     count: Annotated[int, typer.Option(min=8, help="Number of tasks of each kind.")] = 400,
-    data_dir: DataDir = None,
-    address: RunAddress = None,
+    data_dir: DataDirOption = None,
+    address: OptionalClusterAddressOption = None,
 ) -> None:
     """Print task throughput and latency."""
     with bench_session(address) as console, temporary_group(Disks(data_dir), nodes=3) as handle:

@@ -23,7 +23,7 @@ from rayraft.cli.common import (
     stderr_console,
     with_one_line_errors,
 )
-from rayraft.cli.lab.demo import DataDir, Keep, RunAddress
+from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.console import make_console
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
@@ -38,12 +38,12 @@ from rayraft.lab.bench.targets import QUICK_SECTIONS, quick_plan, targets_table
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
 # Help panel titles.
-GROUP_PANEL: Final = "Group and load"
-SECTION_PANEL: Final = "Section options"
-PLACEMENT_PANEL: Final = "Placement"
+HELP_PANEL_GROUP_AND_LOAD: Final = "Group and load"
+HELP_PANEL_SECTION_OPTIONS: Final = "Section options"
+HELP_PANEL_PLACEMENT: Final = "Placement"
 
 
-def _help() -> str:
+def _bench_help_text() -> str:
     """Return the help text, including the first line of each section's docstring."""
     width = max(len(section_label(name)) for name in SECTIONS)
     sections = (
@@ -66,7 +66,7 @@ def _help() -> str:
 
 
 bench = typer.Typer(invoke_without_command=True)
-lab_app.add_typer(bench, name="bench", help=_help(), rich_help_panel=HELP_PANEL_BENCH_AND_TEST)
+lab_app.add_typer(bench, name="bench", help=_bench_help_text(), rich_help_panel=HELP_PANEL_BENCH_AND_TEST)
 
 
 def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
@@ -78,14 +78,16 @@ def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
         hints = get_type_hints(Plan)
         for name, each in OPTIONS.items():
             if name in defaults or not defaults:
-                own.append(_option(name, hints[each.name], defaults.get(name, each.default), each.metadata))
+                own.append(
+                    _plan_option_parameter(name, hints[each.name], defaults.get(name, each.default), each.metadata)
+                )
         function.__signature__ = signature.replace(parameters=own)  # type: ignore[attr-defined]
         return function
 
     return add
 
 
-def _option(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> inspect.Parameter:
+def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> inspect.Parameter:
     section, shown, metavar = about["section"], None, "SECONDS" if name == "seconds" else "N"
     if isinstance(default, tuple):  # show the default with spaces so that it can wrap
         parts = [getattr(part, "name", str(part)) for part in default]
@@ -95,7 +97,7 @@ def _option(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> ins
         help=f"{section}: {about['help']}" if section else about["help"],
         min=about["least"],
         show_default=shown or True,
-        rich_help_panel=SECTION_PANEL if section else GROUP_PANEL,
+        rich_help_panel=HELP_PANEL_SECTION_OPTIONS if section else HELP_PANEL_GROUP_AND_LOAD,
     )
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
 
@@ -141,7 +143,7 @@ def measure(
         flag(
             "--fsync/--no-fsync",
             help="Whether nodes sync to disk before replying. Turn it off to see the cost of durability.",
-            panel=GROUP_PANEL,
+            panel=HELP_PANEL_GROUP_AND_LOAD,
         ),
     ] = True,
     links: Annotated[
@@ -149,14 +151,17 @@ def measure(
         flag(
             "--links/--no-links",
             help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
-            panel=GROUP_PANEL,
+            panel=HELP_PANEL_GROUP_AND_LOAD,
         ),
     ] = True,
     channels: Annotated[bool, typer.Option("--channels/--no-channels", hidden=True)] = True,  # alias of --links
     memory: Annotated[
-        bool, flag("--memory", help="Run the memory section in addition to those in --only.", panel=SECTION_PANEL)
+        bool,
+        flag(
+            "--memory", help="Run the memory section in addition to those in --only.", panel=HELP_PANEL_SECTION_OPTIONS
+        ),
     ] = False,
-    address: RunAddress = None,
+    address: OptionalClusterAddressOption = None,
     machines: Annotated[
         int | None,
         typer.Option(
@@ -164,7 +169,7 @@ def measure(
             help="Run across this many simulated machines on this host, each with its own network and disk. Requires "
             "Linux and root.",
             min=1,
-            rich_help_panel=PLACEMENT_PANEL,
+            rich_help_panel=HELP_PANEL_PLACEMENT,
         ),
     ] = None,
     cores: Annotated[
@@ -174,11 +179,11 @@ def measure(
             help="With --machines: the fraction of a core that each machine gets, such as 0.15. Clients run on an "
             "extra machine with no limit. With 0, all machines share the CPUs freely.",
             min=0.0,
-            rich_help_panel=PLACEMENT_PANEL,
+            rich_help_panel=HELP_PANEL_PLACEMENT,
         ),
     ] = 0.0,
-    data_dir: DataDir = None,
-    keep: Keep = False,
+    data_dir: DataDirOption = None,
+    keep: KeepDataFlag = False,
     **options: Any,
 ) -> None:
     if context.invoked_subcommand is not None:
@@ -190,7 +195,7 @@ def measure(
     if machines is not None:
         if address is not None:
             raise BadConfiguration("--machines starts its own Ray cluster: remove --address")
-        raise typer.Exit(_run_on_machines(machines, cores))
+        raise typer.Exit(_run_on_simulated_machines(machines, cores))
     if repeats < min_repeats():
         typer.echo(
             f"To compare this run with another, `rayraft bench compare` needs {min_repeats()} repeats in each run: "
@@ -205,15 +210,15 @@ def measure(
                 console.print(targets)
     except BaseException:
         try:
-            _write(report, json_file, html)
+            _write_report_files(report, json_file, html)
         except Exception as second:
             stderr_console.print(f"[bold red]error:[/] the report could not be written either: {escape(str(second))}")
         raise
-    _write(report, json_file, html)
+    _write_report_files(report, json_file, html)
     _exit_if_data_lost(report)
 
 
-def _run_on_machines(count: int, cores: float) -> int:
+def _run_on_simulated_machines(count: int, cores: float) -> int:
     """Rerun this command on the first simulated machine and return its exit code. Raises BadConfiguration.
 
     With ``cores``, an extra unlimited machine comes first, and each of the others is limited to that fraction of a
@@ -241,7 +246,7 @@ def _check_output_paths(json_file: Path | None, html: Path | None) -> None:
             raise BadConfiguration(f"cannot write the report to {directory}: choose a writable directory")
 
 
-def _write(report: Report, json_file: Path | None, html: Path | None) -> None:
+def _write_report_files(report: Report, json_file: Path | None, html: Path | None) -> None:
     """Write the report, even a partial one, since the run may have taken a long time."""
     if not report.repeats:
         return
@@ -298,8 +303,8 @@ def quick_run(
             min=64,
         ),
     ] = 50_000,
-    data_dir: DataDir = None,
-    address: RunAddress = None,
+    data_dir: DataDirOption = None,
+    address: OptionalClusterAddressOption = None,
     **options: Any,
 ) -> None:
     """Check rayraft's performance targets in about five minutes.

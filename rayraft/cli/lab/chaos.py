@@ -16,7 +16,7 @@ from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import SHARDED_FAULTS, UNSHARDED_FAULTS, FaultKind
 
-PANEL_GROUP: Final = "Group options"
+HELP_PANEL_GROUP_OPTIONS: Final = "Group options"
 
 
 @command(
@@ -38,7 +38,13 @@ def chaos(
     ] = None,
     machines: Annotated[
         int,
-        typer.Option(metavar="N", help="Number of machines, one node each.", min=3, max=9, rich_help_panel=PANEL_GROUP),
+        typer.Option(
+            metavar="N",
+            help="Number of machines, one node each.",
+            min=3,
+            max=9,
+            rich_help_panel=HELP_PANEL_GROUP_OPTIONS,
+        ),
     ] = 5,
     shards: Annotated[
         int | None,
@@ -48,7 +54,7 @@ def chaos(
             "while other faults are injected.",
             min=1,
             max=4,
-            rich_help_panel=PANEL_GROUP,
+            rich_help_panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = None,
     faults: Annotated[
@@ -83,7 +89,7 @@ def chaos(
             metavar="SECONDS",
             help="How long followers wait without hearing from a leader before they start an election.",
             min=0.05,
-            rich_help_panel=PANEL_GROUP,
+            rich_help_panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = 1.0,
     links: Annotated[
@@ -91,7 +97,7 @@ def chaos(
         flag(
             "--links/--no-links",
             help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
-            panel=PANEL_GROUP,
+            panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = True,
     out_dir: Annotated[

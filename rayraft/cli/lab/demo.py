@@ -15,7 +15,7 @@ from rayraft.lab.bench.session import Disks, bench_session
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS
 
 # Options shared by the commands that start their own groups.
-DataDir = Annotated[
+DataDirOption = Annotated[
     Path | None,
     typer.Option(
         metavar="DIR",
@@ -23,8 +23,8 @@ DataDir = Annotated[
         "directory on a disk.",
     ),
 ]
-Keep = Annotated[bool, flag("--keep", help="Keep the node data instead of deleting it at the end.")]
-RunAddress = Annotated[
+KeepDataFlag = Annotated[bool, flag("--keep", help="Keep the node data instead of deleting it at the end.")]
+OptionalClusterAddressOption = Annotated[
     str | None,
     typer.Option(
         "--address",
@@ -63,9 +63,9 @@ def demo(
         Path, typer.Option("--out", metavar="DIR", help="Directory for the plots and demo.json.")
     ] = Path("demo-out"),
     seed: Annotated[int, typer.Option(metavar="N", help="Seed for the random keys and values.")] = 0,
-    data_dir: DataDir = None,
-    keep: Keep = False,
-    address: RunAddress = None,
+    data_dir: DataDirOption = None,
+    keep: KeepDataFlag = False,
+    address: OptionalClusterAddressOption = None,
 ) -> None:
     """Kill a group's leader under load and check for data loss.
 
