@@ -16,39 +16,39 @@ class Panel(NamedTuple):
     query: str
 
 
-def _quantile(name: str, quantile: float, by: str) -> str:
+def _quantile_query(name: str, quantile: float, by: str) -> str:
     rate = f'rate(ray_rayraft_{name}_seconds_bucket_total{{group=~"$group"}}[$__rate_interval])'
     return f"histogram_quantile({quantile}, sum by ({by}, le) ({rate}))"
 
 
-def _rate(name: str, aggregation: str) -> str:
+def _rate_query(name: str, aggregation: str) -> str:
     return f'{aggregation} by (group) (rate(ray_rayraft_{name}_total{{group=~"$group"}}[$__rate_interval]))'
 
 
-def _selector(name: str) -> str:
+def _metric_selector(name: str) -> str:
     return f'ray_rayraft_{name}{{group=~"$group"}}'
 
 
 PANELS: Final = (
-    Panel("Leader", "none", "{{group}}: node {{node}}", f"{_selector('is_leader')} == 1"),
-    Panel("Nodes up", "none", "{{group}}", f"count by (group) (max by (group, node) ({_selector('members')}))"),
+    Panel("Leader", "none", "{{group}}: node {{node}}", f"{_metric_selector('is_leader')} == 1"),
+    Panel("Nodes up", "none", "{{group}}", f"count by (group) (max by (group, node) ({_metric_selector('members')}))"),
     Panel(
         "Leader changes (5 min)",
         "none",
         "{{group}}",
-        f"max by (group) (increase({_selector('leader_changes_total')}[5m]))",
+        f"max by (group) (increase({_metric_selector('leader_changes_total')}[5m]))",
     ),
     Panel(
-        "Write requests", "reqps", "{{group}}", _rate("commands", "max")
+        "Write requests", "reqps", "{{group}}", _rate_query("commands", "max")
     ),  # max, because every node applies each request
-    Panel("Read requests", "reqps", "{{group}}", _rate("reads", "sum")),
-    Panel("Pending requests", "none", "{{group}}", f"sum by (group) ({_selector('open_requests')})"),
-    Panel("Commit latency (p50)", "s", "{{group}}", _quantile("commit", 0.5, "group")),
-    Panel("Commit latency (p99)", "s", "{{group}}", _quantile("commit", 0.99, "group")),
-    Panel("Log sync latency (p99)", "s", "{{group}}: node {{node}}", _quantile("sync", 0.99, "group, node")),
-    Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _selector("lag_entries")),
-    Panel("Memory", "bytes", "{{group}}: node {{node}}", _selector("memory_bytes")),
-    Panel("Free disk space", "bytes", "{{group}}: node {{node}}", _selector("disk_room_bytes")),
+    Panel("Read requests", "reqps", "{{group}}", _rate_query("reads", "sum")),
+    Panel("Pending requests", "none", "{{group}}", f"sum by (group) ({_metric_selector('open_requests')})"),
+    Panel("Commit latency (p50)", "s", "{{group}}", _quantile_query("commit", 0.5, "group")),
+    Panel("Commit latency (p99)", "s", "{{group}}", _quantile_query("commit", 0.99, "group")),
+    Panel("Log sync latency (p99)", "s", "{{group}}: node {{node}}", _quantile_query("sync", 0.99, "group, node")),
+    Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _metric_selector("lag_entries")),
+    Panel("Memory", "bytes", "{{group}}: node {{node}}", _metric_selector("memory_bytes")),
+    Panel("Free disk space", "bytes", "{{group}}: node {{node}}", _metric_selector("disk_room_bytes")),
 )
 
 
@@ -72,11 +72,11 @@ def grafana_dashboard() -> dict[str, Any]:
         "refresh": "10s",
         "time": {"from": "now-1h", "to": "now"},
         "templating": {"list": [group]},
-        "panels": [_panel(number, panel) for number, panel in enumerate(PANELS)],
+        "panels": [_panel_json(number, panel) for number, panel in enumerate(PANELS)],
     }
 
 
-def _panel(number: int, panel: Panel) -> dict[str, Any]:
+def _panel_json(number: int, panel: Panel) -> dict[str, Any]:
     return {
         "id": number + 1,
         "type": "timeseries",
