@@ -77,7 +77,7 @@ def test_other_sites_get_nothing(server: Server) -> None:
 
 
 def test_without_buttons_it_only_reads(server: Server) -> None:
-    assert server.key == ""
+    assert server.csrf_token == ""
     assert ask(server, "/change", method="POST", X_Rayraft_Key="")[0] == 405
     for method in ("PUT", "DELETE", "OPTIONS"):
         assert ask(server, "/state", method=method)[0] == 501
@@ -120,11 +120,11 @@ def test_a_button_needs_the_key_of_the_page(changing: tuple[Server, list[JobActi
 )
 def test_what_no_button_says_is_refused(changing: tuple[Server, list[JobAction]], wish: bytes, code: int) -> None:
     server, done = changing
-    assert ask(server, "/change", method="POST", body=wish, X_Rayraft_Key=server.key)[0] == code
+    assert ask(server, "/change", method="POST", body=wish, X_Rayraft_Key=server.csrf_token)[0] == code
     assert done == []
 
 
 def test_the_page_needs_nothing_from_elsewhere_and_sets_no_html(server: Server) -> None:
-    page = server.page.decode()
+    page = server.page_html.decode()
     assert set(re.findall(r"https?://[^\"]+", page)) == {"http://www.w3.org/2000/svg"}, "a name, not an address"
     assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\b", page)

@@ -15,7 +15,7 @@ from rayraft.cli.flows import RunRow, describe_omitted_runs, recent_runs
 from rayraft.cli.groups import LATENCY_PHASE_LABELS, GroupStatus, NodeTraffic
 from rayraft.cli.jobs import format_job_id, retry_or_drop
 from rayraft.cli.ui.server import JobAction
-from rayraft.cli.ui.shards import MAX_ITEMS, with_sharded_objects
+from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
 from rayraft.client.handle import Handle
 from rayraft.client.reads import MONITORING_READS
 from rayraft.coordination.flows import Flows
@@ -28,16 +28,16 @@ from rayraft.ray.operate.actors import call_all
 from rayraft.ray.operate.events import fetch_events
 from rayraft.ray.spec import NodeReport
 
-REPORT_SECONDS = 0.25  # interval between a node's reports
-STALE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable
-POLL_SECONDS = 1.0  # interval between chart points, and between polls of groups, members and events
-PRIMITIVE_POLL_SECONDS = 2.0  # interval between polls of locks, queues and other primitives
+NODE_REPORT_INTERVAL_SECONDS = 0.25  # interval between a node's reports
+MAX_REPORT_AGE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable
+POLL_INTERVAL_SECONDS = 1.0  # interval between chart points, and between polls of groups, members and events
+COORDINATOR_POLL_INTERVAL_SECONDS = 2.0  # interval between polls of locks, queues and other primitives
 ACTION_TIMEOUT_SECONDS = 10.0  # timeout for a retry or drop action
-STOP_SECONDS = 5.0
+STOP_TIMEOUT_SECONDS = 5.0
 MAX_CHART_POINTS = 300
 MAX_FAILED_JOBS = 20  # per queue
-RAY_THREAD_NAME = "rayraft-ui"  # the name of every thread that calls Ray
-IDLE = NodeTraffic(0.0, 0.0, math.nan, math.nan)
+POLLER_THREAD_NAME = "rayraft-ui"  # the name of every thread that calls Ray
+NO_TRAFFIC = NodeTraffic(0.0, 0.0, math.nan, math.nan)
 
 
 def _start_poller(
@@ -51,7 +51,7 @@ def _start_poller(
                 action()
             stopped.wait(seconds)
 
-    threading.Thread(target=run, name=RAY_THREAD_NAME, daemon=True).start()
+    threading.Thread(target=run, name=POLLER_THREAD_NAME, daemon=True).start()
 
 
 class ClusterPoller:
@@ -63,7 +63,7 @@ class ClusterPoller:
         self._error = "loading groups from Ray"
 
     def start(self) -> None:
-        _start_poller(self._poll_groups, POLL_SECONDS, self._stopped, lambda: True)
+        _start_poller(self._poll_groups, POLL_INTERVAL_SECONDS, self._stopped, lambda: True)
 
     def stop(self) -> None:
         """Stop polling and join the threads, for at most `STOP_SECONDS` in case one is blocked on a node.
@@ -71,9 +71,9 @@ class ClusterPoller:
         The threads must exit before this process disconnects from Ray, because a later call would reconnect it.
         """
         self._stopped.set()
-        deadline = time.monotonic() + STOP_SECONDS
+        deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
         for thread in threading.enumerate():
-            if thread.name == RAY_THREAD_NAME and thread.is_alive():
+            if thread.name == POLLER_THREAD_NAME and thread.is_alive():
                 thread.join(max(0.0, deadline - time.monotonic()))
 
     def _poll_groups(self) -> None:
@@ -92,15 +92,15 @@ class ClusterPoller:
         groups = [group.state() for group in self._groups.copy().values()]
         return {"time": time.time(), "error": self._error, "groups": with_sharded_objects(groups)}
 
-    def perform_action(self, action: JobAction) -> str:
+    def retry_or_drop_job(self, action: JobAction) -> str:
         """Retry or drop a failed job and describe the result. The calling thread must exit after the request."""
-        threading.current_thread().name = RAY_THREAD_NAME
+        threading.current_thread().name = POLLER_THREAD_NAME
         group = self._groups.get(action.group)
         if group is None:
             raise NoSuchGroup(f"{action.group!r} is no longer running")
         handle = connect(action.group, timeout_s=ACTION_TIMEOUT_SECONDS)
         done = retry_or_drop(handle, action.place, action.order, action.id)
-        group.primitives = _fetch_primitives(handle)
+        group.coordinator_state = _fetch_coordinator_state(handle)
         return done
 
 
@@ -110,19 +110,22 @@ class GroupPoller:
     def __init__(self, name: str, stopped: threading.Event) -> None:
         self.name = name
         self.exists = True  # whether the group still has an actor
-        self.primitives: dict[str, Any] = {}
+        self.coordinator_state: dict[str, Any] = {}
         self._stopped = stopped
         self._nodes: set[int] = set()
         self._reports: dict[int, tuple[float, NodeReport | Exception]] = {}
         self._previous_status = GroupStatus({})
-        self._points: deque[list[float | None]] = deque(maxlen=MAX_CHART_POINTS)
+        self._chart_points: deque[list[float | None]] = deque(maxlen=MAX_CHART_POINTS)
         self._events: list[dict[str, Any]] = []
         self._handle: Handle | None = None
         self._may_be_coordinator = True
         for action in (self._poll_members, self._add_chart_point, self._poll_events):
-            _start_poller(action, POLL_SECONDS, stopped, lambda: self.exists)
+            _start_poller(action, POLL_INTERVAL_SECONDS, stopped, lambda: self.exists)
         _start_poller(
-            self._poll_primitives, PRIMITIVE_POLL_SECONDS, stopped, lambda: self.exists and self._may_be_coordinator
+            self._poll_coordinator_state,
+            COORDINATOR_POLL_INTERVAL_SECONDS,
+            stopped,
+            lambda: self.exists and self._may_be_coordinator,
         )
 
     def _poll_members(self) -> None:
@@ -130,7 +133,10 @@ class GroupPoller:
         cluster, known, self._nodes = Cluster(self.name, handles), self._nodes, set(handles)
         for node in self._nodes - known:
             _start_poller(
-                partial(self._poll_node, cluster, node), REPORT_SECONDS, self._stopped, partial(self._has_node, node)
+                partial(self._poll_node, cluster, node),
+                NODE_REPORT_INTERVAL_SECONDS,
+                self._stopped,
+                partial(self._has_node, node),
             )
         for node in known - self._nodes:
             self._reports.pop(node, None)
@@ -149,7 +155,7 @@ class GroupPoller:
         """Return the status from the latest reports. A node with a stale report counts as unreachable."""
         now = time.monotonic()
         reports = {
-            node: TimeoutError(f"no response for {now - at:.1f} s") if now - at > STALE_SECONDS else report
+            node: TimeoutError(f"no response for {now - at:.1f} s") if now - at > MAX_REPORT_AGE_SECONDS else report
             for node, (at, report) in sorted(self._reports.copy().items())
             if node in self._nodes  # a removed node may have reported once more
         }
@@ -158,21 +164,21 @@ class GroupPoller:
     def _add_chart_point(self) -> None:
         before, now = self._previous_status, self._status()
         self._previous_status = now
-        traffic = now.traffic(before, now.leader) or IDLE
-        self._points.append([time.time(), *(None if math.isnan(value) else value for value in traffic)])
+        traffic = now.traffic(before, now.leader) or NO_TRAFFIC
+        self._chart_points.append([time.time(), *(None if math.isnan(value) else value for value in traffic)])
 
     def _poll_events(self) -> None:
         events, _ = fetch_events(Cluster(self.name, find_nodes(self.name)))
-        self._events = [event._asdict() for event in events[-MAX_ITEMS:]]
+        self._events = [event._asdict() for event in events[-MAX_ITEMS_PER_LIST:]]
 
-    def _poll_primitives(self) -> None:
+    def _poll_coordinator_state(self) -> None:
         if self._handle is None:
-            handle = connect(self.name, timeout_s=PRIMITIVE_POLL_SECONDS)
+            handle = connect(self.name, timeout_s=COORDINATOR_POLL_INTERVAL_SECONDS)
             self._may_be_coordinator = "overview" in handle._group.queries
             if not self._may_be_coordinator:
                 return
-            self._handle = Handle(handle._access, handle._group, PRIMITIVE_POLL_SECONDS, MONITORING_READS)
-        self.primitives = _fetch_primitives(self._handle)
+            self._handle = Handle(handle._access, handle._group, COORDINATOR_POLL_INTERVAL_SECONDS, MONITORING_READS)
+        self.coordinator_state = _fetch_coordinator_state(self._handle)
 
     def state(self) -> dict[str, Any]:
         now = self._status()
@@ -183,23 +189,23 @@ class GroupPoller:
                 row | {"well": node in now.running_nodes and not now.error(node)}
                 for node, row in now.rows_by_node.items()
             ],
-            "steps": _breakdown_rows(now.latency_breakdown) if now.latency_breakdown else [],
+            "steps": _latency_breakdown_rows(now.latency_breakdown) if now.latency_breakdown else [],
             "troubles": [{"nodes": nodes, "text": text} for nodes, text in now.problems()],
-            "points": list(self._points.copy()),
+            "points": list(self._chart_points.copy()),
             "events": self._events,
-            **self.primitives,
+            **self.coordinator_state,
         }
 
 
-def _fetch_primitives(handle: Handle) -> dict[str, Any]:
+def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     """Return a coordinator's locks, queues and other primitives, workflow runs and failed jobs, with a timestamp."""
     failed = handle.failed("", MAX_FAILED_JOBS) if "failed" in handle._group.queries else {}
-    runs = recent_runs(handle, "", MAX_ITEMS) if "runs" in handle._group.queries else {}
+    runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if "runs" in handle._group.queries else {}
     return {
-        "places": dict(list(handle.overview().items())[:MAX_ITEMS]),
+        "places": dict(list(handle.overview().items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),
         "runs": [RunRow.from_summary(run, facts)._asdict() for run, facts in reversed(runs.items())],
-        "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS else "",
+        "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS_PER_LIST else "",
         "failed": [
             {
                 "place": path,
@@ -212,11 +218,11 @@ def _fetch_primitives(handle: Handle) -> dict[str, Any]:
             }
             for path, all_of in failed.items()
             for id, _, failures, error, worker, _, rests in all_of
-        ][:MAX_ITEMS],
+        ][:MAX_ITEMS_PER_LIST],
     }
 
 
-def _breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
+def _latency_breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
     """Return the latency breakdown of recent commands: the leader's phases, then a follower's concurrent phases."""
     lanes = [{"who": "leader", "steps": [[LATENCY_PHASE_LABELS[name], getattr(steps, name)] for name in LEADER_SPANS]}]
     if steps.follower is not None:

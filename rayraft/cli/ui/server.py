@@ -14,7 +14,7 @@ import msgspec
 from rayraft.errors import RayraftError
 
 LOOPBACK: Final = "127.0.0.1"
-HEADERS: Final = {
+RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -23,7 +23,9 @@ HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
-KEY_HEADER: Final = "X-Rayraft-Key"  # CSRF protection: other sites can neither send this header nor guess its value
+CSRF_TOKEN_HEADER: Final = (
+    "X-Rayraft-Key"  # CSRF protection: other sites can neither send this header nor guess its value
+)
 MAX_BODY_BYTES: Final = 1 << 16  # maximum size of a request body
 
 
@@ -51,12 +53,12 @@ class Server(ThreadingHTTPServer):
     def __init__(self, port: int, state: Callable[[], Any], change: Callable[[JobAction], str] | None = None) -> None:
         """Raises OSError if the port is in use. Port 0 picks a free port."""
         super().__init__((LOOPBACK, port), RequestHandler)
-        self.state = state
-        self.change = change
-        self.key = secrets.token_urlsafe(32) if change is not None else ""
+        self.get_ui_state = state
+        self.apply_job_action = change
+        self.csrf_token = secrets.token_urlsafe(32) if change is not None else ""
         self.port: int = self.server_address[1]
-        self.hosts = {f"{LOOPBACK}:{self.port}", f"localhost:{self.port}"}
-        self.page = (files(__package__) / "page.html").read_bytes().replace(b"{{key}}", self.key.encode())
+        self.allowed_hosts = {f"{LOOPBACK}:{self.port}", f"localhost:{self.port}"}
+        self.page_html = (files(__package__) / "page.html").read_bytes().replace(b"{{key}}", self.csrf_token.encode())
 
     @property
     def url(self) -> str:
@@ -72,25 +74,25 @@ class RequestHandler(BaseHTTPRequestHandler):
         if not self._is_same_origin(allow_cross_site=self.path == "/"):
             self._respond(403, "text/plain", b"forbidden: open the UI at its loopback address\n")
         elif self.path == "/":
-            self._respond(200, "text/html; charset=utf-8", self.server.page)
+            self._respond(200, "text/html; charset=utf-8", self.server.page_html)
         elif self.path == "/state":
-            self._respond(200, "application/json", json.dumps(self.server.state(), default=repr).encode())
+            self._respond(200, "application/json", json.dumps(self.server.get_ui_state(), default=repr).encode())
         else:
             self._respond(404, "text/plain", b"not found: the UI is at /\n")
 
     def do_POST(self) -> None:
         self.close_connection = True  # the body of a rejected request is not read
-        server, key = self.server, self.headers.get(KEY_HEADER, "")
+        server, key = self.server, self.headers.get(CSRF_TOKEN_HEADER, "")
         length = self.headers.get("Content-Length", "")
-        if server.change is None or self.path != "/change":
+        if server.apply_job_action is None or self.path != "/change":
             self._respond(405, "text/plain", b"changes are not allowed here\n")
-        elif not self._is_same_origin() or not secrets.compare_digest(key.encode(), server.key.encode()):
+        elif not self._is_same_origin() or not secrets.compare_digest(key.encode(), server.csrf_token.encode()):
             self._respond(403, "text/plain", b"invalid key: reload the page if `rayraft ui` was restarted\n")
         elif not length.isdecimal() or int(length) > MAX_BODY_BYTES:
             self._respond(413, "text/plain", b"the request is too large or has no Content-Length\n")
         else:
             try:
-                result = server.change(msgspec.json.decode(self.rfile.read(int(length)), type=JobAction))
+                result = server.apply_job_action(msgspec.json.decode(self.rfile.read(int(length)), type=JobAction))
                 self._respond(200, "text/plain; charset=utf-8", result.encode())
             except (msgspec.DecodeError, RayraftError) as error:
                 self._respond(400, "text/plain; charset=utf-8", str(error).encode())
@@ -98,11 +100,11 @@ class RequestHandler(BaseHTTPRequestHandler):
     def _is_same_origin(self, *, allow_cross_site: bool = False) -> bool:
         """Return whether the request is same-origin. With ``allow_cross_site``, only the Host header must match."""
         own = self.headers.get("Sec-Fetch-Site", "none") in ("none", "same-origin")
-        return self.headers.get("Host") in self.server.hosts and (own or allow_cross_site)
+        return self.headers.get("Host") in self.server.allowed_hosts and (own or allow_cross_site)
 
     def _respond(self, code: int, content_type: str, body: bytes) -> None:
         self.send_response(code)
-        for name, value in {**HEADERS, "Content-Type": content_type, "Content-Length": str(len(body))}.items():
+        for name, value in {**RESPONSE_HEADERS, "Content-Type": content_type, "Content-Length": str(len(body))}.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)

@@ -8,7 +8,7 @@ from typing import Any
 
 from rayraft.ray.names import object_name_of, shard_number_of
 
-MAX_ITEMS = 200  # maximum number of events, primitives, runs and failures shown
+MAX_ITEMS_PER_LIST = 200  # maximum number of events, primitives, runs and failures shown
 
 
 def with_sharded_objects(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -39,8 +39,10 @@ def _aggregate_shards(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, A
             for part in parts
             for trouble in part["troubles"]
         ],
-        "points": [_combine_points(points) for points in zip_longest(*(part["points"][::-1] for part in parts))][::-1],
-        "events": events[-MAX_ITEMS:],
+        "points": [_combine_chart_points(points) for points in zip_longest(*(part["points"][::-1] for part in parts))][
+            ::-1
+        ],
+        "events": events[-MAX_ITEMS_PER_LIST:],
     }
 
 
@@ -67,7 +69,7 @@ def _shard_event(group: str, event: dict[str, Any]) -> dict[str, Any]:
     return event | {"nodes": [f"{node} of {group}" for node in event["nodes"]]}
 
 
-def _combine_points(points: Iterable[Sequence[float | None] | None]) -> list[float | None]:
+def _combine_chart_points(points: Iterable[Sequence[float | None] | None]) -> list[float | None]:
     """Combine the shards' chart points from about the same time: sum the throughput and take the highest latency."""
     known = [point for point in points if point is not None]
     rates = [sum(point[column] or 0.0 for point in known) for column in (1, 2)]
