@@ -29,7 +29,7 @@ from rayraft.cli.job_guard import (
     TERMINATE_REQUEST,
     Descendants,
 )
-from rayraft.client.identity import acting_for
+from rayraft.client.identity import use_process_name
 from rayraft.coordination.locks import Held
 
 GUARD_COMMAND = [sys.executable, "-I", "-S", job_guard.__file__]
@@ -57,7 +57,7 @@ def guarded_job(command_line: list[str]) -> Iterator[GuardedJob]:
             [*GUARD_COMMAND, str(theirs.fileno()), *command_line],
             pass_fds=[theirs.fileno(), *{*INHERITED_DESCRIPTORS} & {*_inherited_descriptors()}],
         )
-    with guard, channel, acting_for(guard.pid):  # the channel closes first, which makes an idle guard exit
+    with guard, channel, use_process_name(guard.pid):  # the channel closes first, which makes an idle guard exit
         yield GuardedJob(guard, channel)
 
 

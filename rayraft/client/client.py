@@ -11,10 +11,10 @@ from math import inf
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
-from rayraft.client.lane import Lane, SentRequest
+from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.node_errors import copy_error
-from rayraft.client.pipeline import OPEN_SESSION_NUMBER, Pipeline
-from rayraft.client.polls import PollCallback, Polls
+from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER, Pipeline
+from rayraft.client.polls import ChangeFeedPolls, PollCallback
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.shutdown import report_unanswered, wait_for_replies
@@ -38,7 +38,7 @@ SHUTDOWN_CHECK_SECONDS = 5.0  # how often a draining client checks whether its g
 # many seconds.
 MIN_RESTART_GRACE_SECONDS, RESTART_GRACE_FRACTION = 5.0, 0.2
 
-clients: weakref.WeakSet[Client] = weakref.WeakSet()  # all clients in this process
+live_clients: weakref.WeakSet[Client] = weakref.WeakSet()  # all clients in this process
 
 
 class KeepAlive:
@@ -67,15 +67,15 @@ class Client(Pipeline):
         """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
         super().__init__(endpoints, config or ClientConfig(), clock)
         self.on_keys_moved: Callable[[Client], None] | None = None  # called under the lock when a shard rejects keys
-        self._polls = Polls(endpoints, self._tracker, self.config, self._lock, self._wake)
-        self._successors: list[Client] = []  # clients that share these connections
-        self._keeps_links = False
+        self._polls = ChangeFeedPolls(endpoints, self._leader_tracker, self.config, self._lock, self._wake_thread)
+        self._successor_clients: list[Client] = []  # clients that share these connections
+        self._keeps_links_open = False
         self._drained: list[Packet] = []  # commands handed to other clients by `drain`
         self._keep_alive: weakref.ref[KeepAlive] | None = None
-        self._linger = linger_s
-        self._unheld_since = inf
-        self._error: BaseException | None = None  # why the client is closed
-        clients.add(self)
+        self._linger_s = linger_s
+        self._unused_since = inf
+        self._close_reason: BaseException | None = None  # why the client is closed
+        live_clients.add(self)
 
     def command_soon(self, call: bytes, timeout_s: float) -> Result:
         """Send one encoded command in the background, sharing a packet with the next call if one follows at once.
@@ -84,8 +84,8 @@ class Client(Pipeline):
         other calls, this one bypasses admission control and is accepted during `retire`. Raise ClientClosed.
         """
         with self._lock:
-            if self._error is not None:
-                raise copy_error(self._error)
+            if self._close_reason is not None:
+                raise copy_error(self._close_reason)
             if self._thread is None:
                 self._start_thread()
             try:
@@ -94,9 +94,9 @@ class Client(Pipeline):
                 packet = self._commands.current_packet
                 packet.must_deliver = True
                 result = packet.add(call, timeout_s)
-                self._wake()
+                self._wake_thread()
             except BaseException:
-                self._repair()
+                self._repair_after_interrupt()
                 raise
         return result
 
@@ -106,8 +106,8 @@ class Client(Pipeline):
         Return a function that cancels the poll. Raise ClientClosed or Elsewhere.
         """
         with self._lock:
-            if self._rejection is not None:
-                raise copy_error(self._rejection)
+            if self._new_call_error is not None:
+                raise copy_error(self._new_call_error)
             self._start_thread()
             return self._polls.add(poll, on_response)
 
@@ -116,9 +116,9 @@ class Client(Pipeline):
         with self._lock:
             self._commands.close_current_packet()
             returned = [packet for packet in self._drained if not packet.done]
-            packets = [packet for packet in self._commands.packets() + returned if packet.sent_calls]
+            packets = [packet for packet in self._commands.packets() + returned if packet.sent_call_count]
         if packets:
-            self._wake()  # send them now, without waiting for more callers
+            self._wake_thread()  # send them now, without waiting for more callers
         return packets
 
     def _close_packets(self) -> list[Packet]:
@@ -129,19 +129,19 @@ class Client(Pipeline):
 
     # --- keys owned by other shards -----------------------------------------------------------------------------------
 
-    def _on_wrong_shard(self, lane: Lane, refused: SentRequest) -> None:
+    def _on_wrong_shard(self, lane: CallLane, refused: SentRequest) -> None:
         if self.on_keys_moved is not None:
             self.on_keys_moved(self)
-            self._halt()
+            self._halt_for_key_move()
             # Queries can be resent to any shard, in any order.
-            lane.sent, lane.waiting = lane.unsent_from(refused.number if lane.reads is None else 0)
+            lane.sent_requests, lane.queued_packets = lane.requeued_from(refused.number if lane.reads is None else 0)
         elif lane.reads is None:
             self.close(BadCall(WRONG_SHARD_MESSAGE))  # no later command in this session would be applied
         else:
             self._fail(lane, refused, BadCall(WRONG_SHARD_MESSAGE))
 
-    def _halt(self) -> None:
-        self.halted, self._rejection = True, self._rejection or Elsewhere()
+    def _halt_for_key_move(self) -> None:
+        self.halted, self._new_call_error = True, self._new_call_error or Elsewhere()
         self._capacity_freed.notify_all()
 
     def drain(self) -> list[tuple[Reads | None, Packet]]:
@@ -150,21 +150,21 @@ class Client(Pipeline):
         This blocks while the group has no quorum. New calls raise Elsewhere and must go to a `successor`.
         """
         with self._lock:
-            self._halt()
-            while self._commands.sent.keys() - {OPEN_SESSION_NUMBER}:
+            self._halt_for_key_move()
+            while self._commands.sent_requests.keys() - {OPEN_SESSION_REQUEST_NUMBER}:
                 if not self._wait_for_capacity(SHUTDOWN_CHECK_SECONDS):
                     self._close_if_shut_down()
             if self.closed:
                 return []
             drained = [(lane.reads, packet) for lane in self._lanes() for packet in lane.clear()]
-            self._recount()
+            self._recount_pending_calls()
             self._drained = [packet for reads, packet in drained if reads is None]
             polls = self._polls.take_all()
             self._end_session()
-            self._error = self._rejection = Elsewhere()
+            self._close_reason = self._new_call_error = Elsewhere()
         for poll in polls:
             poll.on_response(Elsewhere())
-        self._wake()
+        self._wake_thread()
         return drained
 
     def _close_if_shut_down(self) -> None:
@@ -176,44 +176,44 @@ class Client(Pipeline):
     @property
     def is_drained(self) -> bool:
         """Whether `drain` was called after keys moved to another shard, so new calls need a new client."""
-        return isinstance(self._error, Elsewhere)
+        return isinstance(self._close_reason, Elsewhere)
 
     def successor(self, *, keeps_links: bool = False) -> Client:
         """Return a new client for the same group, with its own session, that shares these connections.
 
         With ``keeps_links``, closing the new client leaves the connections open for this one.
         """
-        client = Client(self._endpoints, self.config, self._clock, self._linger)
-        client._keeps_links = keeps_links
-        self._successors.append(client)
+        client = Client(self._endpoints, self.config, self._clock, self._linger_s)
+        client._keeps_links_open = keeps_links
+        self._successor_clients.append(client)
         return client
 
     def resend(self, packet: Packet, reads: Reads | None) -> None:
         """Send calls that another client's `drain` returned unexecuted, ignoring the limits on pending calls."""
         with self._lock:
-            if self._error is None:
+            if self._close_reason is None:
                 self._start_thread()
                 self._send_packet(self._lane(reads), packet)
-                self._wake()
+                self._wake_thread()
                 return
-        packet.fail(self._error)
+        packet.fail(self._close_reason)
 
     # --- the client thread --------------------------------------------------------------------------------------------
 
-    def _run_due(self) -> float | None:
+    def _run_due_work(self) -> float | None:
         with self._lock:
-            if self._error is not None:
+            if self._close_reason is not None:
                 return None
             now = time.monotonic()
             self._wake_on_every_reply = retired = self._retired
-            ends = self._close_time(now) if retired else inf
+            ends = self._idle_close_time(now) if retired else inf
             if ends <= now:
                 self.end_session_and_close(
                     ClientClosed("the handle was dropped, and the call received no reply before its deadline")
                 )
                 return None
             try:
-                due = min(self._send_due(now, ends), self._polls.send_due(now))
+                due = min(self._send_due_requests(now, ends), self._polls.send_due(now))
                 self._release_waiters_after_shutdown(now)
                 expired = self._polls.take_expired(now)
             except Exception as error:  # without this thread, callers would wait forever
@@ -223,11 +223,11 @@ class Client(Pipeline):
             poll.on_response(self._endpoints.shutdown_error or ClientClosed("the group was shut down"))
         return due
 
-    def _close_time(self, now: float) -> float:
+    def _idle_close_time(self, now: float) -> float:
         """Return the earliest time at which a client that no handle uses may close (invariant 1)."""
-        self._unheld_since = min(self._unheld_since, now)
+        self._unused_since = min(self._unused_since, now)
         if not self._pending_calls:
-            return self._unheld_since + self._linger
+            return self._unused_since + self._linger_s
         packets, is_there = self._close_packets(), self._endpoints.shutdown_error is None
         if any(packet.waiter_count or (packet.must_deliver and is_there) for packet in packets):
             return inf
@@ -257,31 +257,31 @@ class Client(Pipeline):
         Once the last reference to it is dropped, the client closes as soon as invariant 1 allows.
         """
         with self._lock:
-            if self._error is not None:
-                raise copy_error(self._error)
+            if self._close_reason is not None:
+                raise copy_error(self._close_reason)
             held = None if self._keep_alive is None else self._keep_alive()
             if held is None:
-                held, wake = KeepAlive(), self._wake
+                held, wake = KeepAlive(), self._wake_thread
                 # The garbage collector calls this function, so it must not take a lock.
                 self._keep_alive = weakref.ref(held, lambda _: wake())
-                self._unheld_since = inf
+                self._unused_since = inf
             return held
 
     @property
     def _retired(self) -> bool:
         """Whether no more calls can arrive, because `retire` was called or no handle uses the client."""
-        return isinstance(self._rejection, ClientClosed) or (
+        return isinstance(self._new_call_error, ClientClosed) or (
             self._keep_alive is not None and self._keep_alive() is None
         )
 
     @property
     def closed(self) -> bool:
-        return self._error is not None
+        return self._close_reason is not None
 
     def end_session_and_close(self, error: BaseException | None = None) -> None:
         """Notify the group that this client's session has ended, then `close`."""
         with self._lock:
-            if self._error is None:
+            if self._close_reason is None:
                 self._end_session()
         self.close(error)
 
@@ -290,9 +290,9 @@ class Client(Pipeline):
         ``send_final_calls``.
         """
         with self._lock:
-            if self._error is not None:
+            if self._close_reason is not None:
                 return
-            self._rejection = error = ClientClosed(CLOSED_MESSAGE)
+            self._new_call_error = error = ClientClosed(CLOSED_MESSAGE)
             packets, polls = self._close_packets(), self._polls.take_all()
             send_final_calls()
             self._capacity_freed.notify_all()
@@ -303,27 +303,27 @@ class Client(Pipeline):
                 packet.fail(error)
         for poll in polls:
             poll.on_response(error)
-        self._wake()
+        self._wake_thread()
 
     def close(self, error: BaseException | None = None) -> None:
         """Fail all pending calls, whose outcome is unknown, and reject new ones. This is idempotent."""
-        for successor in self._successors:
+        for successor in self._successor_clients:
             successor.close(error)
         error = error or ClientClosed(CLOSED_MESSAGE)
         with self._lock:
-            if self._error is not None:
-                if self.is_drained and not self._successors:
+            if self._close_reason is not None:
+                if self.is_drained and not self._successor_clients:
                     self._endpoints.close()
                 return
-            self._error = self._rejection = error
+            self._close_reason = self._new_call_error = error
             packets, polls = [packet for lane in self._lanes() for packet in lane.clear()], self._polls.take_all()
-            self._recount()
+            self._recount_pending_calls()
         for packet in packets:
             packet.fail(error)
         for poll in polls:
             poll.on_response(error)
-        self._wake()
-        if not self._keeps_links:
+        self._wake_thread()
+        if not self._keeps_links_open:
             self._endpoints.close()
 
     def _on_ray_shutdown(self, error: BaseException) -> None:
@@ -335,19 +335,19 @@ class Client(Pipeline):
     def abandon(self) -> None:
         """Fail all calls in a forked child. The client keeps working in the parent."""
         self._lock = threading.RLock()
-        self._error = self._rejection = ClientClosed(FORKED_MESSAGE)
+        self._close_reason = self._new_call_error = ClientClosed(FORKED_MESSAGE)
         for packet in self._packets():
-            packet.abandon(self._error)
+            packet.abandon(self._close_reason)
 
 
 def wait_for_pending_commands(event: str) -> None:
     """Call `wait_for_replies` for this process's pending commands, excluding any sent during the wait."""
-    wait_for_replies([packet for client in list(clients) for packet in client.pending_commands()], event)
+    wait_for_replies([packet for client in list(live_clients) for packet in client.pending_commands()], event)
 
 
 def _abandon_clients() -> None:
     """Abandon the clients in a forked child, which lacks their threads and may have inherited held locks."""
-    for client in list(clients):
+    for client in list(live_clients):
         client.abandon()
 
 

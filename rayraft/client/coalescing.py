@@ -21,35 +21,35 @@ class Coalescer:
        set until the next round. More calls are then likely to follow each call, so it should not be sent immediately.
     """
 
-    expected: int = 0  # callers that have not called again yet
+    expected_callers: int = 0  # callers that have not called again yet
     deadline: float = 0.0  # when to stop waiting for them
-    initially_expected: int = 0  # the number of callers expected at the start of the round
+    initial_expected_callers: int = 0  # the number of callers expected at the start of the round
     cooldown_rounds: int = 0  # the number of upcoming rounds without a delay
     pipelined: bool = False
 
-    def begin(self, callers: int, calls: int, now: float) -> None:
+    def begin_round(self, callers: int, calls: int, now: float) -> None:
         """Begin a round after completing ``calls`` calls that had ``callers`` waiting callers."""
         self.pipelined = calls > max(callers, 1)
         if self.cooldown_rounds:
             self.cooldown_rounds -= 1
         elif callers > 1:
-            self.initially_expected = self.expected = callers
+            self.initial_expected_callers = self.expected_callers = callers
             self.deadline = now + min(MAX_DELAY_SECONDS, BASE_DELAY_SECONDS + callers * DELAY_PER_CALLER_SECONDS)
 
     @property
-    def due(self) -> float:
+    def next_check_at(self) -> float:
         """Return the time at which to call `should_wait` again."""
-        return self.deadline if self.expected else inf
+        return self.deadline if self.expected_callers else inf
 
     def count_call(self) -> bool:
         """Count a call from an expected caller. Return whether it was the last one."""
-        self.expected -= 1
-        return not self.expected
+        self.expected_callers -= 1
+        return not self.expected_callers
 
     def should_wait(self, now: float) -> bool:
         """Return whether to keep waiting for callers."""
-        if self.expected and now >= self.deadline:
-            if self.expected > self.initially_expected // 2:
+        if self.expected_callers and now >= self.deadline:
+            if self.expected_callers > self.initial_expected_callers // 2:
                 self.cooldown_rounds = COOLDOWN_ROUNDS
-            self.expected = 0
-        return self.expected > 0
+            self.expected_callers = 0
+        return self.expected_callers > 0

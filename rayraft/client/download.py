@@ -11,7 +11,7 @@ from rayraft.machine.pieces import HOLD_SECONDS, decode_piece, encode_fetch
 from rayraft.raft.types import NodeId
 
 MAX_UNANSWERED_FETCHES = 2  # consecutive fetches before the node counts as lost and the query goes to another node
-FETCH_EXTRA_SECONDS = HOLD_SECONDS + 1.0  # extra time allowed for a fetch, compared with other requests
+FETCH_TIMEOUT_MARGIN_SECONDS = HOLD_SECONDS + 1.0  # extra time allowed for a fetch, compared with other requests
 
 
 @dataclass(slots=True)
@@ -22,15 +22,15 @@ class Download:
     ticket: int
     chunks: list[bytes] = field(default_factory=list)
     _size: int = 0
-    _unanswered: int = 0
+    _unanswered_fetches: int = 0
 
     @property
     def is_lost(self) -> bool:
-        return self._unanswered >= MAX_UNANSWERED_FETCHES
+        return self._unanswered_fetches >= MAX_UNANSWERED_FETCHES
 
     def next_request(self) -> bytes:
         """Return the request for the next chunk."""
-        self._unanswered += 1
+        self._unanswered_fetches += 1
         return encode_fetch(self.ticket, self._size)
 
     def add(self, answer: bytes) -> bool:
@@ -38,7 +38,7 @@ class Download:
         piece = decode_piece(answer)
         if piece.ticket != self.ticket:
             return False
-        self._unanswered = 0
+        self._unanswered_fetches = 0
         if piece.data and piece.offset == self._size:
             self.chunks, self._size = [*self.chunks, piece.data], self._size + len(piece.data)
         return 0 < piece.total == self._size

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig, check_timeout
-from rayraft.client.hints import cannot_set_attribute, not_a_container, reject_await
+from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.identity import this_process
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Result
-from rayraft.client.trace import CommandTrace, OnTrace, Trace, trace_callback
+from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call, encode_fenced
@@ -53,12 +53,12 @@ class Group(Protocol):
         """Return the object that operators use to manage the group (`rayraft.ray.cluster.Cluster`)."""
         ...
 
-    def passed(self, config: ClientConfig) -> PassedGroup:
+    def passed(self, config: ClientConfig) -> SerializedGroup:
         """Return a picklable form of the group for a handle in another process."""
         ...
 
 
-class PassedGroup(Group, Protocol):
+class SerializedGroup(Group, Protocol):
     """A group that was sent to another process. There, only `ClientProvider.client` may contact the group or Ray."""
 
     def access(self) -> ClientProvider: ...
@@ -67,7 +67,7 @@ class PassedGroup(Group, Protocol):
 class ClientProvider:
     """Provides handles with their client, which is created on first use and lives as long as the handles."""
 
-    __slots__ = ("_closed", "_factory", "_held", "_shared", "config", "mailbox")
+    __slots__ = ("_client_and_keep_alive", "_closed", "_factory", "_is_client_shared", "config", "mailbox")
 
     def __init__(self, hold: ClientFactory, config: ClientConfig, *, shared: bool = False) -> None:
         """``hold`` finds or creates the client, and returns the same one to concurrent callers.
@@ -76,8 +76,8 @@ class ClientProvider:
         """
         self.config = config
         self._factory = hold
-        self._shared = shared
-        self._held: tuple[Client, KeepAlive] | None = None
+        self._is_client_shared = shared
+        self._client_and_keep_alive: tuple[Client, KeepAlive] | None = None
         self._closed = False
         self.mailbox: Any = None  # a `rayraft.coordination.mailbox.Mailbox`, created on demand
 
@@ -88,41 +88,41 @@ class ClientProvider:
         """
         if self._closed:
             raise ClientClosed(HANDLE_CLOSED_MESSAGE)
-        held = self._held
+        held = self._client_and_keep_alive
         # A shared client closes when Ray or the group shuts down, but either may have restarted since.
-        if held is None or (self._shared and held[0].closed and not held[0].is_drained):
-            held = self._held = self._factory(timeout_s)
+        if held is None or (self._is_client_shared and held[0].closed and not held[0].is_drained):
+            held = self._client_and_keep_alive = self._factory(timeout_s)
         return held
 
-    def bind(self, method: str, timeout_s: float) -> Callable[..., Any]:
+    def bind_client_method(self, method: str, timeout_s: float) -> Callable[..., Any]:
         """Return a client method that keeps working if the client is replaced."""
         bound: Callable[..., Any] = getattr(self.client(timeout_s)[0], method)
-        if not self._shared:
+        if not self._is_client_shared:
             return bound
         return lambda *args, **kwargs: getattr(self.client(timeout_s)[0], method)(*args, **kwargs)
 
     @property
     def current_client(self) -> Client | None:
         """The client, or None if it has not been needed yet."""
-        return self._held[0] if self._held is not None else None
+        return self._client_and_keep_alive[0] if self._client_and_keep_alive is not None else None
 
     def with_new_client(self) -> ClientProvider:
         """Return a provider with a new client, to replace one whose client was drained."""
         if self._closed:
             raise ClientClosed(HANDLE_CLOSED_MESSAGE)
-        if self._shared or self._held is None:
-            return ClientProvider(self._factory, self.config, shared=self._shared)
-        client = self._held[0].successor()
+        if self._is_client_shared or self._client_and_keep_alive is None:
+            return ClientProvider(self._factory, self.config, shared=self._is_client_shared)
+        client = self._client_and_keep_alive[0].successor()
         held = client, client.hold()
         provider = ClientProvider(lambda _: held, self.config)
-        provider._held = held
+        provider._client_and_keep_alive = held
         return provider
 
     def close(self) -> None:
         """Reject further calls, and close the client unless it is shared."""
-        held, self._held, self._closed = self._held, None, True
+        held, self._client_and_keep_alive, self._closed = self._client_and_keep_alive, None, True
         mailbox, self.mailbox = self.mailbox, None
-        if held is not None and not self._shared:
+        if held is not None and not self._is_client_shared:
             if mailbox is None:
                 held[0].end_session_and_close()
             else:
@@ -151,7 +151,7 @@ class Handle:
         timeout_s: float = DEFAULT_TIMEOUT_S,
         reads: Reads = LINEARIZABLE,
         fence: str = "",
-        trace: OnTrace | None = None,
+        trace: TraceCallback | None = None,
     ) -> None:
         self._access = access
         self._group = group
@@ -208,7 +208,7 @@ class Handle:
         if read is None and max_staleness_s is not None:
             read = "stale"
         reads = self._reads if read is None else Reads.of(read, max_staleness_s)
-        fence = self._fence if fence is None else _fence_of(fence)
+        fence = self._fence if fence is None else _fence_string(fence)
         on_trace = self._trace if trace is None else trace_callback(trace)
         return type(self)(self._access, self._group, timeout_s, reads, fence, on_trace)
 
@@ -262,12 +262,12 @@ class Handle:
 
         def __setattr__(self, name: str, value: Any) -> None:
             if not (name.startswith("_") or callable(value)):  # tests may replace a method with a stub
-                raise cannot_set_attribute(self.name, name)
+                raise cannot_set_attribute_error(self.name, name)
             super().__setattr__(name, value)
 
         def __getitem__(self, _: Any) -> NoReturn:
             """Reject ``handle[key]`` and iteration, which Python also implements through this method."""
-            raise not_a_container(self.name, self._group.queries)
+            raise not_a_container_error(self.name, self._group.queries)
 
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *self._group.commands, *self._group.queries})
@@ -286,11 +286,11 @@ class PartHandle(Handle):
     _single_shard = True
 
 
-def _rebuild(group: PassedGroup, timeout_s: float, reads: Reads, fence: str = "") -> Handle:
+def _rebuild(group: SerializedGroup, timeout_s: float, reads: Reads, fence: str = "") -> Handle:
     return Handle(group.access(), group, timeout_s, reads, fence)
 
 
-def _fence_of(lock: Any) -> str:
+def _fence_string(lock: Any) -> str:
     """Return a lock's name and fencing token as a string. Raise BadConfiguration if ``lock`` is not a lock."""
     fence = getattr(lock, "fence", lock)
     if not isinstance(fence, str) or not fence.rpartition(":")[2].isdecimal():
@@ -298,7 +298,7 @@ def _fence_of(lock: Any) -> str:
     return fence
 
 
-def _encoder(fence: str) -> Callable[..., bytes]:
+def _call_encoder(fence: str) -> Callable[..., bytes]:
     """Return the function that encodes calls: `encode_call`, wrapped with the fence if there is one."""
     if not fence:
         return encode_call
@@ -310,7 +310,7 @@ def _encode_single_shard(*call: Any) -> bytes:
     return encode_broadcast(encode_call(*call), THIS_SHARD_ONLY)
 
 
-def _with_owner(kwargs: dict[str, Any]) -> dict[str, Any]:
+def _resolve_owned_argument(kwargs: dict[str, Any]) -> dict[str, Any]:
     """Replace an ``owned=True`` argument with this process's name, so the object knows the key's owner."""
     return {**kwargs, "owned": this_process()} if kwargs.get("owned") is True else kwargs
 
@@ -332,18 +332,18 @@ def _is_command(group: Group, name: str) -> bool:
 class Method:
     """One command or query of a handle. Call it to wait for the result, or use `remote` to return immediately."""
 
-    __slots__ = ("_access", "_bound", "_name")
+    __slots__ = ("_access", "_name", "_send_parameters")
 
     def __init__(self, handle: Handle, name: str, *, is_command: bool) -> None:
         self._access = handle._access  # keeps the client open
         self._name = name
-        send: Callable[..., Result] = handle._access.bind("send", handle._timeout_s)
+        send: Callable[..., Result] = handle._access.bind_client_method("send", handle._timeout_s)
         if is_command:
-            encode, reads = _encoder(handle._fence), None
+            encode, reads = _call_encoder(handle._fence), None
         else:
             encode, reads = _encode_single_shard if handle._single_shard else encode_call, handle._reads
         # Packed into one attribute, because lookups are several times slower on a class with ``__getattr__``.
-        self._bound = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads
+        self._send_parameters = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
         """Send the call and return its `Result` without waiting for the reply.
@@ -354,8 +354,8 @@ class Method:
         A process or Ray task does not exit until its commands have completed or timed out. Methods of an asyncio actor
         run concurrently and do not wait for this, so await the results there.
         """
-        send, encode, name, sealed, timeout_s, reads = self._bound
-        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, reads)
+        send, encode, name, sealed, timeout_s, reads = self._send_parameters
+        return send(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads)
 
     def marked(
         self, mark: Callable[[bytes], bytes], args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False
@@ -364,8 +364,8 @@ class Method:
 
         ``waits`` means that the caller will block on the result immediately.
         """
-        send, encode, name, sealed, timeout_s, reads = self._bound
-        return send(mark(encode(name, args, _with_owner(kwargs), sealed)), timeout_s, reads, waits=waits)
+        send, encode, name, sealed, timeout_s, reads = self._send_parameters
+        return send(mark(encode(name, args, _resolve_owned_argument(kwargs), sealed)), timeout_s, reads, waits=waits)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the method's return value.
@@ -374,8 +374,10 @@ class Method:
         """
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
-        send, encode, name, sealed, timeout_s, reads = self._bound
-        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, reads, waits=True).result()
+        send, encode, name, sealed, timeout_s, reads = self._send_parameters
+        return send(
+            encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, waits=True
+        ).result()
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -395,7 +397,7 @@ class TracedCommand(Method):
 
     __slots__ = ("_on_trace",)
 
-    def __init__(self, handle: Handle, name: str, on_trace: OnTrace) -> None:
+    def __init__(self, handle: Handle, name: str, on_trace: TraceCallback) -> None:
         super().__init__(handle, name, is_command=True)
         self._on_trace = on_trace
 
@@ -412,10 +414,10 @@ class TracedCommand(Method):
             tracing.end()
 
     def _send_traced(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-        send, encode, name, sealed, timeout_s, reads = self._bound
-        call = encode(name, args, _with_owner(kwargs), sealed)
-        tracing.encoded()
-        return send(call, timeout_s, reads, waits=tracing.waits, tracing=tracing)
+        send, encode, name, sealed, timeout_s, reads = self._send_parameters
+        call = encode(name, args, _resolve_owned_argument(kwargs), sealed)
+        tracing.record_encoded()
+        return send(call, timeout_s, reads, waits=tracing.caller_waits, tracing=tracing)
 
 
 class Batch:
@@ -434,23 +436,23 @@ class Batch:
     """
 
     def __init__(self, access: ClientProvider, group: Group, timeout_s: float, fence: str = "") -> None:
-        self._opened = False
+        self._was_entered = False
         self._fence = fence
         self._packet = Packet()
-        self._packet.collecting = self._packet.atomic = True
+        self._packet.collecting = self._packet.whole = True
         self._access = access
-        self._send = access.bind("batch", timeout_s)
+        self._send = access.bind_client_method("batch", timeout_s)
         self._group = group
         self._timeout_s = timeout_s
 
     def __enter__(self) -> Batch:
         """Start collecting commands and return the batch."""
-        self._opened = True
+        self._was_entered = True
         self._packet.collecting = True
         return self
 
     def __del__(self) -> None:
-        if len(self) and not self._opened:
+        if len(self) and not self._was_entered:
             log.warning("a batch of %d commands was not sent: write `with handle.batch() as batch:`", len(self))
 
     def __exit__(
@@ -475,13 +477,13 @@ class Batch:
         if not _is_command(self._group, name):
             raise BadCall(f"{name} is a query, but a batch takes only commands: call it on the handle after the block")
 
-        packet, timeout_s, encode = self._packet, self._timeout_s, _encoder(self._fence)
+        packet, timeout_s, encode = self._packet, self._timeout_s, _call_encoder(self._fence)
         sealed = self._group.sealed.get(name, {})
 
         def add(*args: Any, **kwargs: Any) -> Result:
             if packet.sealed:
                 raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
-            return packet.add(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s)
+            return packet.add(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s)
 
         self.__dict__[name] = add
         return add

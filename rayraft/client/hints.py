@@ -13,8 +13,8 @@ from rayraft.errors import BadCall
 
 CACHE_OPCODE = 0  # the opcode of the inline cache entries after an instruction, since Python 3.11
 GET_AWAITABLE = dis.opmap["GET_AWAITABLE"]
-HOW_TO_WAIT = "use result.result(timeout_s=...) to wait for the value, or `await result` in a coroutine"
-HOW_TO_WAIT_FOR_MANY = (
+WAIT_HINT = "use result.result(timeout_s=...) to wait for the value, or `await result` in a coroutine"
+WAIT_FOR_MANY_HINT = (
     "use [result.result() for result in results] to wait for several, or `await asyncio.gather(*results)`"
 )
 FUTURE_ATTRIBUTES = frozenset({"_condition", "_state", "add_done_callback", "_asyncio_future_blocking"})
@@ -24,15 +24,15 @@ class UsageHintMeta(type):
     """A metaclass that adds a usage hint to a class's repr, which is all that ``ray.get(result)`` reports."""
 
     def __repr__(cls) -> str:
-        return f"<class '{cls.__module__}.{cls.__qualname__}'> (not an ObjectRef: {HOW_TO_WAIT})"
+        return f"<class '{cls.__module__}.{cls.__qualname__}'> (not an ObjectRef: {WAIT_HINT})"
 
 
-def no_such_attribute(name: str) -> AttributeError:
+def missing_attribute_error(name: str) -> AttributeError:
     """Return the error for a missing `Result` attribute, such as those that `concurrent.futures.wait` expects."""
     if name in FUTURE_ATTRIBUTES:
-        return AttributeError(f"a rayraft Result is not a concurrent.futures or asyncio future: {HOW_TO_WAIT_FOR_MANY}")
+        return AttributeError(f"a rayraft Result is not a concurrent.futures or asyncio future: {WAIT_FOR_MANY_HINT}")
     return AttributeError(
-        f"a rayraft Result has no attribute {name!r}: {HOW_TO_WAIT}. result.done() checks whether it is ready"
+        f"a rayraft Result has no attribute {name!r}: {WAIT_HINT}. result.done() checks whether it is ready"
     )
 
 
@@ -62,7 +62,7 @@ def reject_in_signal_handler() -> None:
         )
 
 
-def not_a_container(group: str, queries: Collection[str]) -> BadCall:
+def not_a_container_error(group: str, queries: Collection[str]) -> BadCall:
     """Return the error for ``handle[key]``, ``for item in handle`` and ``key in handle``."""
     known = ", ".join(sorted(queries)) or "none"
     return BadCall(
@@ -71,14 +71,14 @@ def not_a_container(group: str, queries: Collection[str]) -> BadCall:
     )
 
 
-def cannot_set_attribute(group: str, name: str) -> AttributeError:
+def cannot_set_attribute_error(group: str, name: str) -> AttributeError:
     return AttributeError(
         f"cannot set {name!r} through the handle for {group!r}. Only a command can change it on all nodes: write a "
         f"method decorated with @rayraft.command that sets self.{name}, and call that method"
     )
 
 
-def call_too_large(size: int, limit: int) -> BadCall:
+def call_too_large_error(size: int, limit: int) -> BadCall:
     enough = 1 << size.bit_length()
     return BadCall(
         f"the arguments of this call take {size} bytes, which is above the limit of {limit} "

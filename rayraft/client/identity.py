@@ -27,11 +27,11 @@ def this_process() -> str:
     notified when the process exits.
     """
     if _pid_and_name[0] != os.getpid():
-        _set_name(process_name())
+        _set_process_name(process_name())
     return _pid_and_name[1]
 
 
-def _set_name(name: str) -> None:
+def _set_process_name(name: str) -> None:
     global _pid_and_name
     _pid_and_name = os.getpid(), name
     for callback in _name_callbacks[:]:
@@ -39,14 +39,14 @@ def _set_name(name: str) -> None:
 
 
 @contextlib.contextmanager
-def acting_for(process: int) -> Iterator[None]:
+def use_process_name(process: int) -> Iterator[None]:
     """Use the name of another process on this machine, so that anything acquired meanwhile outlives this process.
 
     Enter this context before connecting to a group.
     """
     global _pid_and_name
     before = _pid_and_name
-    _set_name(process_name(process))
+    _set_process_name(process_name(process))
     try:
         yield
     finally:
@@ -59,12 +59,12 @@ def process_name(process: int | None = None) -> str:
     return f"{os.uname().nodename}/{process}/{_machine_id()}{_start_time(process) or 0:x}"
 
 
-def is_named() -> bool:
+def has_process_name() -> bool:
     """Return whether `this_process` has been called, in which case groups may be tracking this process's exit."""
     return _pid_and_name[0] == os.getpid()
 
 
-def when_named(callback: Callable[[], None]) -> None:
+def on_process_name_assigned(callback: Callable[[], None]) -> None:
     """Register ``callback`` to run when `this_process` is first called in this process."""
     _name_callbacks.append(callback)
 

@@ -27,11 +27,11 @@ class SentRequest(RetryState):
     packets: list[Packet]  # the packets whose calls it carries, in order
     data: bytes
     first_sent_at: float  # `uptime` when the commands were first sent; the group applied them after that
-    too_stale: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
+    stale_nodes: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
     outcome: Reply | BaseException | None = None
-    traced: Sequence[CommandTrace] = ()  # one per traced command
+    traces: Sequence[CommandTrace] = ()  # one per traced command
     running_attempts: tuple[tuple[int, NodeId], ...] = ()  # outstanding attempts of a query, and their nodes
-    suspect: bool = False  # a node was lost while running this query
+    may_have_crashed_node: bool = False  # a node was lost while running this query
 
     def finish_attempt(self, attempt: int) -> NodeId:
         """Record that a query attempt got a reply. Return its node, or NO_NODE if it was not running."""
@@ -39,9 +39,9 @@ class SentRequest(RetryState):
         self.running_attempts = tuple(each for each in self.running_attempts if each[0] != attempt)
         return node
 
-    def on_steps(self, steps: LeaderSteps) -> None:
-        for tracing in self.traced:
-            tracing.leader = steps
+    def on_latency_spans(self, steps: LeaderSteps) -> None:
+        for tracing in self.traces:
+            tracing.leader_spans = steps
 
     def is_abandoned(self, now: float) -> bool:
         """Return whether all its calls are past their deadlines and no caller is waiting for them."""
@@ -54,13 +54,13 @@ class SentRequest(RetryState):
         for packet in self.packets:
             if isinstance(outcome, Reply):
                 packet.complete(outcome, start)
-                start += packet.sent_calls
+                start += packet.sent_call_count
             elif outcome is not None:
                 packet.fail(outcome)
 
 
 @dataclass(slots=True)
-class Lane:
+class CallLane:
     """The calls of one kind: a packet being filled, the queued packets, and the requests in flight by number.
 
     ``reads`` is None for commands.
@@ -71,13 +71,13 @@ class Lane:
     node_errors: NodeErrors
     reads: Reads | None = None
     current_packet: Packet = field(init=False)
-    waiting: deque[Packet] = field(default_factory=deque)
-    sent: dict[int, SentRequest] = field(default_factory=dict)
-    last_number: int = 0
+    queued_packets: deque[Packet] = field(default_factory=deque)
+    sent_requests: dict[int, SentRequest] = field(default_factory=dict)
+    last_request_number: int = 0
     coalescer: Coalescer = field(default_factory=Coalescer)
     from_any_node: bool = False
-    deferred: int = 0  # requests in ``sent`` that a node has deferred; they do not hold up other queries
-    size_factor: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
+    deferred_request_count: int = 0  # requests in ``sent`` that a node has deferred; they do not hold up other queries
+    round_trip_size_ratio: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
 
     def __post_init__(self) -> None:
         self.current_packet = Packet(self.node_errors)
@@ -87,7 +87,7 @@ class Lane:
         """Queue the packet being filled and start a new one."""
         if self.current_packet.calls:
             self.current_packet.close()
-            self.waiting.append(self.current_packet)
+            self.queued_packets.append(self.current_packet)
             self.current_packet = Packet(self.node_errors)
 
     def next_packets(self, config: ClientConfig, held: bool) -> list[Packet]:
@@ -101,25 +101,30 @@ class Lane:
         | fewer than ``max_window`` | only enough to justify a request |
         | ``max_window`` | nothing |
         """
-        if not self.waiting or len(self.sent) >= config.max_window:
+        if not self.queued_packets or len(self.sent_requests) >= config.max_window:
             return []
-        if (held or len(self.sent) - self.deferred >= config.window) and not self._is_worth_a_request(config):
+        if (
+            held or len(self.sent_requests) - self.deferred_request_count >= config.window
+        ) and not self._has_enough_queued(config):
             return []
         packets: list[Packet] = []
         size = 0
-        for packet in self.waiting:
-            if packets and (size + packet.size) * self.size_factor > config.request_bytes:
+        for packet in self.queued_packets:
+            if packets and (size + packet.size) * self.round_trip_size_ratio > config.request_bytes:
                 break
             packets.append(packet)
             size += packet.size
         return packets
 
-    def _is_worth_a_request(self, config: ClientConfig) -> bool:
+    def _has_enough_queued(self, config: ClientConfig) -> bool:
         """Return whether enough calls are queued to justify another concurrent request."""
-        in_flight = sum(len(sent.data) for sent in self.sent.values())
-        enough = min(max(config.packet_bytes / self.size_factor, in_flight), config.request_bytes / self.size_factor)
+        in_flight = sum(len(sent.data) for sent in self.sent_requests.values())
+        enough = min(
+            max(config.packet_bytes / self.round_trip_size_ratio, in_flight),
+            config.request_bytes / self.round_trip_size_ratio,
+        )
         size = calls = 0
-        for packet in self.waiting:
+        for packet in self.queued_packets:
             size, calls = size + packet.size, calls + len(packet.calls)
             if size >= enough or calls >= config.packet_calls:
                 return True
@@ -127,36 +132,40 @@ class Lane:
 
     def record_reply_size(self, request: int, reply: int) -> None:
         """Update the reply size estimate from the sizes of a query and its reply, in bytes."""
-        self.size_factor += (1.0 + reply / request - self.size_factor) / REPLY_SIZE_SMOOTHING
+        self.round_trip_size_ratio += (1.0 + reply / request - self.round_trip_size_ratio) / REPLY_SIZE_SMOOTHING
 
     def in_flight(self, first: float = -inf) -> list[Packet]:
         """Return the packets of the requests numbered ``first`` and above, in order."""
-        return [packet for number, sent in sorted(self.sent.items()) if number >= first for packet in sent.packets]
+        return [
+            packet for number, sent in sorted(self.sent_requests.items()) if number >= first for packet in sent.packets
+        ]
 
     def packets(self) -> list[Packet]:
         """Return all nonempty packets, in order."""
-        return [packet for packet in (*self.in_flight(), *self.waiting, self.current_packet) if packet.calls]
+        return [packet for packet in (*self.in_flight(), *self.queued_packets, self.current_packet) if packet.calls]
 
-    def unsent_from(self, first: float) -> tuple[dict[int, SentRequest], deque[Packet]]:
+    def requeued_from(self, first: float) -> tuple[dict[int, SentRequest], deque[Packet]]:
         """Return the in-flight requests and queued packets after requeuing the requests from number ``first`` on."""
-        before = {number: sent for number, sent in self.sent.items() if number < first}
-        return before, deque([*self.in_flight(first), *self.waiting])
+        before = {number: sent for number, sent in self.sent_requests.items() if number < first}
+        return before, deque([*self.in_flight(first), *self.queued_packets])
 
     def clear(self) -> list[Packet]:
         """Remove and return all packets."""
         self.close_current_packet()
         packets = self.packets()
-        self.sent, self.waiting = {}, deque()
+        self.sent_requests, self.queued_packets = {}, deque()
         return packets
 
-    def repair(self) -> None:
+    def repair_after_interrupt(self) -> None:
         """Rebuild the queues after Ctrl-C interrupted an update, so that no call is lost or sent twice."""
-        for sent in self.sent.values():
+        for sent in self.sent_requests.values():
             sent.deliver()
             sent.running_attempts = ()  # the last attempt may not have been sent, or its reply may be lost
         in_flight = self.in_flight()
-        self.sent = {number: sent for number, sent in self.sent.items() if sent.outcome is None}
-        self.last_number = max(self.last_number, *self.sent, 0)
-        self.waiting = deque(packet for packet in self.waiting if not packet.done and packet not in in_flight)
-        if self.current_packet in (*self.waiting, *in_flight):
+        self.sent_requests = {number: sent for number, sent in self.sent_requests.items() if sent.outcome is None}
+        self.last_request_number = max(self.last_request_number, *self.sent_requests, 0)
+        self.queued_packets = deque(
+            packet for packet in self.queued_packets if not packet.done and packet not in in_flight
+        )
+        if self.current_packet in (*self.queued_packets, *in_flight):
             self.current_packet = Packet(self.node_errors)

@@ -17,8 +17,8 @@ from rayraft.client.endpoints import Endpoints
 from rayraft.machine.requests import Status, decode_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
-MAX_WATCHES = 3  # nodes watched at once, so that a survivor reports a new leader
-AVOID_SECONDS = 10.0  # seconds to avoid an unresponsive node for calls that another node can serve
+MAX_WATCHED_NODES = 3  # nodes watched at once, so that a survivor reports a new leader
+AVOID_FAILED_NODE_SECONDS = 10.0  # seconds to avoid an unresponsive node for calls that another node can serve
 WATCH_RETRY_SECONDS = 0.1  # seconds before an unresponsive node is watched again
 IMMEDIATE_RESPONSE_SECONDS = (
     1.0  # seconds; a faster watch response with no change means that the node is at its watch limit
@@ -55,22 +55,22 @@ class LeaderTracker:
         self._rng = rng
         self.term = 0
         self.leader: NodeId = NO_NODE
-        self._suspect: NodeId = NO_NODE
+        self._suspected_node: NodeId = NO_NODE
         self._avoid_until: dict[NodeId, float] = {}  # nodes whose last call failed, and until when to avoid them
         self._nodes: Sequence[NodeId] = ()
         self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
         self._watched_since: dict[NodeId, float] = {}
         self._declined_watches: dict[NodeId, int] = {}  # consecutive watches that each node declined
         self._round_robin = 0
-        self._choose_watched()
+        self._choose_watched_nodes()
 
-    def _choose_watched(self) -> None:
+    def _choose_watched_nodes(self) -> None:
         """Keep watching the remaining nodes and add others at random, so that clients spread across nodes."""
         self._nodes = self._endpoints.nodes
         retained = {node: due for node, due in self._watch_due.items() if node in self._nodes}
         others = [node for node in self._nodes if node not in retained]
         self._rng.shuffle(others)
-        self._watch_due = retained | dict.fromkeys(others[: MAX_WATCHES - len(retained)], 0.0)
+        self._watch_due = retained | dict.fromkeys(others[: MAX_WATCHED_NODES - len(retained)], 0.0)
 
     def _update_leader(self, term: int, leader: NodeId) -> bool:
         """Record the leader that a node reported. Return whether the known leader changed."""
@@ -80,27 +80,27 @@ class LeaderTracker:
             self._endpoints.refresh()
             return False
         if term == self.term and self.leader == leader:
-            self._suspect = NO_NODE  # another node confirms this leader, so try it again
+            self._suspected_node = NO_NODE  # another node confirms this leader, so try it again
             return False
-        self.term, self.leader, self._suspect = term, leader, NO_NODE
+        self.term, self.leader, self._suspected_node = term, leader, NO_NODE
         return True
 
     def record_success(self, node: NodeId) -> None:
         """Record that ``node`` served a call and is therefore the leader."""
         if self.leader == NO_NODE:
             self.leader = node
-        if self._suspect == node:
-            self._suspect = NO_NODE
+        if self._suspected_node == node:
+            self._suspected_node = NO_NODE
 
-    def suspect(self, node: NodeId) -> None:
+    def suspect_node(self, node: NodeId) -> None:
         """Record that a call to ``node`` failed, or that it is not the leader."""
         if node == self.leader:
-            self._suspect = node
+            self._suspected_node = node
 
     def record_failure(self, node: NodeId, now: float) -> None:
         """Record that a call to ``node`` failed or timed out."""
-        self._avoid_until[node] = now + AVOID_SECONDS
-        self.suspect(node)
+        self._avoid_until[node] = now + AVOID_FAILED_NODE_SECONDS
+        self.suspect_node(node)
 
     def record_rejection(self, node: NodeId, reply: bytes | BaseException, now: float) -> bool:
         """Record an unsuccessful reply. Return whether the known leader changed."""
@@ -110,19 +110,19 @@ class LeaderTracker:
         self._avoid_until.pop(node, None)
         if reply[0] != Status.NOT_LEADER:
             return False
-        self.suspect(node)
+        self.suspect_node(node)
         leader, term = decode_hint(reply[1:])
         return self._update_leader(term, leader)
 
-    def target(self, now: float) -> NodeId:
+    def target_node(self, now: float) -> NodeId:
         """Return the leader or, if it is unknown or unresponsive, another node that may redirect to it."""
-        if self.leader != NO_NODE and self.leader != self._suspect:
+        if self.leader != NO_NODE and self.leader != self._suspected_node:
             return self.leader
-        return self._next_node(now, exclude={self._suspect})
+        return self._next_node(now, exclude={self._suspected_node})
 
-    def read_target(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
+    def read_target_node(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
         """Return a node for a query that any node can serve. Prefer the leader if other nodes were ``too_stale``."""
-        if too_stale and self.target(now) == self.leader and self.leader not in too_stale:
+        if too_stale and self.target_node(now) == self.leader and self.leader not in too_stale:
             return self.leader
         return self._next_node(now, exclude=too_stale)
 
@@ -142,7 +142,7 @@ class LeaderTracker:
     def send_watches(self, now: float, done: Callable[[NodeId, bytes | BaseException], None]) -> float:
         """Send the due watches and return when the next is due. ``done`` must forward to `on_watch_response`."""
         if self._endpoints.nodes is not self._nodes:
-            self._choose_watched()
+            self._choose_watched_nodes()
         for node in [node for node, due in self._watch_due.items() if due <= now]:
             self._watch_due[node], self._watched_since[node] = inf, now
             self._endpoints.watch(node, self.term, self.leader, partial(done, node))

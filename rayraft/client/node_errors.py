@@ -14,7 +14,7 @@ from rayraft.raft.types import NO_NODE, NodeId
 MAX_REASON_LENGTH = 500  # characters
 
 
-class Reason(NamedTuple):
+class NodeFailureReason(NamedTuple):
     """Why a node is not serving calls. ``cause`` is None unless it is one of rayraft's own errors."""
 
     text: str
@@ -22,7 +22,9 @@ class Reason(NamedTuple):
     self_reported: bool = True  # whether the node itself reported it
 
 
-LEADERLESS = Reason("no known leader", NoQuorum("no majority of the nodes can reach each other, so there is no leader"))
+NO_LEADER_REASON = NodeFailureReason(
+    "no known leader", NoQuorum("no majority of the nodes can reach each other, so there is no leader")
+)
 
 
 def copy_error(error: BaseException) -> BaseException:
@@ -47,16 +49,16 @@ class NodeErrors:
 
     def __init__(self) -> None:
         self.shutdown_error: RayraftError | None = None  # set if the group was shut down
-        self.reasons: dict[NodeId, Reason] = {}
+        self.reasons: dict[NodeId, NodeFailureReason] = {}
 
     def record_reply(self, node: NodeId, reply: bytes | BaseException) -> None:
         """Record what an unsuccessful reply reveals about its node."""
         if isinstance(reply, BaseException):
             self.record_unreachable(node, reply)
         elif reply[0] == Status.FAILED:
-            self.reasons[node] = Reason(*decode_node_error(reply[1:]))
+            self.reasons[node] = NodeFailureReason(*decode_node_error(reply[1:]))
         elif reply[0] == Status.NOT_LEADER and decode_hint(reply[1:])[0] == NO_NODE:
-            self.reasons[node] = LEADERLESS
+            self.reasons[node] = NO_LEADER_REASON
         elif reply[0] == Status.NOT_LEADER:  # it knows the leader, so it is healthy
             self.reasons.pop(node, None)
 
@@ -64,7 +66,7 @@ class NodeErrors:
         """Record that a call to ``node`` failed or timed out."""
         how = f"unreachable ({type(error).__name__})" if error is not None else "no reply"
         if node not in self.reasons or not self.reasons[node].self_reported:
-            self.reasons[node] = Reason(how, self_reported=False)
+            self.reasons[node] = NodeFailureReason(how, self_reported=False)
 
     def clear(self) -> None:
         """Clear all reasons: the group has served a call, so the failed nodes are not blocking progress."""

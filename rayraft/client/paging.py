@@ -6,7 +6,7 @@ from collections import deque
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import LazyCall, Waits, wait, wait_async
+from rayraft.client.waiting import LazyCall, WaitGenerator, wait, wait_async
 from rayraft.errors import BadCall, QueryAborted
 
 
@@ -54,7 +54,7 @@ class Items:
         self._page: deque[tuple[str, Any]] = deque()
         self._exhausted = False
 
-    def _fill(self) -> Waits[None]:
+    def _fill(self) -> WaitGenerator[None]:
         while not (self._page or self._exhausted):
             if self._needs_start:
                 page = list((yield LazyCall(self._kv.get_many, [self._after])).items())

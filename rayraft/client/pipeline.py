@@ -13,11 +13,11 @@ from math import inf
 from queue import Empty, SimpleQueue
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.download import FETCH_EXTRA_SECONDS, ChunkedReply
+from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
 from rayraft.client.endpoints import Endpoints
-from rayraft.client.hints import call_too_large, reject_in_signal_handler
+from rayraft.client.hints import call_too_large_error, reject_in_signal_handler
 from rayraft.client.interrupts import wait_for
-from rayraft.client.lane import Lane, SentRequest
+from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, copy_error
 from rayraft.client.reads import LINEARIZABLE, Reads
@@ -47,14 +47,14 @@ SESSION_EXPIRED_MESSAGE = (
 )
 # A request's retry timeout is extended by its transfer time at this rate. Retrying a large request too soon would keep
 # the group from replying to the first attempt.
-MIN_BYTES_PER_SECOND = 4 << 20
-OPEN_SESSION_NUMBER = -1  # the key in `Lane.sent` of the request that opens the session
+MIN_TRANSFER_BYTES_PER_SECOND = 4 << 20
+OPEN_SESSION_REQUEST_NUMBER = -1  # the key in `Lane.sent_requests` of the request that opens the session
 
 
 class Pipeline(ABC):
     """Sends calls to the group and delivers the replies. `rayraft.client.client.Client` adds the lifecycle.
 
-    ``_lock`` protects all state. It is acquired at each entry point: a call, a reply, or `_run_due`.
+    ``_lock`` protects all state. It is acquired at each entry point: a call, a reply, or `_run_due_work`.
 
     1. A session's requests are numbered 1, 2, 3, … in call order. Each keeps its bytes and its number across retries,
        so the state machine applies it once.
@@ -74,11 +74,11 @@ class Pipeline(ABC):
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self._endpoints = endpoints
         self._clock = clock
-        self._tracker = LeaderTracker(endpoints, random.Random())
+        self._leader_tracker = LeaderTracker(endpoints, random.Random())
         self._lock = threading.RLock()  # reentrant, because a reply may arrive within the call that sends the request
-        self._commands = Lane(self.node_errors)
-        self._queries: dict[Reads, Lane] = {}
-        self._rejection: BaseException | None = None  # why new calls are rejected
+        self._commands = CallLane(self.node_errors)
+        self._queries: dict[Reads, CallLane] = {}
+        self._new_call_error: BaseException | None = None  # why new calls are rejected
         self._pending_calls = self._pending_bytes = 0  # calls without a reply
         self._capacity_freed = threading.Condition(self._lock)  # notified when pending calls complete
         self._blocked_callers = 0  # callers waiting for capacity
@@ -89,20 +89,22 @@ class Pipeline(ABC):
         self._wakeups: SimpleQueue[None] = (
             SimpleQueue()
         )  # reentrant: the garbage collector may call `_wake` at any time
-        self._wake: Callable[[], None] = partial(self._wakeups.put, None)  # makes the thread call `_run_due`
+        self._wake_thread: Callable[[], None] = partial(
+            self._wakeups.put, None
+        )  # makes the thread call `_run_due_work`
         self._wake_on_every_reply = False  # whether every reply wakes the thread
-        self._next_due = inf  # when the thread next runs without a wakeup
+        self._next_wakeup_at = inf  # when the thread next runs without a wakeup
 
     @abstractmethod
-    def _run_due(self) -> float | None:
-        """Call `_send_due` and return when to run again, or None to stop the thread. Called without the lock."""
+    def _run_due_work(self) -> float | None:
+        """Call `_send_due_requests` and return when to run again, or None to stop the thread. Called without the lock."""
 
     @abstractmethod
     def _on_ray_shutdown(self, error: BaseException) -> None:
         """Close because no more replies can arrive."""
 
     @abstractmethod
-    def _on_wrong_shard(self, lane: Lane, refused: SentRequest) -> None:
+    def _on_wrong_shard(self, lane: CallLane, refused: SentRequest) -> None:
         """Handle a request whose keys belong to another shard."""
 
     # --- the fast path ------------------------------------------------------------------------------------------------
@@ -123,12 +125,12 @@ class Pipeline(ABC):
         """
         size, config = len(call), self.config
         if size > config.max_call_bytes:
-            raise call_too_large(size, config.max_call_bytes)
+            raise call_too_large_error(size, config.max_call_bytes)
         if self._lock._is_owned():  # type: ignore[attr-defined]
             reject_in_signal_handler()
         with self._lock:  # this runs for every call, so per-packet work is done elsewhere
             is_full = self._pending_bytes + size > config.max_open_bytes or self._pending_calls >= config.max_open_calls
-            if is_full or self._rejection is not None or self._thread is None:
+            if is_full or self._new_call_error is not None or self._thread is None:
                 self._admit(size, timeout_s)
             lane = self._commands if reads is None else self._queries.get(reads) or self._lane(reads)
             try:
@@ -137,24 +139,30 @@ class Pipeline(ABC):
                 packet, coalescer = lane.current_packet, lane.coalescer
                 result = packet.add(call, timeout_s)
                 if tracing is not None:
-                    packet.traced += (tracing,)
-                at_once = coalescer.count_call() if coalescer.expected else not coalescer.pipelined
-                if packet.size * lane.size_factor >= config.packet_bytes or len(packet.calls) >= config.packet_calls:
+                    packet.traces += (tracing,)
+                at_once = coalescer.count_call() if coalescer.expected_callers else not coalescer.pipelined
+                if (
+                    packet.size * lane.round_trip_size_ratio >= config.packet_bytes
+                    or len(packet.calls) >= config.packet_calls
+                ):
                     lane.close_current_packet()
                     self._send_queued(lane, packet if waits else None)
-                elif len(lane.sent) - lane.deferred < config.window and not coalescer.expected:
+                elif (
+                    len(lane.sent_requests) - lane.deferred_request_count < config.window
+                    and not coalescer.expected_callers
+                ):
                     if at_once:
                         self._send_queued(lane, packet if waits else None)
                     elif len(packet.calls) == 1:  # the client thread runs once this one blocks, or after 5 ms
-                        self._wake()
+                        self._wake_thread()
             except BaseException:
-                self._repair()
+                self._repair_after_interrupt()
                 raise
         return result
 
-    def _send_queued(self, lane: Lane, awaited: Packet | None = None) -> None:
+    def _send_queued(self, lane: CallLane, awaited: Packet | None = None) -> None:
         """Send every request that `Lane.next_packets` allows. The caller will block on ``awaited`` immediately."""
-        held = lane.coalescer.expected > 0 and lane.coalescer.should_wait(time.monotonic())
+        held = lane.coalescer.expected_callers > 0 and lane.coalescer.should_wait(time.monotonic())
         if self.halted:
             return
         now = 0.0
@@ -165,132 +173,137 @@ class Pipeline(ABC):
             if self._session == NEW_SESSION:
                 self._open_session()
                 return
-        if len(lane.sent) - lane.deferred < self.config.window and not held:
+        if len(lane.sent_requests) - lane.deferred_request_count < self.config.window and not held:
             lane.close_current_packet()
-        while lane.waiting and (packets := lane.next_packets(self.config, held)):
+        while lane.queued_packets and (packets := lane.next_packets(self.config, held)):
             if lane.reads is None and self._session == NEW_SESSION:
                 break  # the last request failed immediately because the session expired
             self._number_and_send(lane, packets, now, awaited)
 
-    def _number_and_send(self, lane: Lane, packets: list[Packet], sent_at: float, awaited: Packet | None) -> None:
+    def _number_and_send(self, lane: CallLane, packets: list[Packet], sent_at: float, awaited: Packet | None) -> None:
         calls: list[bytes] = []
         traced: tuple[CommandTrace, ...] = ()
         for packet in packets:
             calls += packet.seal()
-            if packet.traced and packet.sent_calls:
-                traced += packet.traced
-        number = lane.last_number + 1
+            if packet.traces and packet.sent_call_count:
+                traced += packet.traces
+        number = lane.last_request_number + 1
         if not calls:  # all were withdrawn
             for packet in packets:
-                lane.waiting.popleft()
+                lane.queued_packets.popleft()
                 packet.fail(packet.withdrawn_error())
             self._release_capacity(packets)
             return
         if lane.reads is not None:
             data = encode_queries(pack(calls), lane.reads.consistency, lane.reads.max_age)
         else:
-            answered = min(lane.sent, default=number) - 1
+            answered = min(lane.sent_requests, default=number) - 1
             data = encode_request(self._session, number, answered, calls)
         # The request is in flight from this line on. After Ctrl-C, `_repair` derives the remaining state from it.
-        lane.sent[number] = sent = SentRequest(number, packets, data, sent_at, traced=traced)
-        lane.last_number = number
+        lane.sent_requests[number] = sent = SentRequest(number, packets, data, sent_at, traces=traced)
+        lane.last_request_number = number
         for _ in packets:
-            lane.waiting.popleft()
-        self._attempt(lane, sent, awaited)
+            lane.queued_packets.popleft()
+        self._send_attempt(lane, sent, awaited)
 
-    def _attempt(self, lane: Lane, sent: SentRequest, awaited: Packet | None = None) -> None:
+    def _send_attempt(self, lane: CallLane, sent: SentRequest, awaited: Packet | None = None) -> None:
         """Send or resend a request to a node."""
         now, data = time.monotonic(), sent.data
-        timeout = self.config.attempt_timeout + len(data) / MIN_BYTES_PER_SECOND  # seconds until another node is tried
+        timeout = (
+            self.config.attempt_timeout + len(data) / MIN_TRANSFER_BYTES_PER_SECOND
+        )  # seconds until another node is tried
         if lane.reads is None:
-            sent.node = self._tracker.target(now)
+            sent.node = self._leader_tracker.target_node(now)
         else:
             data, timeout = self._route_query(lane, sent, now, timeout)
             if not data:
-                sent.due = now + timeout
-                self._wake()
+                sent.next_attempt_at = now + timeout
+                self._wake_thread()
                 return
         sent.attempt += 1
         # If Ctrl-C interrupts the rest of this function, the client thread resends the request.
-        attempt, sent.due = sent.attempt, 0.0
+        attempt, sent.next_attempt_at = sent.attempt, 0.0
         send = self._endpoints.submit if lane.reads is None else self._endpoints.query
-        if sent.traced:
-            send = partial(self._endpoints.submit_traced, on_steps=sent.on_steps)
-            for tracing in sent.traced:
-                tracing.sent()
+        if sent.traces:
+            send = partial(self._endpoints.submit_traced, on_steps=sent.on_latency_spans)
+            for tracing in sent.traces:
+                tracing.record_sent()
         call = send(sent.node, data, partial(self._on_reply, lane, sent, attempt))
         if call is not None:
             if awaited is not None and sent.packets[-1] is awaited:
-                awaited.call = call
+                awaited.pending_reply = call
             else:
                 call.detach()
         if sent.attempt == attempt and sent.node != NO_NODE:  # otherwise a reply has already arrived
-            sent.due = now + timeout
-        if sent.due < self._next_due:  # the client thread must wake up in time to retry
-            self._next_due = sent.due
-            self._wake()
+            sent.next_attempt_at = now + timeout
+        if sent.next_attempt_at < self._next_wakeup_at:  # the client thread must wake up in time to retry
+            self._next_wakeup_at = sent.next_attempt_at
+            self._wake_thread()
 
-    def _route_query(self, lane: Lane, sent: SentRequest, now: float, timeout: float) -> tuple[bytes, float]:
+    def _route_query(self, lane: CallLane, sent: SentRequest, now: float, timeout: float) -> tuple[bytes, float]:
         """Pick the node for a query. Return the data to send (empty if it is still running there) and a timeout."""
         if sent.download is not None:
             if not sent.download.is_lost:
                 sent.node = sent.download.node
-                return sent.download.next_request(), timeout + FETCH_EXTRA_SECONDS
-            sent.download, sent.suspect = None, True
+                return sent.download.next_request(), timeout + FETCH_TIMEOUT_MARGIN_SECONDS
+            sent.download, sent.may_have_crashed_node = None, True
         if lane.from_any_node:  # hedge early: querying two nodes is harmless
-            sent.node = self._tracker.read_target(now, sent.too_stale)
+            sent.node = self._leader_tracker.read_target_node(now, sent.stale_nodes)
             timeout = min(timeout, self.config.hedge_after * 2 ** min(sent.attempt, 20))
         else:
-            sent.node = self._tracker.target(now)
+            sent.node = self._leader_tracker.target_node(now)
         if sent.running_attempts and any(node == sent.node for _, node in sent.running_attempts):
             return b"", timeout
-        resent = sent.suspect or bool(sent.running_attempts)
+        resent = sent.may_have_crashed_node or bool(sent.running_attempts)
         sent.running_attempts += ((sent.attempt + 1, sent.node),)
         return sent.data if is_monitoring_read(sent.data) else with_flags(sent.data, resent=resent), timeout
 
-    def _on_reply(self, lane: Lane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
+    def _on_reply(self, lane: CallLane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
         try:
             if not isinstance(answer, bytes) or answer[0] != Status.OK:
                 self._on_rejection(lane, sent, attempt, answer)
                 return
-            for tracing in sent.traced:
-                tracing.answered()
+            for tracing in sent.traces:
+                tracing.record_reply()
             reply = Reply(answer[1:])
             with self._lock:
-                if lane.sent.get(sent.number) is not sent:
+                if lane.sent_requests.get(sent.number) is not sent:
                     return
                 sent.outcome = reply
                 self._record_success(lane, sent, answer)
                 has_more = bool(
-                    lane.waiting or lane.current_packet.calls or lane.coalescer.expected or self._wake_on_every_reply
+                    lane.queued_packets
+                    or lane.current_packet.calls
+                    or lane.coalescer.expected_callers
+                    or self._wake_on_every_reply
                 )
             sent.deliver()
             if has_more:
-                self._wake()  # leave sending to the client thread, because this thread may belong to Ray
-            for tracing in sent.traced:
-                if not tracing.waits:
+                self._wake_thread()  # leave sending to the client thread, because this thread may belong to Ray
+            for tracing in sent.traces:
+                if not tracing.caller_waits:
                     tracing.end()
         except BaseException:  # Ctrl-C in a thread waiting for the reply
-            self._repair(sent)
+            self._repair_after_interrupt(sent)
             raise
 
-    def _record_success(self, lane: Lane, sent: SentRequest, answer: bytes) -> None:
+    def _record_success(self, lane: CallLane, sent: SentRequest, answer: bytes) -> None:
         """Record that a request succeeded."""
-        if sent.number == OPEN_SESSION_NUMBER:
+        if sent.number == OPEN_SESSION_REQUEST_NUMBER:
             self._session = int.from_bytes(answer[1:], "little")
         elif not lane.from_any_node:
-            self._tracker.record_success(sent.node)
-        del lane.sent[sent.number]
+            self._leader_tracker.record_success(sent.node)
+        del lane.sent_requests[sent.number]
         if self.node_errors.reasons:
             self.node_errors.clear()
         if lane.reads is None:
             self._session_used_at = sent.first_sent_at
-            self._session_renewed &= sent.number == OPEN_SESSION_NUMBER
+            self._session_renewed &= sent.number == OPEN_SESSION_REQUEST_NUMBER
         else:
             lane.record_reply_size(len(sent.data), len(answer))
         calls, coalescer = self._release_capacity(sent.packets), lane.coalescer
         if calls > 1 or coalescer.pipelined or coalescer.cooldown_rounds:
-            coalescer.begin(sum(packet.waiter_count for packet in sent.packets), calls, time.monotonic())
+            coalescer.begin_round(sum(packet.waiter_count for packet in sent.packets), calls, time.monotonic())
 
     def _release_capacity(self, packets: list[Packet]) -> int:
         """Release the capacity of completed packets. Return the number of calls they sent."""
@@ -298,7 +311,7 @@ class Pipeline(ABC):
         for packet in packets:
             self._pending_bytes -= packet.size
             self._pending_calls -= len(packet.calls)
-            calls += packet.sent_calls
+            calls += packet.sent_call_count
         if self._blocked_callers:
             self._capacity_freed.notify_all()
         return calls
@@ -315,27 +328,27 @@ class Pipeline(ABC):
         """Send a packet of commands as one request. The caller must block on it immediately."""
         with self._lock:
             self._admit(packet.size, timeout_s)
-            if self._commands.coalescer.expected:
+            if self._commands.coalescer.expected_callers:
                 self._commands.coalescer.count_call()
             self._send_packet(self._commands, packet, awaited=packet)
 
-    def _send_packet(self, lane: Lane, packet: Packet, awaited: Packet | None = None) -> None:
+    def _send_packet(self, lane: CallLane, packet: Packet, awaited: Packet | None = None) -> None:
         try:
             lane.close_current_packet()  # earlier calls must be sent first
             self._pending_bytes += packet.size
             self._pending_calls += len(packet.calls)
             packet.node_errors = self.node_errors
             packet.close()
-            lane.waiting.append(packet)
+            lane.queued_packets.append(packet)
             self._send_queued(lane, awaited)
         except BaseException:
-            self._repair()
+            self._repair_after_interrupt()
             raise
 
     def _admit(self, size: int, timeout_s: float) -> None:
         """Wait for ``size`` bytes of capacity and start the thread. Raise Overloaded or the rejection error."""
         config, deadline = self.config, time.monotonic() + timeout_s
-        while self._rejection is None and self._pending_calls:  # a call above the limit is sent alone
+        while self._new_call_error is None and self._pending_calls:  # a call above the limit is sent alone
             if self._pending_bytes + size <= config.max_open_bytes and self._pending_calls < config.max_open_calls:
                 break
             if not self._wait_for_capacity(deadline - time.monotonic()):
@@ -346,8 +359,8 @@ class Pipeline(ABC):
                     f"{self._pending_calls} calls ({self._pending_bytes} bytes) are pending and no capacity became "
                     f"available within {timeout_s} s, so this call was not sent: {why}"
                 ) from self.node_errors.cause
-        if self._rejection is not None:
-            raise copy_error(self._rejection)
+        if self._new_call_error is not None:
+            raise copy_error(self._new_call_error)
         if self._thread is None:
             self._start_thread()
 
@@ -359,14 +372,14 @@ class Pipeline(ABC):
         finally:
             self._blocked_callers -= 1
 
-    def _recount(self) -> None:
+    def _recount_pending_calls(self) -> None:
         """Recount the pending calls and wake all callers waiting for capacity."""
         packets = self._packets()
         self._pending_bytes = sum(packet.size for packet in packets)
         self._pending_calls = sum(len(packet.calls) for packet in packets)
         self._capacity_freed.notify_all()
 
-    def _lane(self, reads: Reads | None) -> Lane:
+    def _lane(self, reads: Reads | None) -> CallLane:
         """Return the call queue for a read consistency level, creating it if necessary.
 
         Each ``max_staleness_s`` value needs its own queue, so excess idle queues are dropped.
@@ -375,9 +388,9 @@ class Pipeline(ABC):
             return self._commands
         if reads not in self._queries and len(self._queries) >= MAX_LANES:
             self._queries = {reads: lane for reads, lane in self._queries.items() if lane.packets()}
-        return self._queries.setdefault(reads, Lane(self.node_errors, reads))
+        return self._queries.setdefault(reads, CallLane(self.node_errors, reads))
 
-    def _lanes(self) -> list[Lane]:
+    def _lanes(self) -> list[CallLane]:
         return [self._commands, *self._queries.values()]
 
     def _packets(self) -> list[Packet]:
@@ -396,18 +409,20 @@ class Pipeline(ABC):
         with self._lock:
             if self._thread is not threading.current_thread():  # `_start_thread` was interrupted
                 return
-        while (due := self._run_due()) is not None:
+        while (due := self._run_due_work()) is not None:
             with contextlib.suppress(Empty):
                 self._wakeups.get(timeout=None if due == inf else max(0.0, due - time.monotonic()))
                 while True:
                     self._wakeups.get_nowait()
 
-    def _send_due(self, now: float, latest: float) -> float:
+    def _send_due_requests(self, now: float, latest: float) -> float:
         """Send everything that is due and return when to run again, no later than ``latest``."""
         due = latest
         for lane in self._lanes():
-            for number, sent in sorted(lane.sent.items()):
-                if sent.due <= now and lane.sent.get(number) is sent:  # it may have completed during this loop
+            for number, sent in sorted(lane.sent_requests.items()):
+                if (
+                    sent.next_attempt_at <= now and lane.sent_requests.get(number) is sent
+                ):  # it may have completed during this loop
                     if lane.reads is not None and sent.is_abandoned(now):
                         self._fail(
                             lane,
@@ -419,48 +434,50 @@ class Pipeline(ABC):
                         continue
                     if sent.node != NO_NODE:  # the node timed out, so the leader may have changed
                         self.node_errors.record_unreachable(sent.node)
-                        self._tracker.record_failure(sent.node, now)
-                    self._attempt(lane, sent)
+                        self._leader_tracker.record_failure(sent.node, now)
+                    self._send_attempt(lane, sent)
             if lane.reads is not None:
-                lane.deferred = sum(sent.download is not None for sent in lane.sent.values())
+                lane.deferred_request_count = sum(sent.download is not None for sent in lane.sent_requests.values())
             self._send_queued(lane)
-            due = min(due, lane.coalescer.due, *(sent.due for sent in lane.sent.values()))
-        self._next_due = min(due, self._tracker.send_watches(now, self._on_watch))
-        return self._next_due
+            due = min(
+                due, lane.coalescer.next_check_at, *(sent.next_attempt_at for sent in lane.sent_requests.values())
+            )
+        self._next_wakeup_at = min(due, self._leader_tracker.send_watches(now, self._on_leader_watch_response))
+        return self._next_wakeup_at
 
-    def _on_watch(self, node: NodeId, answer: bytes | BaseException) -> None:
+    def _on_leader_watch_response(self, node: NodeId, answer: bytes | BaseException) -> None:
         if isinstance(answer, ClientClosed):
             self._on_ray_shutdown(answer)
             return
         with self._lock:
-            if self._tracker.on_watch_response(node, answer, time.monotonic()):
+            if self._leader_tracker.on_watch_response(node, answer, time.monotonic()):
                 self._resend_all()
-        self._wake()
+        self._wake_thread()
 
     def _resend_all(self) -> None:
         """Schedule all requests in flight to be resent to the new leader, in order."""
         now = time.monotonic()
         for lane in self._lanes():
-            for sent in lane.sent.values():
-                if sent.node != self._tracker.leader and not lane.from_any_node and sent.download is None:
-                    sent.due = now
-        self._wake()
+            for sent in lane.sent_requests.values():
+                if sent.node != self._leader_tracker.leader and not lane.from_any_node and sent.download is None:
+                    sent.next_attempt_at = now
+        self._wake_thread()
 
     # --- rejections ---------------------------------------------------------------------------------------------------
 
-    def _on_rejection(self, lane: Lane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
+    def _on_rejection(self, lane: CallLane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
         if isinstance(answer, ClientClosed):  # Ray was shut down in this process
             self._on_ray_shutdown(answer)
             return
         with self._lock:
-            if lane.sent.get(sent.number) is not sent:
+            if lane.sent_requests.get(sent.number) is not sent:
                 return  # already completed
             if not (
                 sent.attempt == attempt if lane.reads is None else self._is_query_rejected(lane, sent, attempt, answer)
             ):
                 return  # after a retry, only the latest attempt counts
             self.node_errors.record_reply(sent.node, answer)
-            new_leader = self._tracker.record_rejection(sent.node, answer, time.monotonic())
+            new_leader = self._leader_tracker.record_rejection(sent.node, answer, time.monotonic())
             match answer[0] if isinstance(answer, bytes) else None:
                 case Status.SESSION_EXPIRED:
                     self._on_session_expired(sent)
@@ -469,7 +486,7 @@ class Pipeline(ABC):
                 case Status.TOO_STALE:
                     self._on_too_stale(lane, sent)
                 case Status.FAILED:
-                    self._tracker.suspect(sent.node)
+                    self._leader_tracker.suspect_node(sent.node)
                     self._back_off(sent)
                 case _:
                     sent.node = NO_NODE  # the node has replied
@@ -478,12 +495,14 @@ class Pipeline(ABC):
                     if not new_leader or lane.from_any_node:
                         self._back_off(sent)
 
-    def _is_query_rejected(self, lane: Lane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> bool:
+    def _is_query_rejected(
+        self, lane: CallLane, sent: SentRequest, attempt: int, answer: bytes | BaseException
+    ) -> bool:
         """Return whether the query's current node rejected it. If the reply is a chunk, add it to the download."""
         node, download = sent.finish_attempt(attempt), sent.download
         is_fetch = download is not None and node == NO_NODE and attempt == sent.attempt
         if isinstance(answer, BaseException):
-            sent.suspect = True
+            sent.may_have_crashed_node = True
         elif answer[0] == Status.PIECE:
             if download is None and node != NO_NODE:
                 self._on_chunk(lane, sent, node, answer)
@@ -494,23 +513,25 @@ class Pipeline(ABC):
             sent.download = None
         return is_fetch or (download is None and node == sent.node != NO_NODE)
 
-    def _on_chunk(self, lane: Lane, sent: SentRequest, node: NodeId, answer: bytes) -> None:
+    def _on_chunk(self, lane: CallLane, sent: SentRequest, node: NodeId, answer: bytes) -> None:
         if (pieces := sent.on_chunk(node, answer)) is not None:
             sent.outcome = ChunkedReply(chunks=pieces)
             self._record_success(lane, sent, answer)
             sent.deliver()
-        self._wake()
+        self._wake_thread()
 
     def _back_off(self, sent: SentRequest) -> None:
         sent.back_off(self.config)
-        self._wake()
+        self._wake_thread()
 
-    def _on_too_stale(self, lane: Lane, sent: SentRequest) -> None:
+    def _on_too_stale(self, lane: CallLane, sent: SentRequest) -> None:
         """Try the leader next, since it has the latest state. If there is no leader, try each remaining node."""
-        sent.too_stale |= {sent.node}
-        leader_was_asked = sent.node == self._tracker.leader and sent.node == self._tracker.target(time.monotonic())
-        if not leader_was_asked and not sent.too_stale.issuperset(self._endpoints.nodes):
-            self._attempt(lane, sent)
+        sent.stale_nodes |= {sent.node}
+        leader_was_asked = sent.node == self._leader_tracker.leader and sent.node == self._leader_tracker.target_node(
+            time.monotonic()
+        )
+        if not leader_was_asked and not sent.stale_nodes.issuperset(self._endpoints.nodes):
+            self._send_attempt(lane, sent)
             return
         asked = f"max_staleness_s={lane.reads.max_age}" if lane.reads is not None else ""
         error = (
@@ -519,9 +540,9 @@ class Pipeline(ABC):
         )
         self._fail(lane, sent, TooStale(error))
 
-    def _fail(self, lane: Lane, sent: SentRequest, error: BaseException) -> None:
+    def _fail(self, lane: CallLane, sent: SentRequest, error: BaseException) -> None:
         sent.outcome = error
-        del lane.sent[sent.number]
+        del lane.sent_requests[sent.number]
         self._release_capacity(sent.packets)
         sent.deliver()
 
@@ -530,15 +551,17 @@ class Pipeline(ABC):
     def _open_session(self) -> None:
         """Request a session if commands are waiting for one."""
         lane = self._commands
-        if OPEN_SESSION_NUMBER not in lane.sent and (lane.waiting or lane.current_packet.calls):
+        if OPEN_SESSION_REQUEST_NUMBER not in lane.sent_requests and (lane.queued_packets or lane.current_packet.calls):
             nonce = random.SystemRandom().getrandbits(63)
             opening = encode_open_session(nonce, int(self.config.session_ttl * 1000))
-            sent = lane.sent[OPEN_SESSION_NUMBER] = SentRequest(OPEN_SESSION_NUMBER, [], opening, self._clock())
-            self._attempt(lane, sent)
+            sent = lane.sent_requests[OPEN_SESSION_REQUEST_NUMBER] = SentRequest(
+                OPEN_SESSION_REQUEST_NUMBER, [], opening, self._clock()
+            )
+            self._send_attempt(lane, sent)
 
     def _drop_idle_session(self) -> None:
-        if not self._commands.sent:  # invariant 3
-            self._session, self._commands.last_number = NEW_SESSION, 0
+        if not self._commands.sent_requests:  # invariant 3
+            self._session, self._commands.last_request_number = NEW_SESSION, 0
 
     def _on_session_expired(self, refused: SentRequest) -> None:
         """Replace the expired session (invariant 3).
@@ -547,23 +570,25 @@ class Pipeline(ABC):
         applies request numbers without gaps.
         """
         lane, error = self._commands, SessionExpired(SESSION_EXPIRED_MESSAGE)
-        lost, waiting = lane.unsent_from(refused.number if refused.attempt == 1 and not self._session_renewed else inf)
+        lost, waiting = lane.requeued_from(
+            refused.number if refused.attempt == 1 and not self._session_renewed else inf
+        )
         for sent in lost.values():
             sent.outcome = error
         # A single statement, so that Ctrl-C arrives either before or after it.
-        lane.sent, lane.waiting, lane.last_number, self._session, self._session_renewed = (
+        lane.sent_requests, lane.queued_packets, lane.last_request_number, self._session, self._session_renewed = (
             lost,
             waiting,
             0,
             NEW_SESSION,
             True,
         )
-        self._repair()
+        self._repair_after_interrupt()
 
     def _end_session(self) -> None:
         """Send one notification that the session has ended. If it is lost, the session expires after its TTL."""
         if self._session != NEW_SESSION:
-            node = self._tracker.target(time.monotonic())
+            node = self._leader_tracker.target_node(time.monotonic())
             call = self._endpoints.submit(node, encode_close_session(self._session), lambda _: None)
             if call is not None:
                 call.detach()
@@ -571,15 +596,15 @@ class Pipeline(ABC):
 
     # --- Ctrl-C -------------------------------------------------------------------------------------------------------
 
-    def _repair(self, ended: SentRequest | None = None) -> None:
+    def _repair_after_interrupt(self, ended: SentRequest | None = None) -> None:
         """Restore the invariants after Ctrl-C at any point, so that the client thread can continue.
 
         ``ended`` is a request that may no longer be in any lane. The repair can be retried if it is interrupted.
         """
         with self._lock:
             for lane in self._lanes():
-                lane.repair()
+                lane.repair_after_interrupt()
             if ended is not None:
                 ended.deliver()
-            self._recount()
-        self._wake()
+            self._recount_pending_calls()
+        self._wake_thread()

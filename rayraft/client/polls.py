@@ -13,7 +13,7 @@ from typing import TypeAlias
 import msgspec
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.download import FETCH_EXTRA_SECONDS
+from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.retry import RetryState
@@ -38,7 +38,7 @@ class PendingPoll(RetryState):
 
 
 @dataclass(slots=True, eq=False)
-class Polls:
+class ChangeFeedPolls:
     """The pending polls of one client. Call its methods with the client's lock held.
 
     1. Each poll either gets exactly one response or is cancelled.
@@ -46,7 +46,7 @@ class Polls:
     """
 
     _endpoints: Endpoints
-    _tracker: LeaderTracker
+    _leader_tracker: LeaderTracker
     _config: ClientConfig
     _lock: threading.RLock
     _wake: Callable[[], None]
@@ -76,12 +76,12 @@ class Polls:
 
     def send_due(self, now: float) -> float:
         """Send the polls that are due and return when to run again."""
-        leader = self._tracker.leader
+        leader = self._leader_tracker.leader
         for poll in list(self._pending):
-            has_moved = poll.node not in (NO_NODE, leader) and self._tracker.target(now) == leader
-            if poll in self._pending and (poll.due <= now or (has_moved and poll.download is None)):
+            has_moved = poll.node not in (NO_NODE, leader) and self._leader_tracker.target_node(now) == leader
+            if poll in self._pending and (poll.next_attempt_at <= now or (has_moved and poll.download is None)):
                 self._send(poll)
-        return min((poll.due for poll in self._pending), default=inf)
+        return min((poll.next_attempt_at for poll in self._pending), default=inf)
 
     def take_expired(self, now: float) -> list[PendingPoll]:
         """Return the polls to fail because the group was shut down and the grace period has passed."""
@@ -93,11 +93,18 @@ class Polls:
         poll.attempt += 1
         done = partial(self._on_response, poll, poll.attempt)
         if poll.download is not None and not poll.download.is_lost:
-            poll.node, poll.due = poll.download.node, now + self._config.attempt_timeout + FETCH_EXTRA_SECONDS
+            poll.node, poll.next_attempt_at = (
+                poll.download.node,
+                now + self._config.attempt_timeout + FETCH_TIMEOUT_MARGIN_SECONDS,
+            )
             if (call := self._endpoints.query(poll.node, poll.download.next_request(), done)) is not None:
                 call.detach()
             return
-        poll.download, poll.node, poll.due = None, self._tracker.target(now), now + POLL_TIMEOUT_SECONDS
+        poll.download, poll.node, poll.next_attempt_at = (
+            None,
+            self._leader_tracker.target_node(now),
+            now + POLL_TIMEOUT_SECONDS,
+        )
         poll.sent_at = uptime()
         self._endpoints.poll(poll.node, poll.request, done)
 
@@ -113,12 +120,12 @@ class Polls:
             elif not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.WRONG_SHARD):
                 if isinstance(answer, bytes):
                     poll.download = None
-                self._tracker.record_rejection(poll.node, answer, time.monotonic())
+                self._leader_tracker.record_rejection(poll.node, answer, time.monotonic())
                 poll.back_off(self._config)
                 self._wake()
                 return
             del self._pending[poll]
-            self._tracker.record_success(poll.node)
+            self._leader_tracker.record_success(poll.node)
         if answer[0] == Status.WRONG_SHARD:
             poll.on_response(Elsewhere())
         else:

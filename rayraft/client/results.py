@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from msgspec import Struct, field
 
 from rayraft.client.endpoints import PendingReply
-from rayraft.client.hints import HOW_TO_WAIT, UsageHintMeta, no_such_attribute
+from rayraft.client.hints import WAIT_HINT, UsageHintMeta, missing_attribute_error
 from rayraft.client.interrupts import wait_for
 from rayraft.client.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 else:
     Value = TypeVar("Value", covariant=True)  # `TypeVar` accepts a default only since Python 3.13
 
-WITHDRAWN = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
+WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 TIMER_SLACK_SECONDS = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
 
@@ -90,7 +90,7 @@ class Packet(Struct, eq=False):
 
     node_errors: NodeErrors | None = None  # explains why there is no reply
     calls: list[bytes] = []  # includes withdrawn calls, so that positions are stable
-    sent_calls: int = 0  # the number of calls not withdrawn
+    sent_call_count: int = 0  # the number of calls not withdrawn
     size: int = 0
     sealed: bool = False
     max_timeout: float = 0.0  # the longest timeout of its calls, in seconds
@@ -99,17 +99,17 @@ class Packet(Struct, eq=False):
     collecting: bool = False  # True for a batch until its block exits cleanly; nothing is sent until then
     done: bool = False
     error: BaseException | None = None  # why it completed without a reply
-    traced: tuple[CommandTrace, ...] = ()  # one per traced call
+    traces: tuple[CommandTrace, ...] = ()  # one per traced call
     sort_key: tuple[int, ...] = ()  # sort key among packets rerouted to other shards
-    atomic: bool = False  # all of its calls take effect together, or none does
+    whole: bool = False  # all of its calls take effect together, or none does
     must_deliver: bool = False  # the client stays open for it, regardless of the deadline
     on_complete: Callable[[], None] | None = None  # called on completion
     timer: SharedTimer | None = None  # the timer of the most recent awaiting coroutines
-    call: PendingReply | None = None  # the call in flight, if the first waiter is to receive the reply itself
+    pending_reply: PendingReply | None = None  # the call in flight, if the first waiter is to receive the reply itself
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _waiters: list[threading.Lock] = []  # one per waiting thread, released to wake it
     _reply: Reply | None = None
-    _start: int = 0
+    _first_result_index: int = 0
     _decoded: list[Any] | None = None
     # Callers in the same event loop are woken together, because each wakeup costs a system call.
     _futures: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
@@ -117,7 +117,7 @@ class Packet(Struct, eq=False):
     def add(self, call: bytes, timeout_s: float) -> Result:
         calls = self.calls
         calls.append(call)
-        self.sent_calls += 1
+        self.sent_call_count += 1
         self.size += len(call)
         if timeout_s > self.max_timeout:
             self.max_timeout = timeout_s
@@ -132,20 +132,20 @@ class Packet(Struct, eq=False):
         """Freeze the packet and return the calls to send."""
         with self._lock:
             self.sealed = True
-            if self.sent_calls == len(self.calls):
+            if self.sent_call_count == len(self.calls):
                 return self.calls
-            return [call for call in self.calls if call is not WITHDRAWN]
+            return [call for call in self.calls if call is not WITHDRAWN_CALL]
 
     def withdraw(self, positions: Sequence[int]) -> bool:
         """Withdraw all the calls at these positions, or none. Return False if it is too late."""
         with self._lock:
-            if all(self.calls[position] is WITHDRAWN for position in positions):
+            if all(self.calls[position] is WITHDRAWN_CALL for position in positions):
                 return True
             if self.sealed or self.done:
                 return False
             for position in positions:
-                self.sent_calls -= self.calls[position] is not WITHDRAWN
-                self.calls[position] = WITHDRAWN
+                self.sent_call_count -= self.calls[position] is not WITHDRAWN_CALL
+                self.calls[position] = WITHDRAWN_CALL
             return True
 
     def time_out(self, positions: Sequence[int], timeout_s: float) -> None:
@@ -184,7 +184,7 @@ class Packet(Struct, eq=False):
         """Complete with the results in ``reply`` beginning at position ``start``, or with ``error``."""
         with self._lock:
             if not self.done:
-                self._reply, self._start, self.error = reply, start, error
+                self._reply, self._first_result_index, self.error = reply, start, error
                 self.done = True
             # Wake a waiter even if already done, because Ctrl-C may have interrupted an earlier attempt here.
             if self._waiters and self._waiters[0].locked():
@@ -214,7 +214,7 @@ class Packet(Struct, eq=False):
     def abandon(self, error: BaseException) -> None:
         """Fail in a forked child, which lacks the waiting threads and may have inherited a held lock."""
         self._lock = threading.Lock()
-        self._waiters, self._futures, self.call = [], {}, None
+        self._waiters, self._futures, self.pending_reply = [], {}, None
         self.error, self.done = error, True
 
     @property
@@ -237,7 +237,7 @@ class Packet(Struct, eq=False):
                 if self.done:
                     return True
                 self._waiters.append(waiter)
-                call, self.call = self.call, None
+                call, self.pending_reply = self.pending_reply, None
             if call is not None:
                 call.wait(max(0.0, deadline - time.monotonic()))
             if not waiter.acquire(False):
@@ -279,14 +279,14 @@ class Packet(Struct, eq=False):
 
     def outcome(self, position: int) -> Any:
         """Return the result of one call, or raise its exception."""
-        if self.calls[position] is WITHDRAWN:
+        if self.calls[position] is WITHDRAWN_CALL:
             raise self.withdrawn_error()
         result = (self._decoded or self.results())[position]
         return result if type(result) in PLAIN_TYPES else unwrap(result)
 
     def outcomes(self) -> list[Any]:
         """Return the results of all calls in order, or raise the first exception among them."""
-        if self.sent_calls < len(self.calls):
+        if self.sent_call_count < len(self.calls):
             raise self.withdrawn_error()
         return [result if type(result) in PLAIN_TYPES else unwrap(result) for result in self.results()]
 
@@ -297,11 +297,11 @@ class Packet(Struct, eq=False):
         if self._decoded is None:
             assert self._reply is not None
             results = self._reply.results()
-            if self.sent_calls < len(self.calls):
-                given = iter(results[self._start :])
-                results = [None if call is WITHDRAWN else next(given) for call in self.calls]
-            elif self._start or len(results) > len(self.calls):
-                results = results[self._start : self._start + len(self.calls)]
+            if self.sent_call_count < len(self.calls):
+                given = iter(results[self._first_result_index :])
+                results = [None if call is WITHDRAWN_CALL else next(given) for call in self.calls]
+            elif self._first_result_index or len(results) > len(self.calls):
+                results = results[self._first_result_index : self._first_result_index + len(self.calls)]
             self._decoded, self._reply = results, None
         return self._decoded
 
@@ -383,20 +383,19 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
     if not TYPE_CHECKING:  # so that type checkers report these mistakes, too
 
         def __getattr__(self, name: str) -> NoReturn:
-            raise no_such_attribute(name)
+            raise missing_attribute_error(name)
 
         def __call__(self, *_: Any, **__: Any) -> NoReturn:
-            raise BadCall(f"a rayraft Result is not a function: {HOW_TO_WAIT}")
+            raise BadCall(f"a rayraft Result is not a function: {WAIT_HINT}")
 
     def __reduce__(self) -> NoReturn:
         raise BadCall(
-            "a rayraft Result works only in the process that made the call, so pass on the value instead: "
-            f"{HOW_TO_WAIT}"
+            f"a rayraft Result works only in the process that made the call, so pass on the value instead: {WAIT_HINT}"
         )
 
     def __repr__(self) -> str:
         state = "answered" if self.done() else "not answered yet"
-        return f"<rayraft Result, {state}: {HOW_TO_WAIT}>"
+        return f"<rayraft Result, {state}: {WAIT_HINT}>"
 
 
 def _resolve_futures(futures: Sequence[asyncio.Future[bool]], answered: bool) -> None:

@@ -17,7 +17,7 @@ class RetryState(Struct, eq=False, kw_only=True):
 
     node: NodeId = NO_NODE  # the node whose reply is outstanding
     attempt: int = 0
-    due: float = 0.0  # when to send or resend
+    next_attempt_at: float = 0.0  # when to send or resend
     backoff: float = 0.0
     download: Download | None = None  # set once a node defers the reply; attempts then fetch chunks from it
 
@@ -26,11 +26,11 @@ class RetryState(Struct, eq=False, kw_only=True):
         download = self.download = self.download or Download(node, decode_piece(reply).ticket)
         if download.add(reply):
             return download.chunks
-        self.node, self.due = NO_NODE, 0.0
+        self.node, self.next_attempt_at = NO_NODE, 0.0
         return None
 
     def back_off(self, config: ClientConfig) -> None:
         """Schedule the next attempt with exponential backoff."""
         self.node = NO_NODE
         self.backoff = min(self.backoff * 2 or config.backoff, config.max_backoff)
-        self.due = time.monotonic() + self.backoff
+        self.next_attempt_at = time.monotonic() + self.backoff

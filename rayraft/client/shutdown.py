@@ -11,7 +11,7 @@ from rayraft.client.results import Packet
 
 log = logging.getLogger("rayraft")
 WARN_AFTER_SECONDS = 2.0  # how long to wait before logging a warning
-REPORTED_DEADLINE = -inf  # the deadline of a packet that has been logged and need not be waited for again
+ALREADY_REPORTED_DEADLINE = -inf  # the deadline of a packet that has been logged and need not be waited for again
 
 
 def wait_for_replies(packets: Collection[Packet], event: str) -> None:
@@ -19,7 +19,7 @@ def wait_for_replies(packets: Collection[Packet], event: str) -> None:
 
     ``event`` describes what is exiting, for the log. Ctrl-C cancels the wait, and it is not resumed.
     """
-    packets = [packet for packet in packets if packet.deadline != REPORTED_DEADLINE]
+    packets = [packet for packet in packets if packet.deadline != ALREADY_REPORTED_DEADLINE]
     if not packets:
         return
     try:
@@ -27,7 +27,7 @@ def wait_for_replies(packets: Collection[Packet], event: str) -> None:
         left = max(packet.deadline for packet in packets) - time.monotonic()
         if left > 0 and (commands := _describe_pending(packets)):
             text = "%s still pending: %s will wait up to %.0f s (press Ctrl-C to stop waiting)%s"
-            log.warning(text, commands, event, left, _reasons(packets))
+            log.warning(text, commands, event, left, _missing_reply_reasons(packets))
             _wait(packets)
     finally:
         report_unanswered(packets, event)
@@ -42,19 +42,24 @@ def report_unanswered(packets: Collection[Packet], event: str) -> None:
     """Log how many commands have no reply, once per packet. ``event`` describes what ended the wait."""
     if commands := _describe_pending(packets):
         log.warning(
-            "%s received no reply before %s and may or may not take effect%s", commands, event, _reasons(packets)
+            "%s received no reply before %s and may or may not take effect%s",
+            commands,
+            event,
+            _missing_reply_reasons(packets),
         )
     for packet in packets:
-        packet.deadline = REPORTED_DEADLINE
+        packet.deadline = ALREADY_REPORTED_DEADLINE
 
 
 def _describe_pending(packets: Collection[Packet]) -> str:
     """Return a count such as "3 commands", or an empty string if there are none to report."""
-    count = sum(packet.sent_calls for packet in packets if not packet.done and packet.deadline != REPORTED_DEADLINE)
+    count = sum(
+        packet.sent_call_count for packet in packets if not packet.done and packet.deadline != ALREADY_REPORTED_DEADLINE
+    )
     return f"{count} command{'s' if count > 1 else ''}" if count else ""
 
 
-def _reasons(packets: Collection[Packet]) -> str:
+def _missing_reply_reasons(packets: Collection[Packet]) -> str:
     """Return the known reasons for the missing replies, one sentence per client."""
     reasons = {str(packet.node_errors) for packet in packets if packet.node_errors is not None and not packet.done}
     return "".join(f". {why}" for why in sorted(reasons) if why)

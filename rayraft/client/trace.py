@@ -60,10 +60,10 @@ class Trace:
         return f"{self.method} {1000 * self.total:.2f} ms{sent}: {steps}"
 
 
-OnTrace: TypeAlias = Callable[[Trace], Any]
+TraceCallback: TypeAlias = Callable[[Trace], Any]
 
 
-def trace_callback(trace: Any) -> OnTrace | None:
+def trace_callback(trace: Any) -> TraceCallback | None:
     """Return the callback for a handle's ``trace`` option. Raise BadConfiguration if the option is invalid."""
     if trace is True:
         return print
@@ -81,44 +81,54 @@ class CommandTrace:
        A command without a reply produces no trace.
     """
 
-    __slots__ = ("_answered", "_begun", "_encoded", "_method", "_on_trace", "_sent", "attempts", "leader", "waits")
+    __slots__ = (
+        "_encoded_at",
+        "_method",
+        "_on_trace",
+        "_replied_at",
+        "_sent_at",
+        "_started_at",
+        "attempts",
+        "caller_waits",
+        "leader_spans",
+    )
 
-    def __init__(self, method: str, on_trace: OnTrace, *, waits: bool) -> None:
+    def __init__(self, method: str, on_trace: TraceCallback, *, waits: bool) -> None:
         """``waits`` means that the caller waits for the reply and will call `end`."""
-        self._method, self._on_trace, self.waits = method, on_trace, waits
-        self._begun = self._encoded = self._sent = time.perf_counter()
-        self._answered = 0.0
-        self.leader = LeaderSteps()
+        self._method, self._on_trace, self.caller_waits = method, on_trace, waits
+        self._started_at = self._encoded_at = self._sent_at = time.perf_counter()
+        self._replied_at = 0.0
+        self.leader_spans = LeaderSteps()
         self.attempts = 0
 
-    def encoded(self) -> None:
-        self._encoded = self._sent = time.perf_counter()
+    def record_encoded(self) -> None:
+        self._encoded_at = self._sent_at = time.perf_counter()
 
-    def sent(self) -> None:
+    def record_sent(self) -> None:
         if not self.attempts:
-            self._sent = time.perf_counter()
+            self._sent_at = time.perf_counter()
         self.attempts += 1
 
-    def answered(self) -> None:
+    def record_reply(self) -> None:
         """Record that the reply has arrived in this process."""
-        self._answered = time.perf_counter()
+        self._replied_at = time.perf_counter()
 
     def end(self) -> None:
-        if not self._answered:
+        if not self._replied_at:
             return
-        now, leader = time.perf_counter(), self.leader
+        now, leader = time.perf_counter(), self.leader_spans
         self._on_trace(
             Trace(
                 self._method,
-                encoding=self._encoded - self._begun,
-                queue=self._sent - self._encoded,
-                link=self._answered - self._sent - leader.total,
+                encoding=self._encoded_at - self._started_at,
+                queue=self._sent_at - self._encoded_at,
+                link=self._replied_at - self._sent_at - leader.total,
                 turn=leader.turn,
                 write=leader.write,
                 sync=leader.sync,
                 followers=leader.followers,
                 apply=leader.apply,
-                answer=now - self._answered,
+                answer=now - self._replied_at,
                 follower=leader.follower,
                 attempts=self.attempts,
             )

@@ -94,35 +94,35 @@ class TransactionView:
 
     def __init__(self, kv: Handle) -> None:
         self._kv = kv
-        self._read: dict[str, tuple[Any, int]] = {}  # value and version; version 0 means missing
-        self._scanned: dict[str, list[str]] = {}
-        self._written: dict[str, Any] = {}  # _MISSING: deleted
+        self._read_cache: dict[str, tuple[Any, int]] = {}  # value and version; version 0 means missing
+        self._scanned_prefixes: dict[str, list[str]] = {}
+        self._pending_writes: dict[str, Any] = {}  # _MISSING: deleted
         # For written keys; None keeps the current expiry.
         self._expiries: dict[str, tuple[float | None, str | bool] | None] = {}
 
     def _fetch(self, keys: list[str]) -> None:
-        new = [key for key in keys if key not in self._read]
+        new = [key for key in keys if key not in self._read_cache]
         if not new:
             return
         items = self._kv.read(new)
         if items is None:
             self._kv.follow()
             items = self._kv.read(new)
-        self._read |= {key: items.get(key, (_MISSING, 0)) for key in new}
+        self._read_cache |= {key: items.get(key, (_MISSING, 0)) for key in new}
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, or ``default`` if it does not exist."""
-        if key not in self._written:
+        if key not in self._pending_writes:
             self._fetch([key])
-        value = self._written[key] if key in self._written else self._read[key][0]
+        value = self._pending_writes[key] if key in self._pending_writes else self._read_cache[key][0]
         return default if value is _MISSING else value
 
     def scan(self, prefix: str = "") -> list[tuple[str, Any]]:
         """Return the items whose keys start with ``prefix``, in key order."""
-        if prefix not in self._scanned:
-            self._scanned[prefix] = [key for key, _ in self._kv.scan(prefix)]
-        self._fetch(self._scanned[prefix])
-        keys = {*self._scanned[prefix], *(key for key in self._written if key.startswith(prefix))}
+        if prefix not in self._scanned_prefixes:
+            self._scanned_prefixes[prefix] = [key for key, _ in self._kv.scan(prefix)]
+        self._fetch(self._scanned_prefixes[prefix])
+        keys = {*self._scanned_prefixes[prefix], *(key for key in self._pending_writes if key.startswith(prefix))}
         items = [(key, self.get(key, _MISSING)) for key in sorted(keys)]
         return [(key, value) for key, value in items if value is not _MISSING]
 
@@ -142,7 +142,7 @@ class TransactionView:
         """Set ``key`` to ``value``. It expires after ``ttl`` seconds or, if ``owned``, when this process exits."""
         if not isinstance(key, str):
             raise TypeError(f"a key must be a string, not {type(key).__name__}")
-        self._written[key] = value
+        self._pending_writes[key] = value
         self._expiries.pop(key, None)
         if ttl is not None or owned:
             self._expiries[key] = ttl, this_process() if owned else False
@@ -150,33 +150,33 @@ class TransactionView:
     def increment(self, key: str, by: Any = 1) -> Any:
         """Add ``by`` to the number at ``key``, which defaults to 0, and return the new value."""
         value = self.get(key, 0) + by
-        if key not in self._written:
+        if key not in self._pending_writes:
             self._expiries[key] = None
-        self._written[key] = value
+        self._pending_writes[key] = value
         return value
 
     def __delitem__(self, key: str) -> None:
         if key not in self:
             raise KeyError(key)
-        self._written[key] = _MISSING
+        self._pending_writes[key] = _MISSING
         self._expiries.pop(key, None)
 
     def _versions(self) -> dict[str, int]:
-        return {key: version for key, (_, version) in self._read.items()}
+        return {key: version for key, (_, version) in self._read_cache.items()}
 
     def is_valid(self) -> bool:
         """Return whether everything read so far is unchanged."""
-        unchanged: bool = self._kv.unchanged(self._versions(), self._scanned)
-        return unchanged or not (self._read or self._scanned)
+        unchanged: bool = self._kv.unchanged(self._versions(), self._scanned_prefixes)
+        return unchanged or not (self._read_cache or self._scanned_prefixes)
 
     def commit(self) -> bool:
         """Commit the writes. Return False and write nothing if anything that was read has changed."""
-        if not self._written:
+        if not self._pending_writes:
             return self.is_valid()
-        put = {key: value for key, value in self._written.items() if value is not _MISSING}
-        deleted = [key for key, value in self._written.items() if value is _MISSING]
-        if not self._read and not self._scanned:
+        put = {key: value for key, value in self._pending_writes.items() if value is not _MISSING}
+        deleted = [key for key, value in self._pending_writes.items() if value is _MISSING]
+        if not self._read_cache and not self._scanned_prefixes:
             self._kv.follow()
         expiries = [self._expiries] if self._expiries else []  # a class stored by an older version lacks this parameter
-        done: bool = self._kv.commit(self._versions(), self._scanned, put, deleted, *expiries)
+        done: bool = self._kv.commit(self._versions(), self._scanned_prefixes, put, deleted, *expiries)
         return done

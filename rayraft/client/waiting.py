@@ -146,13 +146,13 @@ class SyncOrAsync:
     def __init__(self, blocking: Callable[[], Any], asynchronous: Callable[[], Awaitable[Any]] | None = None) -> None:
         """Without ``asynchronous``, a coroutine runs ``blocking`` in a thread."""
         self.result = blocking
-        self._asynchronous = asynchronous or (lambda: in_thread(blocking))
+        self._asynchronous = asynchronous or (lambda: run_in_thread(blocking))
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._asynchronous().__await__()
 
 
-def in_thread(work: Callable[[], Any]) -> WaitableFuture:
+def run_in_thread(work: Callable[[], Any]) -> WaitableFuture:
     """Run ``work`` in a new thread with the current context variables.
 
     A thread pool could deadlock when workflow runs wait for one another.
@@ -162,14 +162,14 @@ def in_thread(work: Callable[[], Any]) -> WaitableFuture:
     return done
 
 
-def task_or_thread() -> object:
+def current_task_or_thread() -> object:
     """Return the current asyncio task, or the thread ID if there is none."""
     return (asyncio.current_task() if running_loop() is not None else None) or threading.get_ident()
 
 
 # --- generator-based methods ------------------------------------------------------------------------------------------
 
-Waits = Generator[Waitable, Any, Value]
+WaitGenerator = Generator[Waitable, Any, Value]
 
 
 class sync_and_async(Generic[Owner, Arguments, Value]):
@@ -178,7 +178,7 @@ class sync_and_async(Generic[Owner, Arguments, Value]):
     ``lock.acquire(...)`` blocks its thread, and ``await lock.acquire.remote(...)`` waits in a coroutine.
     """
 
-    def __init__(self, generator: Callable[Concatenate[Owner, Arguments], Waits[Value]]) -> None:
+    def __init__(self, generator: Callable[Concatenate[Owner, Arguments], WaitGenerator[Value]]) -> None:
         self._generator = generator
         functools.update_wrapper(cast(Any, self), generator)
 
@@ -199,7 +199,7 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
 
     __slots__ = ("_name", "generator")
 
-    def __init__(self, generator: Callable[Arguments, Waits[Value]], name: str) -> None:
+    def __init__(self, generator: Callable[Arguments, WaitGenerator[Value]], name: str) -> None:
         self.generator = generator  # for use with ``yield from`` in other generators
         self._name = name
 
@@ -213,7 +213,7 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
         return wait_async(self.generator(*args, **kwargs))
 
 
-def wait(generator: Waits[Value]) -> Value:
+def wait(generator: WaitGenerator[Value]) -> Value:
     """Run the generator in this thread. Exceptions from waits, including Ctrl-C, are thrown into it."""
     try:
         awaited = next(generator)
@@ -229,7 +229,7 @@ def wait(generator: Waits[Value]) -> Value:
         return result
 
 
-async def wait_async(generator: Waits[Value]) -> Value:
+async def wait_async(generator: WaitGenerator[Value]) -> Value:
     """Run the generator in this coroutine. Exceptions from waits, including cancellation, are thrown into it."""
     try:
         awaited = next(generator)

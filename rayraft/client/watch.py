@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, Waits, sync_and_async
+from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.machine.calls import decode_results, unwrap
 from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_value
@@ -87,9 +87,9 @@ class Watch:
         # A key-value store publishes nothing until asked to. It can send its full state, so the watch can start later.
         self._must_enable_feed = "follow" in handle._group.commands
         self._is_first_response = poll.after == FROM_NOW
-        self._poll = poll
+        self._poll_request = poll
         # An event's value is decoded on delivery, because decoding may raise an exception.
-        self._ready: deque[tuple[Change, bytes | None]] = deque()
+        self._buffered_changes: deque[tuple[Change, bytes | None]] = deque()
         self._delivered_position = ""
         self._lock = threading.Lock()  # two threads may share a watch
         self._response = WaitableFuture()
@@ -105,15 +105,15 @@ class Watch:
         self._response = future = WaitableFuture()
         while True:
             try:
-                self._cancel_poll = self._client.poll(self._poll, future.resolve)
+                self._cancel_poll = self._client.poll(self._poll_request, future.resolve)
                 return
             except Elsewhere:
-                self._connect(self._poll, again=True)
+                self._connect(self._poll_request, again=True)
 
     def _resume_on_new_shard(self) -> None:
         """Resume at the shard that now owns the keys, which has not seen their earlier changes."""
-        self._poll = replace(self._poll, home="", after=FROM_NOW)
-        self._connect(self._poll, again=True)
+        self._poll_request = replace(self._poll_request, home="", after=FROM_NOW)
+        self._connect(self._poll_request, again=True)
         self._send_poll()
 
     @property
@@ -122,10 +122,14 @@ class Watch:
 
         The position advances even when no changes arrive.
         """
-        return self._delivered_position if self._ready else _position(self._poll.home, self._poll.after)
+        return (
+            self._delivered_position
+            if self._buffered_changes
+            else _position(self._poll_request.home, self._poll_request.after)
+        )
 
     @sync_and_async
-    def next(self, timeout_s: float | None = None) -> Waits[Change]:
+    def next(self, timeout_s: float | None = None) -> WaitGenerator[Change]:
         """Wait for the next change and return it. Raises TimeoutError after ``timeout_s`` seconds."""
         limits = Timeouts(timeout_s, self._handle._timeout_s)
         if self._must_enable_feed:
@@ -136,8 +140,8 @@ class Watch:
                     self._send_poll()
         while True:
             with self._lock:
-                if self._ready:
-                    change, data = self._ready.popleft()
+                if self._buffered_changes:
+                    change, data = self._buffered_changes.popleft()
                     self._delivered_position = change.position
                     break
                 future = self._response
@@ -155,17 +159,17 @@ class Watch:
 
     def _on_response(self, response: PollResponse) -> None:
         if response.state is not None:
-            self._ready.extend((change, None) for change in self._state_as_changes(response))
+            self._buffered_changes.extend((change, None) for change in self._state_as_changes(response))
         for number, topic, data in response.events:
             kind, data = (DELETE, response.old.get(number)) if data is None else (PUT, data)
-            self._ready.append((Change(kind, topic, None, _position(response.home, number)), data))
+            self._buffered_changes.append((Change(kind, topic, None, _position(response.home, number)), data))
         self._is_first_response = False
-        self._poll = replace(self._poll, home=response.home, after=response.position)
+        self._poll_request = replace(self._poll_request, home=response.home, after=response.position)
         self._send_poll()
 
     def _state_as_changes(self, response: PollResponse) -> list[Change]:
         """Return the full state as changes. Only the last has a position, since a watch cannot resume midway."""
-        poll = self._poll
+        poll = self._poll_request
         items = unwrap(decode_results(response.state)[0]) if response.state else []
         changes = [Change(PUT, key, value, "") for key, value in items if key == poll.topic or not poll.exact]
         if not self._is_first_response:

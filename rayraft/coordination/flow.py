@@ -22,8 +22,8 @@ from rayraft.client.waiting import (
     SyncAndAsyncMethod,
     SyncOrAsync,
     Timeouts,
-    Waits,
-    in_thread,
+    WaitGenerator,
+    run_in_thread,
     sync_and_async,
     wait_async,
 )
@@ -161,7 +161,7 @@ class Flow(Primitive):
     # --- execution ----------------------------------------------------------------------------------------------------
 
     @_result_method
-    def result(self, timeout: float | None = None) -> Waits[Any]:
+    def result(self, timeout: float | None = None) -> WaitGenerator[Any]:
         """Return the workflow's return value, or raise its exception.
 
         This process executes the run unless another process is already doing so, and takes over if that process dies.
@@ -184,7 +184,7 @@ class Flow(Primitive):
         workflow_runtime.submit(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
         return future
 
-    def _run_to_completion(self, limits: Timeouts, parent: RunExecution | None) -> Waits[Outcome]:
+    def _run_to_completion(self, limits: Timeouts, parent: RunExecution | None) -> WaitGenerator[Outcome]:
         """Execute the run or wait for it, and return its outcome."""
         if self._is_started and (outcome := (yield from self._outcome(must_exist=False))) is not None:
             return outcome
@@ -193,7 +193,7 @@ class Flow(Primitive):
         )
         cleanup: Timeouts | None = None  # set once the run is known to be cancelled
 
-        def send(data: bytes, *submission: Any) -> Waits[Any]:
+        def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
             awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
             wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
             return join_run(self._coordinator, self.name, wait, data, True, retry_failed, *submission, *awaits_cleanup)
@@ -223,14 +223,14 @@ class Flow(Primitive):
                     message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
                     raise TimeoutError(f"{message} (state: {status['state']})")
 
-    def _execute_here(self, run: RunExecution, code: PackedCode, limits: Timeouts) -> Waits[Outcome | None]:
+    def _execute_here(self, run: RunExecution, code: PackedCode, limits: Timeouts) -> WaitGenerator[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
         working = partial(work, run, self._function, code.classes.copy() if self._function else None)
         try:
             if limits.seconds_left is None:
                 outcome: Outcome | None = yield SyncOrAsync(working)
             else:
-                done = in_thread(working)
+                done = run_in_thread(working)
                 with suppress(TimeoutError):
                     yield done.with_timeout(limits.seconds_left)
                 outcome = done.result() if done.done() else None
@@ -243,7 +243,7 @@ class Flow(Primitive):
             return (yield from self._outcome())
         return outcome
 
-    def _outcome(self, *, must_exist: bool = True) -> Waits[Outcome | None]:
+    def _outcome(self, *, must_exist: bool = True) -> WaitGenerator[Outcome | None]:
         group = self._coordinator
         if supports_lifecycle(group):
             record = yield LazyCall(group.run_outcome, self.name)
@@ -273,7 +273,7 @@ class Flow(Primitive):
         return CancelledError(f"the run {self.name!r} was cancelled{suffix}: retry() resumes it")
 
     @sync_and_async
-    def start(self, delay: float | timedelta | datetime = 0) -> Waits[Flow]:
+    def start(self, delay: float | timedelta | datetime = 0) -> WaitGenerator[Flow]:
         """Submit the run to Ray's workers, which execute it even if this process exits. Return this `Flow`.
 
         The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
@@ -288,13 +288,15 @@ class Flow(Primitive):
         self._is_fresh, self._is_started = False, True
         return self
 
-    def _start(self, code: PackedCode, signature: bytes, delay: float, parent: RunExecution | None) -> Waits[None]:
+    def _start(
+        self, code: PackedCode, signature: bytes, delay: float, parent: RunExecution | None
+    ) -> WaitGenerator[None]:
         group, modules = self._coordinator, code.modules.digest if supports_lifecycle(self._coordinator) else ""
         host = host_for(group)
         ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, *filter(None, [modules])))
         pools = _pools.setdefault(group, {})
 
-        def send(data: bytes, *submission: Any) -> Waits[Any]:
+        def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
             while True:
                 # Create the pool before the run, because this process may exit between the two.
                 if (pool := pools.get(modules)) is None:
@@ -336,13 +338,13 @@ class Flow(Primitive):
 
     def _submit(
         self,
-        send: Callable[..., Waits[Any]],
+        send: Callable[..., WaitGenerator[Any]],
         code: PackedCode,
         signature: bytes,
         parent: RunExecution | None,
         *,
         keep: bool,
-    ) -> Waits[Any]:
+    ) -> WaitGenerator[Any]:
         """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
         group, data = self._coordinator, code.data
         is_child = parent is not None and parent.coordinator.name == group.name
@@ -364,7 +366,7 @@ class Flow(Primitive):
             if response not in (NO_MODULES, UNSIGNED, CONFLICT):
                 return response
 
-    def _may_replace_code(self, signature: bytes, *, keep: bool) -> Waits[bool]:
+    def _may_replace_code(self, signature: bytes, *, keep: bool) -> WaitGenerator[bool]:
         """Return whether a run stored without an argument hash may get this code, by comparing its arguments."""
         stored = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
         if stored is None or not (keep or (yield from self._status()).get("kept")):
@@ -373,7 +375,7 @@ class Flow(Primitive):
             return signature_of(loads_result(stored[0])) == signature
         return True
 
-    def _report_conflict(self) -> Waits[None]:
+    def _report_conflict(self) -> WaitGenerator[None]:
         problem = f"the run {self.name!r} already exists with different arguments"
         advice = "Use another name, or forget() the run first"
         if (yield from self._status())["state"] == FAILED:
@@ -383,7 +385,7 @@ class Flow(Primitive):
     # --- inspection and control ---------------------------------------------------------------------------------------
 
     @sync_and_async
-    def send(self, message: Any) -> Waits[None]:
+    def send(self, message: Any) -> WaitGenerator[None]:
         """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`."""
         scope = SCOPE.get()
         data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickle_value(message)
@@ -392,7 +394,7 @@ class Flow(Primitive):
             f"cannot deliver the message: the run {self.name!r} has not started or has already finished"
         )
 
-        def sending() -> Waits[None]:
+        def sending() -> WaitGenerator[None]:
             if not (yield LazyCall(self._coordinator.send_to_run, self.name, data)):
                 raise rejection
 
@@ -403,18 +405,18 @@ class Flow(Primitive):
             yield from run_recorded(self, "send", sending)
             yield from self._restore_workers()
 
-    def _restore_workers(self) -> Waits[None]:
+    def _restore_workers(self) -> WaitGenerator[None]:
         """Ensure that a waiting run gets a worker. Without a supervisor, nothing else restarts killed actors."""
         group = self._coordinator
         if "lacks_workers" in group._group.queries and not isinstance(SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
                 if (yield LazyCall(group.lacks_workers, self.name)):
-                    yield in_thread(partial(host_for(group).restore_workers, group)).with_timeout(
+                    yield run_in_thread(partial(host_for(group).restore_workers, group)).with_timeout(
                         RESTORE_WORKERS_SECONDS
                     )
 
     @sync_and_async
-    def status(self) -> Waits[dict[str, Any]]:
+    def status(self) -> WaitGenerator[dict[str, Any]]:
         """Return the run's ``state``, the number of recorded ``steps``, and other details.
 
         The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (until an application calls
@@ -423,12 +425,12 @@ class Flow(Primitive):
         """
         return (yield from run_recorded(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
 
-    def _status(self) -> Waits[dict[str, Any]]:
+    def _status(self) -> WaitGenerator[dict[str, Any]]:
         statuses = yield LazyCall((yield from self._flushed_handle()).runs, self.name, exact=True)
         return statuses.get(self.name, {"state": "not begun"})  # type: ignore[no-any-return]
 
     @sync_and_async
-    def cancel(self) -> Waits[bool]:
+    def cancel(self) -> WaitGenerator[bool]:
         """Cancel the run and its children. Return False if the run is already done or cancelled.
 
         `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
@@ -437,11 +439,11 @@ class Flow(Primitive):
         return (yield from run_recorded(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 
     @sync_and_async
-    def terminate(self) -> Waits[bool]:
+    def terminate(self) -> WaitGenerator[bool]:
         """Cancel the run and its children without cleanup, or abort their cleanup. No further step starts."""
         return (yield from run_recorded(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
-    def _cancel(self, *, cleanup: bool) -> Waits[bool]:
+    def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
         group = self._coordinator
         if not supports_lifecycle(group):
             return bool((yield LazyCall(group.drop, RUNS, [self.name])))
@@ -450,7 +452,7 @@ class Flow(Primitive):
         return cancelled
 
     @sync_and_async
-    def retry(self, step: int | None = None) -> Waits[bool]:
+    def retry(self, step: int | None = None) -> WaitGenerator[bool]:
         """Resume a failed or cancelled run. For any other run, change nothing and return False.
 
         Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
@@ -460,13 +462,13 @@ class Flow(Primitive):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
         return (yield from run_recorded(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
 
-    def _retry(self, step: int | None) -> Waits[bool]:
+    def _retry(self, step: int | None) -> WaitGenerator[bool]:
         group = self._coordinator
         retried = (yield LazyCall(group.retry, RUNS, [self.name])) if step is None else (yield from self._rewind(step))
         yield from self._restore_workers()
         return bool(retried)
 
-    def _rewind(self, step: int) -> Waits[bool]:
+    def _rewind(self, step: int) -> WaitGenerator[bool]:
         group, status, history = self._coordinator, (yield from self._status()), (yield from self._history())
         if status["state"] in (DONE, "working", "not begun"):
             raise BadCall(f"cannot rewind the run {self.name!r} to step {step}: it is {status['state']}")
@@ -488,13 +490,13 @@ class Flow(Primitive):
         return rewound
 
     @sync_and_async
-    def forget(self) -> Waits[bool]:
+    def forget(self) -> WaitGenerator[bool]:
         """Delete the run so that its name can be reused. Return False if the run is unknown or executing."""
         forgotten: bool = yield from run_recorded(self, "forget", self._forget)
         self._is_started &= not forgotten
         return forgotten
 
-    def _forget(self) -> Waits[bool]:
+    def _forget(self) -> WaitGenerator[bool]:
         files = spilled_files(entry[3] for _, entry in (yield from self._history()))
         forgotten = bool((yield LazyCall(self._coordinator.forget_run, self.name, None)))
         remove_files(files if forgotten else ())
@@ -504,7 +506,7 @@ class Flow(Primitive):
         """Return whether the run's stored code is the code that this object submitted."""
         return self._code is not None and self._coordinator.run(self.name, sys.maxsize)[0] == self._code[0].data
 
-    def _history(self) -> Waits[list[tuple[str, Step]]]:
+    def _history(self) -> WaitGenerator[list[tuple[str, Step]]]:
         history: list[tuple[str, Step]] = []
         while (page := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and page[-1]:
             history += page[-1]

@@ -7,7 +7,7 @@ from typing import Any
 
 from rayraft.client.interrupts import wait_for
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import LazyCall, Waits, sync_and_async
+from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 
@@ -108,7 +108,7 @@ class Holding:
             self._mailbox.release_later(self.ticket)
 
     @sync_and_async
-    def renew(self) -> Waits[None]:
+    def renew(self) -> WaitGenerator[None]:
         """Restart the TTL. Raise LockLost if it has already expired."""
         if self.ttl is None:
             return
@@ -120,7 +120,7 @@ class Holding:
             )
         self._start_ttl(requested_at)
 
-    def catch_up(self, asked: float) -> Waits[None]:
+    def catch_up(self, asked: float) -> WaitGenerator[None]:
         """Renew the TTL if the grant arrived long after it was requested at ``asked``.
 
         This process cannot tell when during that wait the group started the TTL.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
-from rayraft.client.waiting import Waits
+from rayraft.client.waiting import WaitGenerator
 from rayraft.machine.coordination.runs import INTERNAL
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ ticks = itertools.count()  # orders events across the branches of a run
 class Stop(BaseException):
     """Unwinds a workflow function past any ``except Exception``. ``then`` runs after the unwinding."""
 
-    def __init__(self, then: Waits[None] | None) -> None:
+    def __init__(self, then: WaitGenerator[None] | None) -> None:
         super().__init__()
         self.then = then
 

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import msgpack
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import LazyCall, Waits, sync_and_async
+from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.machine.digest import digest_of
 
@@ -93,7 +93,7 @@ class Progress(TaskSource[Part]):
         super().__setstate__({"_items": None, **state, "_new": None})
 
     @sync_and_async
-    def plan(self, items: Iterable[Hashable] = ()) -> Waits[None]:
+    def plan(self, items: Iterable[Hashable] = ()) -> WaitGenerator[None]:
         """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
         if self._new is not None:
             list_args: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
@@ -110,12 +110,12 @@ class Progress(TaskSource[Part]):
     def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
 
-    def _next_task(self, limit: float | None) -> Waits[Part | None]:
+    def _next_task(self, limit: float | None) -> WaitGenerator[Part | None]:
         if self._new is not None:
             yield from self.plan.generator()
         return (yield from super()._next_task(limit))
 
-    def _next_for_iteration(self) -> Waits[Part | None]:
+    def _next_for_iteration(self) -> WaitGenerator[Part | None]:
         part = yield from self._next_task(None)
         if part is None and self.knows_failures:
             failures = yield LazyCall(self._coordinator.failed, self._place, 4)
@@ -129,12 +129,12 @@ class Progress(TaskSource[Part]):
         return part
 
     @sync_and_async
-    def take(self) -> Waits[Part | None]:
+    def take(self) -> WaitGenerator[Part | None]:
         """Return a part to work on, or None if all parts are done."""
         return (yield from self._next_task(None))
 
     @sync_and_async
-    def counts(self) -> Waits[dict[str, int]]:
+    def counts(self) -> WaitGenerator[dict[str, int]]:
         """Return the number of parts that are ``todo``, ``doing``, ``done`` and, if any, permanently ``failed``."""
         if self._new is not None:
             yield from self.plan.generator()
@@ -145,13 +145,13 @@ class Progress(TaskSource[Part]):
         return {**counts, "failed": summary["failed"]} if "failed" in summary else counts
 
     @sync_and_async
-    def retry(self, *ids: Any) -> Waits[int]:
+    def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
         self._require_failure_tracking("retry()")
         return (yield LazyCall(self._coordinator.retry, self._place, ids, self._items))  # type: ignore[no-any-return]
 
     @sync_and_async
-    def forget(self) -> Waits[bool]:
+    def forget(self) -> WaitGenerator[bool]:
         """Discard all progress so that the job starts over. Return False if a part is being worked on."""
         forgotten: bool = yield LazyCall(self._coordinator.forget, self._place)
         return forgotten

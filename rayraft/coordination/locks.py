@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import LazyCall, Waits, sync_and_async, task_or_thread, wait, wait_async
+from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
 from rayraft.client.watch import Watch, watch
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request
@@ -77,7 +77,7 @@ class _LockBase(Primitive):
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_entered": {}}
 
-    def _acquire(self, timeout: float | None, amount: int = 1, value: Any = None) -> Waits[Held | None]:
+    def _acquire(self, timeout: float | None, amount: int = 1, value: Any = None) -> WaitGenerator[Held | None]:
         timeout, since = check_timeout(timeout), uptime()
         options: dict[str, Any] = {
             name: given
@@ -97,8 +97,8 @@ class _LockBase(Primitive):
             yield from held.catch_up(since)
         return held
 
-    def _enter(self) -> Waits[Held]:
-        owner = task_or_thread()
+    def _enter(self) -> WaitGenerator[Held]:
+        owner = current_task_or_thread()
         entered = self._entered.get(owner, [])
         if self._size == 1 and any(not held.is_over for held in entered):
             raise BadCall(
@@ -118,7 +118,7 @@ class _LockBase(Primitive):
         return await wait_async(self._enter())
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        owner = task_or_thread()
+        owner = current_task_or_thread()
         if owner not in self._entered:  # A different task may exit the block than entered it, as in a test fixture.
             owner = next(reversed(self._entered))
         self._entered[owner].pop().release()
@@ -129,13 +129,13 @@ class _LockBase(Primitive):
         self.__exit__(kind, error, trace)
 
     @sync_and_async
-    def holders(self) -> Waits[list[Holder]]:
+    def holders(self) -> WaitGenerator[list[Holder]]:
         """Return the current holders."""
         summary = yield from self._summary()
         return [Holder(**each) for each in summary.get("holding", ())]
 
     @sync_and_async
-    def waiting(self) -> Waits[list[str]]:
+    def waiting(self) -> WaitGenerator[list[str]]:
         """Return the waiting processes, in the order in which they will be served."""
         summary = yield from self._summary()
         return list(summary.get("waiting", ()))
@@ -168,12 +168,12 @@ class Lock(_LockBase):
         super().__init__(coordinator, name, ttl=ttl)
 
     @sync_and_async
-    def acquire(self, blocking: bool = True, timeout: float | None = None) -> Waits[Held | None]:
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> WaitGenerator[Held | None]:
         """Acquire the lock and return a `Held`. Return None if it is not available within ``timeout`` seconds."""
         return (yield from self._acquire(timeout if blocking else 0))
 
     @sync_and_async
-    def locked(self) -> Waits[bool]:
+    def locked(self) -> WaitGenerator[bool]:
         """Return whether any process holds the lock."""
         return bool((yield from self._summary()).get("holding"))
 
@@ -207,14 +207,14 @@ class Semaphore(_LockBase):
         self._size = _check_permits(value)
 
     @sync_and_async
-    def acquire(self, n: int = 1, *, blocking: bool = True, timeout: float | None = None) -> Waits[Held | None]:
+    def acquire(self, n: int = 1, *, blocking: bool = True, timeout: float | None = None) -> WaitGenerator[Held | None]:
         """Acquire ``n`` permits and return them as one `Held`. Return None after ``timeout`` seconds."""
         if not isinstance(n, int) or not 1 <= n <= self._size:
             raise BadCall(f"{self.name!r} has {self._size} permits, so acquire(n) accepts 1 to {self._size}, not {n!r}")
         return (yield from self._acquire(timeout if blocking else 0, n))
 
     @sync_and_async
-    def resize(self, value: int) -> Waits[None]:
+    def resize(self, value: int) -> WaitGenerator[None]:
         """Permanently change the number of permits for all users, whatever ``value`` they passed.
 
         Added permits go to waiters immediately. If the semaphore shrinks, holders keep their permits, and no more are
@@ -256,7 +256,7 @@ class Election(_LockBase):
     kind = "election"
 
     @sync_and_async
-    def lead(self, value: Any = None, *, timeout: float | None = None) -> Waits[Held | None]:
+    def lead(self, value: Any = None, *, timeout: float | None = None) -> WaitGenerator[Held | None]:
         """Wait until this process is the leader. Return None after ``timeout`` seconds or on `withdraw`.
 
         ``value``, such as an address, is published to other processes through `leader`.
@@ -272,7 +272,7 @@ class Election(_LockBase):
         Mailbox.of(self._coordinator).withdraw(self._place)
 
     @sync_and_async
-    def leader(self) -> Waits[Leader | None]:
+    def leader(self) -> WaitGenerator[Leader | None]:
         """Return the current leader, or None."""
         for each in (yield from self._summary()).get("holding", ()):
             return Leader(each["value"], each["token"])

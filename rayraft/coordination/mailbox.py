@@ -19,7 +19,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.identity import this_process
 from rayraft.client.node_errors import copy_error
 from rayraft.client.results import Result
-from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts, WaitableFuture, Waits
+from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts, WaitableFuture, WaitGenerator
 from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, LockLost, RayraftError
 from rayraft.machine.calls import encode_call
@@ -334,7 +334,7 @@ class Mailbox:
         for method, args in to_resend:
             self.post(method, *args)
 
-    def flush(self, group: Handle) -> Waits[bool]:
+    def flush(self, group: Handle) -> WaitGenerator[bool]:
         """Wait until the group has applied all posted commands, so that later reads see their effects.
 
         Return whether it was necessary to wait.
@@ -417,7 +417,7 @@ def request(
     is_final: bool = False,
     suffix: str = "",
     **kwargs: Any,
-) -> Waits[Any]:
+) -> WaitGenerator[Any]:
     """Send a command that may have to queue. Return the response, or ``make(ticket, response)``.
 
     ``command`` receives ``name``, a new ticket that ends in ``suffix``, ``args`` and ``kwargs``. It returns None if the

@@ -5,7 +5,7 @@ from __future__ import annotations
 from threading import BrokenBarrierError
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import LazyCall, Waits, sync_and_async
+from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import Primitive, check_timeout
 from rayraft.errors import BadCall
@@ -33,7 +33,7 @@ class Barrier(Primitive):
         self.parties = parties
 
     @sync_and_async
-    def wait(self, timeout: float | None = None) -> Waits[int]:
+    def wait(self, timeout: float | None = None) -> WaitGenerator[int]:
         """Wait until all parties have arrived. Return a unique rank from 0 to ``parties - 1``.
 
         Raise `threading.BrokenBarrierError` if they do not arrive within ``timeout`` seconds, or if one of them exits.
@@ -50,7 +50,7 @@ class Barrier(Primitive):
         return rank
 
     @sync_and_async
-    def n_waiting(self) -> Waits[int]:
+    def n_waiting(self) -> WaitGenerator[int]:
         """Return the number of parties waiting at the barrier."""
         return (yield from self._summary()).get("waiting", 0)  # type: ignore[no-any-return]
 
@@ -75,24 +75,24 @@ class Latch(Primitive):
         self._count = count
 
     @sync_and_async
-    def count_down(self, n: int = 1) -> Waits[int]:
+    def count_down(self, n: int = 1) -> WaitGenerator[int]:
         """Decrement the count by ``n`` and return the remaining count."""
         left: int = yield LazyCall(self._coordinator.count_down, self._place, self._count, n)
         return left
 
     @sync_and_async
-    def wait(self, timeout: float | None = None) -> Waits[bool]:
+    def wait(self, timeout: float | None = None) -> WaitGenerator[bool]:
         """Wait until the count reaches 0. Return False if that takes longer than ``timeout`` seconds."""
         response = yield from request(self._coordinator, "pass_by", self._place, check_timeout(timeout), self._count)
         return response is not None
 
     @sync_and_async
-    def left(self) -> Waits[int]:
+    def left(self) -> WaitGenerator[int]:
         """Return the remaining count."""
         return (yield from self._summary()).get("left", self._count)  # type: ignore[no-any-return]
 
     @sync_and_async
-    def forget(self) -> Waits[bool]:
+    def forget(self) -> WaitGenerator[bool]:
         """Reset the latch. Return False if a process is waiting on it."""
         forgotten: bool = yield LazyCall(self._coordinator.forget, self._place)
         return forgotten

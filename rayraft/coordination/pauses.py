@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
 
-from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, Waits
+from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, WaitGenerator
 from rayraft.coordination.journal import Branch
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.execution import WAIT, Claim, Suspension
@@ -24,7 +24,7 @@ from rayraft.machine.arguments import pickle_value
 class _Function(SyncAndAsyncMethod[..., Any]):
     """A blocking function with a ``remote`` variant for coroutines."""
 
-    def __init__(self, steps: Callable[..., Waits[Any]]) -> None:
+    def __init__(self, steps: Callable[..., WaitGenerator[Any]]) -> None:
         super().__init__(steps, steps.__name__)
         functools.update_wrapper(self, steps)
 
@@ -57,7 +57,7 @@ def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Bra
 @_Function
 def sleep(
     seconds: float | timedelta | datetime = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
-) -> Waits[None]:
+) -> WaitGenerator[None]:
     """Sleep durably: the timer survives crashes, and a started run occupies no process while it sleeps.
 
     Given a `datetime`, sleep until that time. In a coroutine, write ``await rayraft.sleep.remote(days=3)``.
@@ -85,7 +85,7 @@ def sleep(
 
 
 @_Function
-def receive(timeout: float | timedelta | datetime | None = None) -> Waits[Any]:
+def receive(timeout: float | timedelta | datetime | None = None) -> WaitGenerator[Any]:
     """Return the run's next message from `Flow.send`.
 
     Raise TimeoutError after ``timeout``, a duration or a deadline. The wait is durable, like `sleep`. Call this in the

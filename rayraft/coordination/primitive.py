@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import LazyCall, Timeouts, Waits
+from rayraft.client.waiting import LazyCall, Timeouts, WaitGenerator
 from rayraft.errors import BadCall, BadConfiguration
 
 
@@ -21,14 +21,14 @@ class Primitive:
         self.name = name
         self._place = f"{self.kind}/{name}"
 
-    def _flushed_handle(self) -> Waits[Handle]:
+    def _flushed_handle(self) -> WaitGenerator[Handle]:
         """Wait until this process's posted commands are applied, and return the handle to use for reads."""
         group, limits = self._coordinator, Timeouts(None, self._coordinator._timeout_s)
         if (mailbox := group._access.mailbox) is not None and (yield from mailbox.flush(group)):
             group = group.options(timeout_s=limits.reply_seconds_left)
         return group
 
-    def _summary(self) -> Waits[dict[str, Any]]:
+    def _summary(self) -> WaitGenerator[dict[str, Any]]:
         group = yield from self._flushed_handle()
         summary: dict[str, Any] | None = yield LazyCall(group.look, self._place)
         return summary or {}

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Waits, sync_and_async
+from rayraft.client.waiting import WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import check_delay, check_timeout
 from rayraft.coordination.tasks import Task, TaskSource
@@ -94,7 +94,7 @@ class Queue(TaskSource[Job]):
         *,
         id: str | None = None,
         delay: float = 0,
-    ) -> Waits[bool]:
+    ) -> WaitGenerator[bool]:
         """Add a job. If the queue is full, wait for space and raise `queue.Full` after ``timeout`` seconds.
 
         An ``id`` makes the call idempotent: if a job with this ID exists or is among the last 100,000 completed,
@@ -111,7 +111,7 @@ class Queue(TaskSource[Job]):
         *,
         ids: Iterable[str] | None = None,
         delay: float = 0,
-    ) -> Waits[int]:
+    ) -> WaitGenerator[int]:
         """Add several jobs atomically and return how many are new.
 
         A batch larger than ``maxsize`` waits until the queue is empty. ``ids`` lists the IDs of the jobs, in the same
@@ -121,7 +121,7 @@ class Queue(TaskSource[Job]):
 
     def _put(
         self, items: list[Any], block: bool, timeout: float | None, ids: list[str] | None, delay: float
-    ) -> Waits[int]:
+    ) -> WaitGenerator[int]:
         limit = check_timeout(timeout) if block else 0
         extra_args: tuple[Any, ...] = ()
         if ids is not None or delay:
@@ -151,7 +151,7 @@ class Queue(TaskSource[Job]):
         return wait, True, self._ttl, [*finished], *((self._attempts or 0,) if self.knows_failures else ())
 
     @sync_and_async
-    def take(self, block: bool = True, timeout: float | None = None) -> Waits[Job]:
+    def take(self, block: bool = True, timeout: float | None = None) -> WaitGenerator[Job]:
         """Take the oldest job, waiting for one if necessary. Raise `queue.Empty` after ``timeout`` seconds."""
         job = yield from self._next_task(check_timeout(timeout) if block else 0)
         if job is None:
@@ -159,7 +159,7 @@ class Queue(TaskSource[Job]):
         return job
 
     @sync_and_async
-    def get(self, block: bool = True, timeout: float | None = None) -> Waits[Any]:
+    def get(self, block: bool = True, timeout: float | None = None) -> WaitGenerator[Any]:
         """Remove the oldest job and return its value. Raise `queue.Empty` as `take` does.
 
         The job is lost if this process exits before finishing the work. Use `take` to prevent that.
@@ -176,12 +176,12 @@ class Queue(TaskSource[Job]):
         return self.get(block=False)
 
     @sync_and_async
-    def qsize(self) -> Waits[int]:
+    def qsize(self) -> WaitGenerator[int]:
         """Return the number of waiting jobs, excluding those that have been taken."""
         return (yield from self._summary()).get("size", 0)  # type: ignore[no-any-return]
 
     @sync_and_async
-    def taken(self) -> Waits[int]:
+    def taken(self) -> WaitGenerator[int]:
         """Return the number of jobs that have been taken but are not done."""
         return (yield from self._summary()).get("taken", 0)  # type: ignore[no-any-return]
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import LazyCall, Waits, sync_and_async, wait, wait_async
+from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, defer, request
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
@@ -56,7 +56,7 @@ class Task(Holding):
         self.attempt = attempt
 
     @sync_and_async
-    def done(self) -> Waits[bool]:
+    def done(self) -> WaitGenerator[bool]:
         """Mark the task as done. Return False if it was already lost, in which case it will be redelivered."""
         if self.ended:
             return False
@@ -77,7 +77,7 @@ class Task(Holding):
         else:
             self._end("leave")
 
-    def finish_steps(self) -> Waits[None]:
+    def finish_steps(self) -> WaitGenerator[None]:
         """Mark the task as done and wait until that is committed."""
         if not self.ended:
             self.ended = True
@@ -143,7 +143,7 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     # --- taking tasks -------------------------------------------------------------------------------------------------
 
-    def _next_task(self, limit: float | None) -> Waits[TaskT | None]:
+    def _next_task(self, limit: float | None) -> WaitGenerator[TaskT | None]:
         """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
         since = uptime()
         self._should_prefetch = since - self._ended_at < PREFETCH_SECONDS
@@ -160,7 +160,7 @@ class TaskSource(Primitive, Generic[TaskT]):
             yield from taken.catch_up(since)
         return taken
 
-    def _next_for_iteration(self) -> Waits[TaskT | None]:
+    def _next_for_iteration(self) -> WaitGenerator[TaskT | None]:
         return self._next_task(None)
 
     def __iter__(self) -> Iterator[TaskT]:
@@ -179,7 +179,7 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     # --- finishing tasks ----------------------------------------------------------------------------------------------
 
-    def finish(self, ticket: str) -> Waits[bool]:
+    def finish(self, ticket: str) -> WaitGenerator[bool]:
         """Mark a task as done and wait until that is committed. Return whether this worker still held the task."""
         mailbox = Mailbox.of(self._coordinator)
         mailbox.untrack(ticket)
@@ -191,7 +191,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         self._ended_at = uptime()
         return done
 
-    def finish_and_go_on(self, ticket: str) -> Waits[None]:
+    def finish_and_go_on(self, ticket: str) -> WaitGenerator[None]:
         """Like `finish`, but also prefetch the next task if the worker is likely to request it immediately."""
         if not (self._should_prefetch and self.knows_failures):
             yield from self.finish(ticket)
@@ -243,12 +243,12 @@ class TaskSource(Primitive, Generic[TaskT]):
                 _, task = self._prefetched.popleft()
                 task._end("put_back")
 
-    def _summary(self) -> Waits[dict[str, Any]]:
+    def _summary(self) -> WaitGenerator[dict[str, Any]]:
         self.give_back_brought()
         return (yield from super()._summary())
 
     @sync_and_async
-    def workers(self) -> Waits[list[str]]:
+    def workers(self) -> WaitGenerator[list[str]]:
         """Return the processes that hold an unfinished job or part."""
         return list((yield from self._summary()).get("workers", ()))
 
@@ -264,7 +264,7 @@ class TaskSource(Primitive, Generic[TaskT]):
             raise unsupported_error(self._coordinator, feature)
 
     @sync_and_async
-    def failed(self) -> Waits[list[Failure]]:
+    def failed(self) -> WaitGenerator[list[Failure]]:
         """Return the dead-lettered tasks, followed by those that are waiting out a backoff."""
         self._require_failure_tracking("failed()")
         yield from self._summary()
@@ -272,13 +272,13 @@ class TaskSource(Primitive, Generic[TaskT]):
         return [Failure(*each) for each in failures.get(self._place, ())]
 
     @sync_and_async
-    def retry(self, *ids: Any) -> Waits[int]:
+    def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Retry the tasks with these IDs now, or by default all failed tasks. Return how many were found."""
         self._require_failure_tracking("retry()")
         return (yield LazyCall(self._coordinator.retry, self._place, ids))  # type: ignore[no-any-return]
 
     @sync_and_async
-    def cancel(self, *ids: Any) -> Waits[int]:
+    def cancel(self, *ids: Any) -> WaitGenerator[int]:
         """Cancel the tasks with these IDs. Return how many were found.
 
         A worker that currently holds one of them is notified through the task's ``lost`` event.

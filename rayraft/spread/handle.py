@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import Batch, ClientProvider, Handle, Method, PassedGroup
+from rayraft.client.handle import Batch, ClientProvider, Handle, Method, SerializedGroup
 from rayraft.client.hints import reject_await
 from rayraft.client.results import Packet, Result
 from rayraft.errors import BadCall, ClientClosed, CommandFailed
@@ -54,7 +54,7 @@ class ShardedObject:
     def operator(self) -> Any:
         return self.find(self.name)
 
-    def passed(self, config: ClientConfig) -> PassedGroup:
+    def passed(self, config: ClientConfig) -> SerializedGroup:
         raise BadCall(f"{self.name!r} is sharded, so each shard's handle passes its own group")
 
     def router(self, handles: Sequence[Handle], table: Table | None, *, shared: bool = False) -> Router:
@@ -210,7 +210,7 @@ class ShardedMethod:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
-                send, encode, name, sealed, timeout_s, reads = method._bound  # `Method.remote`, inlined
+                send, encode, name, sealed, timeout_s, reads = method._send_parameters  # `Method.remote`, inlined
                 return send(encode(name, args, kwargs, sealed), timeout_s, reads)
             except Elsewhere:
                 self._router.wait_for_new_routing(routing, self._handle._timeout_s)
@@ -260,7 +260,7 @@ class ShardedMethod:
         try:
             return method.marked(SplittableCall, args, kwargs)
         except Elsewhere:  # other parts were already sent and must not be resent
-            _, encode, name, sealed, timeout_s, reads = method._bound
+            _, encode, name, sealed, timeout_s, reads = method._send_parameters
             return self._router.send(SplittableCall(encode(name, args, kwargs, sealed)), reads, timeout_s)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -407,7 +407,7 @@ class ShardedBatch:
         if len(self._batches) > 1 and not self._handle._in_parts:
             raise not_atomic_error("a batch", len(self._batches))
         for number, batch in self._batches.items():
-            batch._packet.atomic = not self._handle._in_parts
+            batch._packet.whole = not self._handle._in_parts
             try:
                 if number == MOVING:
                     raise Elsewhere

@@ -329,7 +329,7 @@ class Router:
         if not calls or (packet.deadline < time.monotonic() and not packet.waiter_count):
             packet.fail(packet.withdrawn_error())
             return []
-        if packet.atomic or len(calls) == 1:
+        if packet.whole or len(calls) == 1:
             slots = [self._slots(call) for call in calls]
             together = None if None in slots else frozenset[int]().union(*filter(None, slots))
             return [RejectedCalls(reads, packet, together, client)]

@@ -732,7 +732,7 @@ def test_an_interrupt_leaves_no_place_behind() -> None:
     def interrupt(timeout_s: float) -> None:
         raise KeyboardInterrupt
 
-    packet.call = SimpleNamespace(wait=interrupt, detach=lambda: None)  # type: ignore[assignment]
+    packet.pending_reply = SimpleNamespace(wait=interrupt, detach=lambda: None)  # type: ignore[assignment]
     with pytest.raises(KeyboardInterrupt):
         packet.wait(PATIENCE)
     assert packet.waiter_count == 0
@@ -812,7 +812,7 @@ def check_who_takes_the_answer_is_one_of_those_who_wait_for_it() -> None:
     """The client waits for all of them to call again. If one were left out, its next calls would look like a series."""
     packet, _ = packet_of("a")
     counts = []
-    packet.call = SimpleNamespace(wait=lambda timeout_s: counts.append(packet.waiter_count))  # type: ignore[assignment]
+    packet.pending_reply = SimpleNamespace(wait=lambda timeout_s: counts.append(packet.waiter_count))  # type: ignore[assignment]
     assert not packet.wait(0.0)
     assert counts == [1]
 
@@ -1220,7 +1220,7 @@ def test_a_node_that_says_who_leads_is_not_taken_for_one_that_hangs() -> None:
         first.not_leader(leader=3, term=7)
         s.next().ok()
         assert result.result() == "x"
-        assert first.node not in s.client._tracker._avoid_until
+        assert first.node not in s.client._leader_tracker._avoid_until
 
 
 def test_lanes_of_queries_do_not_pile_up() -> None:

@@ -22,7 +22,7 @@ from tests.client.support import PATIENCE, Call, Scripted, Story, story_in_sessi
 def made(monkeypatch: pytest.MonkeyPatch) -> Iterator[Story]:
     monkeypatch.setattr(shutdown, "WARN_AFTER_SECONDS", 0.0)
     with story_in_session(attempt_timeout=PATIENCE) as s:
-        monkeypatch.setattr(client_module, "clients", weakref.WeakSet([s.client]))
+        monkeypatch.setattr(client_module, "live_clients", weakref.WeakSet([s.client]))
         yield s
 
 
@@ -104,4 +104,4 @@ def test_a_forked_child_and_a_closed_client_wait_for_nothing(made: Story, caplog
 
 def test_every_client_of_the_process_is_known() -> None:
     client = Client(Scripted())
-    assert client in client_module.clients
+    assert client in client_module.live_clients

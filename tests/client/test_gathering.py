@@ -72,7 +72,7 @@ def test_those_who_come_early_do_not_look_again_whether_all_are_there(monkeypatc
 
 def test_a_full_packet_waits_for_nobody() -> None:
     with story_in_session(packet_calls=2) as s:
-        s.client._commands.coalescer.begin(5, 5, 0.0)
+        s.client._commands.coalescer.begin_round(5, 5, 0.0)
         s.client._commands.coalescer.deadline = float("inf")
         s.note("a")
         s.note("b")
@@ -82,47 +82,47 @@ def test_a_full_packet_waits_for_nobody() -> None:
 def test_a_round_ends_also_while_nothing_can_be_sent() -> None:
     """Otherwise its end would stay due, and the client's thread would never sleep."""
     with story() as s, s.client._lock:  # which has no session
-        s.client._commands.coalescer.begin(5, 5, 0.0)
-        assert s.client._send_due(1.0, 2.0) == 2.0
+        s.client._commands.coalescer.begin_round(5, 5, 0.0)
+        assert s.client._send_due_requests(1.0, 2.0) == 2.0
 
 
 def test_a_single_caller_is_not_waited_for() -> None:
     gathering = Coalescer()
-    gathering.begin(1, 1, 0.0)
+    gathering.begin_round(1, 1, 0.0)
     assert not gathering.should_wait(0.0)
 
 
 def test_it_ends_when_all_are_there_or_the_moment_is_over() -> None:
     gathering = Coalescer()
-    gathering.begin(2, 2, 0.0)
+    gathering.begin_round(2, 2, 0.0)
     gathering.count_call()
     assert gathering.should_wait(0.0)
     gathering.count_call()
     assert not gathering.should_wait(0.0)
-    gathering.begin(10, 10, 1.0)
+    gathering.begin_round(10, 10, 1.0)
     assert gathering.should_wait(1.0)
     assert not gathering.should_wait(1.0 + MAX_DELAY_SECONDS)
 
 
 def test_after_a_round_to_which_few_came_nobody_is_waited_for_a_while() -> None:
     gathering = Coalescer()
-    gathering.begin(4, 4, 0.0)
+    gathering.begin_round(4, 4, 0.0)
     gathering.count_call()
     assert not gathering.should_wait(1.0)
     for _ in range(COOLDOWN_ROUNDS):
-        gathering.begin(4, 4, 2.0)
+        gathering.begin_round(4, 4, 2.0)
         assert not gathering.should_wait(2.0)
-    gathering.begin(4, 4, 3.0)
+    gathering.begin_round(4, 4, 3.0)
     assert gathering.should_wait(3.0)
 
 
 def test_a_round_to_which_most_came_changes_nothing() -> None:
     gathering = Coalescer()
-    gathering.begin(4, 4, 0.0)
+    gathering.begin_round(4, 4, 0.0)
     gathering.count_call()
     gathering.count_call()
     assert not gathering.should_wait(1.0)
-    gathering.begin(4, 4, 2.0)
+    gathering.begin_round(4, 4, 2.0)
     assert gathering.should_wait(2.0)
 
 

@@ -76,7 +76,7 @@ def works(made: Story) -> None:
     assert made.note("after").result() == "after"
     assert made.look("after").result() == "after"
     lane = made.client._commands
-    assert (dict(lane.sent), list(lane.waiting), lane.current_packet.calls) == ({}, [], [])
+    assert (dict(lane.sent_requests), list(lane.queued_packets), lane.current_packet.calls) == ({}, [], [])
     assert (made.client._pending_calls, made.client._pending_bytes) == (0, 0)
 
 

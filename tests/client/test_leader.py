@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayraft.client.leader import MAX_WATCH_BACKOFF, REFRESH_DELAY_SECONDS, WATCH_RETRY_SECONDS, LeaderTracker, View
-from rayraft.client.pipeline import MIN_BYTES_PER_SECOND
+from rayraft.client.pipeline import MIN_TRANSFER_BYTES_PER_SECOND
 from tests.client.support import NODES, Scripted, story_in_session
 
 numbers = st.integers(0, 2**64 - 1)
@@ -99,7 +99,7 @@ def test_a_large_request_has_more_time_before_it_is_repeated() -> None:
     """Otherwise copies of 64 MB every few seconds would keep a group busy with nothing else."""
     with story_in_session(attempt_timeout=1.0) as s:
         begin = time.monotonic()
-        s.note("x" * MIN_BYTES_PER_SECOND)
+        s.note("x" * MIN_TRANSFER_BYTES_PER_SECOND)
         s.next()
-        [sent] = s.client._commands.sent.values()
-        assert sent.due >= begin + 2.0
+        [sent] = s.client._commands.sent_requests.values()
+        assert sent.next_attempt_at >= begin + 2.0

@@ -13,7 +13,7 @@ import pytest
 
 from rayraft.client import pipeline as module
 from rayraft.client.client import Client, KeepAlive
-from rayraft.client.lane import Lane, SentRequest
+from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.pipeline import Pipeline
 from rayraft.client.results import Packet
 from rayraft.errors import RayraftError
@@ -37,15 +37,15 @@ def sessions_forgotten() -> None:
 
 def numbers_anew_on_a_retry(patch: pytest.MonkeyPatch) -> None:
     """A request that is sent again gets a new number."""
-    send = Pipeline._attempt
+    send = Pipeline._send_attempt
 
-    def renumbered(self: Pipeline, lane: Lane, sent: SentRequest, awaited: Packet | None = None) -> None:
+    def renumbered(self: Pipeline, lane: CallLane, sent: SentRequest, awaited: Packet | None = None) -> None:
         if sent.attempt and sent.number > 0 and lane.reads is None:
-            lane.last_number += 1
-            sent.data = encode_request(self._session, lane.last_number, 0, request_commands(sent.data))
+            lane.last_request_number += 1
+            sent.data = encode_request(self._session, lane.last_request_number, 0, request_commands(sent.data))
         send(self, lane, sent, awaited)
 
-    patch.setattr(Pipeline, "_attempt", renumbered)
+    patch.setattr(Pipeline, "_send_attempt", renumbered)
 
 
 def opens_a_session_for_a_retry(patch: pytest.MonkeyPatch) -> None:
@@ -53,22 +53,22 @@ def opens_a_session_for_a_retry(patch: pytest.MonkeyPatch) -> None:
 
     def on_expired(self: Pipeline, refused: SentRequest) -> None:
         lane = self._commands
-        for sent in lane.sent.values():
-            lane.waiting.extendleft(sent.packets)
-        lane.sent, lane.last_number = {}, 0
+        for sent in lane.sent_requests.values():
+            lane.queued_packets.extendleft(sent.packets)
+        lane.sent_requests, lane.last_request_number = {}, 0
         self._session = 0
-        self._wake()
+        self._wake_thread()
 
     patch.setattr(Pipeline, "_on_session_expired", on_expired)
 
 
 def full_packets_overtake(patch: pytest.MonkeyPatch) -> None:
-    def close_filling(self: Lane) -> None:
+    def close_filling(self: CallLane) -> None:
         if self.current_packet.calls:
-            self.waiting.appendleft(self.current_packet)
+            self.queued_packets.appendleft(self.current_packet)
             self.current_packet = Packet()
 
-    patch.setattr(Lane, "close_current_packet", close_filling)
+    patch.setattr(CallLane, "close_current_packet", close_filling)
 
 
 def confirms_what_it_has_not_heard(patch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ def keeps_what_was_answered_in_the_account(patch: pytest.MonkeyPatch) -> None:
 
 def gives_up_after_one_attempt(patch: pytest.MonkeyPatch) -> None:
     def back_off(self: Pipeline, sent: SentRequest) -> None:
-        sent.due = inf
+        sent.next_attempt_at = inf
 
     patch.setattr(Pipeline, "_back_off", back_off)
 
@@ -131,9 +131,9 @@ def test_leaving_a_session_with_something_under_way_is_caught(monkeypatch: pytes
     drop = Pipeline._drop_idle_session
 
     def careless(self: Pipeline) -> None:
-        sent, self._commands.sent = self._commands.sent, {}
+        sent, self._commands.sent_requests = self._commands.sent_requests, {}
         drop(self)
-        self._commands.sent = sent
+        self._commands.sent_requests = sent
 
     monkeypatch.setattr(Pipeline, "_drop_idle_session", careless)
     caught_by(test_client.check_a_session_with_something_under_way_is_not_left)
@@ -156,7 +156,7 @@ def test_leaving_without_a_word_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_client_that_lingers_for_ever_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Client, "_close_time", lambda self, now: inf)
+    monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: inf)
     noticed(monkeypatch, test_client.check_a_client_that_nobody_held_for_its_time_leaves)
 
 
@@ -182,13 +182,13 @@ def test_a_dropped_handle_that_keeps_its_client_is_caught(monkeypatch: pytest.Mo
 
 def test_a_retired_client_that_waits_for_answers_only_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
-    monkeypatch.setattr(Client, "_close_time", lambda self, now: inf if self._pending_calls else now)
+    monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: inf if self._pending_calls else now)
     caught_by(test_handle.check_a_dropped_handle_of_a_group_that_is_gone_ends_its_client)
 
 
 def test_a_retired_client_that_leaves_who_waits_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
-    monkeypatch.setattr(Client, "_close_time", lambda self, now: now)
+    monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: now)
     with pytest.raises((AssertionError, Empty)):
         test_handle.check_a_client_goes_on_while_somebody_waits(test_handle.wait_in_a_thread)
 
@@ -204,7 +204,7 @@ def test_an_answer_that_nobody_takes_is_caught(monkeypatch: pytest.MonkeyPatch) 
     wait = Packet.wait
 
     def forgetful(self: Packet, timeout_s: float | None) -> bool:
-        self.call = None
+        self.pending_reply = None
         return wait(self, PATIENCE)
 
     monkeypatch.setattr(Packet, "wait", forgetful)
@@ -228,7 +228,7 @@ def test_a_taker_who_is_not_counted_is_caught(monkeypatch: pytest.MonkeyPatch) -
     wait = Packet.wait
 
     def first_take_then_wait(self: Packet, timeout_s: float) -> bool:
-        call, self.call = self.call, None
+        call, self.pending_reply = self.pending_reply, None
         if call is not None:
             call.wait(timeout_s)
         return wait(self, timeout_s)
@@ -261,7 +261,7 @@ def test_a_storm_of_copies_to_the_new_leader_is_caught(monkeypatch: pytest.Monke
     """An answer to an earlier attempt must not cause another one."""
     on_answer = Pipeline._on_reply
 
-    def forgetful(self: Pipeline, lane: Lane, sent: SentRequest, attempt: int, answer: Any) -> None:
+    def forgetful(self: Pipeline, lane: CallLane, sent: SentRequest, attempt: int, answer: Any) -> None:
         on_answer(self, lane, sent, sent.attempt, answer)
 
     monkeypatch.setattr(Pipeline, "_on_reply", forgetful)

@@ -171,7 +171,7 @@ def sends_again_what_may_be_done(patch: pytest.MonkeyPatch) -> None:
     def careless(self: Client) -> Any:
         with self._lock:
             lane = self._commands
-            lane.sent, lane.waiting = lane.unsent_from(0)
+            lane.sent_requests, lane.queued_packets = lane.requeued_from(0)
             return give_back(self)
 
     patch.setattr(Client, "drain", careless)

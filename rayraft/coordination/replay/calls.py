@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import SyncOrAsync, Waitable, Waits, in_thread, wait_async
+from rayraft.client.waiting import SyncOrAsync, Waitable, WaitGenerator, run_in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
 from rayraft.coordination.outcomes import (
@@ -48,7 +48,7 @@ NOT_WATCHING: Final = nullcontext()
 
 def _run_with_retries(
     step: StepFunction[Any, Any], claim: Claim, attempt: Callable[[ThisStep], Waitable], pause: Callable[[float], Any]
-) -> Waits[Outcome]:
+) -> WaitGenerator[Outcome]:
     """Attempt a step until it succeeds or may not be retried."""
     run, failures, crashes = claim.branch.run, 0, 0
     while True:
@@ -214,7 +214,7 @@ class InlineCall:
 
         def with_timeout() -> Outcome:  # Python cannot kill a thread, so a late attempt is abandoned
             with suppress(TimeoutError):
-                return in_thread(attempt).with_timeout(self._step.timeout).result()  # type: ignore[no-any-return]
+                return run_in_thread(attempt).with_timeout(self._step.timeout).result()  # type: ignore[no-any-return]
             return Outcome(error=timed_out(this, self._step.timeout))
 
         return SyncOrAsync(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_async, this))

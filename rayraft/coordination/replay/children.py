@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.waiting import SyncOrAsync, Timeouts, Waits, wait_async
+from rayraft.client.waiting import SyncOrAsync, Timeouts, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
@@ -31,15 +31,15 @@ def _claim(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -
 
 
 def run_recorded(
-    flow: Flow, method: str, operation: Callable[[], Waits[Any]], *, has_effect: bool = True
-) -> Waits[Any]:
+    flow: Flow, method: str, operation: Callable[[], WaitGenerator[Any]], *, has_effect: bool = True
+) -> WaitGenerator[Any]:
     """Perform an operation on a run. Inside a workflow, the operation is recorded as a step."""
     scope = SCOPE.get()
     if not isinstance(scope, Branch):
         return (yield from operation())
     claim = _claim(scope, flow, method, has_effect=has_effect)
 
-    async def perform(steps: Waits[Any]) -> HistoryEntry:
+    async def perform(steps: WaitGenerator[Any]) -> HistoryEntry:
         try:
             outcome = Outcome(await wait_async(steps))
         except Exception as error:
@@ -51,11 +51,11 @@ def run_recorded(
     return (yield RecordedResult(claim))
 
 
-def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall) -> Waits[None]:
+def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall) -> WaitGenerator[None]:
     """Send a message exactly once, by delivering and recording it in the same command."""
     run, claim = scope.run, _claim(scope, flow, "send")
 
-    def write(entry: HistoryEntry) -> Waits[HistoryEntry | None]:
+    def write(entry: HistoryEntry) -> WaitGenerator[HistoryEntry | None]:
         args = flow.name, message, entry.key, entry.call, entry.header, entry.data
         sent = yield from run.send(run.coordinator.send_from_run, *args)
         if sent is None:
@@ -86,7 +86,7 @@ class ChildResult(RecordedResult):
         if self._claim.entry is None and not (flow._is_started and flow._code):
             flow._pack_code(self.run, required=False)
 
-    def _run_child(self) -> Waits[Outcome]:
+    def _run_child(self) -> WaitGenerator[Outcome]:
         try:
             return (
                 yield from self._flow._run_to_completion(Timeouts(None, self._flow._coordinator._timeout_s), self.run)
@@ -165,7 +165,7 @@ class ChildResult(RecordedResult):
             operation.cancel()
 
 
-def child_result(scope: Branch, flow: Flow, timeout: float | None) -> Waits[Outcome]:
+def child_result(scope: Branch, flow: Flow, timeout: float | None) -> WaitGenerator[Outcome]:
     result = ChildResult(scope, flow)
     outcome: Outcome = yield SyncOrAsync(lambda: result.wait_blocking(timeout), lambda: result.wait_in_task(timeout))
     return outcome

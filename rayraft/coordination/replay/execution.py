@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import LazyCall, WaitableFuture, Waits, task_or_thread, wait_async
+from rayraft.client.waiting import LazyCall, WaitableFuture, WaitGenerator, current_task_or_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import NEVER, Holding
 from rayraft.coordination.journal import SCOPE, Branch, RunCancelled, Stop
@@ -190,7 +190,7 @@ class RunExecution(Holding):
         if self.stop is not None or self.is_over:
             raise self.stopped()
 
-    def stopped(self, then: Waits[None] | None = None) -> Stop:
+    def stopped(self, then: WaitGenerator[None] | None = None) -> Stop:
         """Stop the execution and return the exception to raise. The first reason takes precedence."""
         if self.stop is None:
             self.stop = Stop(then)
@@ -217,7 +217,7 @@ class RunExecution(Holding):
         The entries in ``retry_keys`` are dropped only by `Flow.retry`.
         """
 
-        def then() -> Waits[None]:
+        def then() -> WaitGenerator[None]:
             error = FlowStopped(why)
             yield from self.send(self.coordinator.end_run, False, pack_error(error), why, retry_keys, False)
             raise error
@@ -240,7 +240,7 @@ class RunExecution(Holding):
 
     def branch(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
         """Return the branch of the current task or thread, given the ``scope`` from its context."""
-        owner = task_or_thread()
+        owner = current_task_or_thread()
         if scope.owner is None and scope is self.root:
             scope.owner = owner
         if scope.owner == owner:
@@ -336,7 +336,7 @@ class RunExecution(Holding):
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
-    def call(self, method: Any, *args: Any) -> Waits[Any]:
+    def call(self, method: Any, *args: Any) -> WaitGenerator[Any]:
         """Repeat an idempotent call until it gets a response."""
         while True:
             try:
@@ -346,7 +346,7 @@ class RunExecution(Holding):
             except ClientClosed as error:
                 raise self.stopped(_raising(error)) from error
 
-    def send(self, method: Any, *args: Any) -> Waits[Any]:
+    def send(self, method: Any, *args: Any) -> WaitGenerator[Any]:
         """Send a command for this run. The response is False if this process has lost the run."""
         response = yield from self.call(method, self.ticket, *args)
         if response is False:
@@ -360,12 +360,12 @@ class RunExecution(Holding):
         return entry
 
     def record_soon(
-        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Waits[HistoryEntry | None]] | None = None
+        self, entry: HistoryEntry, write: Callable[[HistoryEntry], WaitGenerator[HistoryEntry | None]] | None = None
     ) -> None:
         """Commit an entry in the background. If given, ``write`` commits the entry or a replacement."""
         workflow_runtime.submit(wait_async(self._commit(self.history.assign_seq(entry), write)))
 
-    def write(self, entry: HistoryEntry) -> Waits[HistoryEntry | None]:
+    def write(self, entry: HistoryEntry) -> WaitGenerator[HistoryEntry | None]:
         args = entry.key, entry.call, entry.header, entry.succeeded, entry.data
         response = yield from self.send(self.coordinator.record_step, *args)
         if isinstance(response, str):  # the notification may arrive later, and no step may start before then
@@ -373,8 +373,8 @@ class RunExecution(Holding):
         return entry if response else None
 
     def _commit(
-        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Waits[HistoryEntry | None]] | None
-    ) -> Waits[None]:
+        self, entry: HistoryEntry, write: Callable[[HistoryEntry], WaitGenerator[HistoryEntry | None]] | None
+    ) -> WaitGenerator[None]:
         written = None
         try:
             written = yield from (write or self.write)(entry)
@@ -501,7 +501,7 @@ class RunExecution(Holding):
         pause, deadlines, last_seq = self._next_suspension(), {**self.deadlines}, self.history.last_seq
         extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
 
-        def then() -> Waits[None]:
+        def then() -> WaitGenerator[None]:
             is_due = self.history.last_seq != last_seq or (
                 pause.awaits_message and (yield from self.inbox.has_unread())
             )
@@ -562,7 +562,7 @@ class RunExecution(Holding):
         return error
 
 
-def _raising(error: BaseException) -> Waits[None]:
+def _raising(error: BaseException) -> WaitGenerator[None]:
     yield from ()
     raise error
 

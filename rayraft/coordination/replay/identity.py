@@ -18,7 +18,7 @@ from types import CellType, FrameType, MemberDescriptorType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import task_or_thread
+from rayraft.client.waiting import current_task_or_thread
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
@@ -233,7 +233,7 @@ class FirstCallKeys:
     _current: ContextVar[FirstCallKeys] = ContextVar("rayraft_first_call_keys")
 
     def __init__(self, path: str = "") -> None:
-        self._path, self._owner, self._count = path, task_or_thread(), 0
+        self._path, self._owner, self._count = path, current_task_or_thread(), 0
         self._children: dict[bytes, int] = {}
 
     @contextmanager
@@ -248,7 +248,7 @@ class FirstCallKeys:
     def adopt_current_task(cls) -> None:
         """Let the current task continue the numbering of the thread that runs its event loop."""
         if (keys := cls._current.get(None)) is not None:
-            keys._owner = task_or_thread()
+            keys._owner = current_task_or_thread()
 
     @classmethod
     def next(cls, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
@@ -259,7 +259,7 @@ class FirstCallKeys:
         except Exception:
             digest = digest_of([name, *map(_digest_or_empty, (*args, *kwargs.items()))])[:HASH_BYTES]
         keys = cls._current.get()
-        if keys._owner != task_or_thread():
+        if keys._owner != current_task_or_thread():
             count = keys._children[digest] = keys._children.get(digest, 0) + 1
             cls._current.set(keys := cls(f"{keys._path}/{digest.hex()}.{count}"))
         keys._count += 1

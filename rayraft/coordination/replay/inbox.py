@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from rayraft.client.waiting import Waits, wait_async
+from rayraft.client.waiting import WaitGenerator, wait_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
 from rayraft.errors import CommandTimeout, LockLost
@@ -70,7 +70,7 @@ class Inbox:
         self._run.record_soon(receiver._replace(data=key.encode(), flags=MESSAGE))
         return True
 
-    def _fetch(self, limit: float | None) -> Waits[bool]:
+    def _fetch(self, limit: float | None) -> WaitGenerator[bool]:
         """Move the next message into the history. Requesting the same number twice is harmless."""
         run, key = self._run, f"{MAIL}{self._next}"
         args = run.ticket, key, "message", b""
@@ -98,7 +98,7 @@ class Inbox:
                 if not self._holders[key]:
                     self._unread.append(_message_number(key))
 
-    def has_unread(self) -> Waits[bool]:
+    def has_unread(self) -> WaitGenerator[bool]:
         """Return whether a message is unread, including one that was fetched for a cancelled `receive` call."""
         return bool(self._unread) or (yield from self._fetch(0.0))
 

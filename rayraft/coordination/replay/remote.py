@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cloudpickle import cloudpickle
 
-from rayraft.client.waiting import in_thread
+from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
 from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
 from rayraft.coordination.replay.classes import Classes, ClassPickler, external
@@ -35,7 +35,7 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
             return asyncio.run(_await_result(result))
         # A loop is already running, as in a notebook cell.
         SCOPE.set(scope if isinstance(scope, ThisStep) else scope.hand_off())
-        return in_thread(lambda: asyncio.run(_await_result(result))).with_timeout(None).result()
+        return run_in_thread(lambda: asyncio.run(_await_result(result))).with_timeout(None).result()
     finally:
         SCOPE.reset(before)
 
@@ -211,7 +211,7 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
         return await workflow_runtime.launch(call, this)
     step = call.step
     args = this, step.function, call.arguments, call.externals, step.spill_dir
-    done = in_thread(lambda: perform(*args, classes=call.classes))
+    done = run_in_thread(lambda: perform(*args, classes=call.classes))
     try:
         return call.outcome(*await done.with_timeout(step.timeout))
     except TimeoutError:

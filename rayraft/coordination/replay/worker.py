@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Waits, task_or_thread
+from rayraft.client.waiting import WaitGenerator, current_task_or_thread
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, RunCancelled, Stop
 from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request, request_many
@@ -51,7 +51,9 @@ def supports_lifecycle(group: Handle) -> bool:
     return "cancel_run" in group._group.commands
 
 
-def join_run(group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run") -> Waits[Any]:
+def join_run(
+    group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run"
+) -> WaitGenerator[Any]:
     """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
 
     def make(ticket: str, answer: Any) -> Any:
@@ -85,7 +87,7 @@ def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[R
     return request_many(group, "take_runs", count, pool, generation, make=make, suffix=NOTIFIED)
 
 
-def _taken_by_worker(joining: Waits[Any]) -> RunExecution | None:
+def _taken_by_worker(joining: WaitGenerator[Any]) -> RunExecution | None:
     run: RunExecution | None = take_steps(joining) or None
     if run is not None:
         run.is_on_worker = True
@@ -118,7 +120,7 @@ def work(run: RunExecution, call: Call | None = None, classes: Classes | None = 
 def _execute(run: RunExecution, call: Call | None) -> Outcome:
     try:
         function, args, kwargs = _load(run, call)
-        run.root.owner = task_or_thread()
+        run.root.owner = current_task_or_thread()
         run.inputs.register_roots(function, args, kwargs)
         run.classes.namespace = getattr(function, "__globals__", {})
         with replay_loops, FirstCallKeys().as_root() if run.history.has_first_call_keys else nullcontext():
@@ -161,7 +163,7 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
         run.crashed(outcome.error)
     if run.stop is not None:
         return outcome
-    run.root.owner = task_or_thread()
+    run.root.owner = current_task_or_thread()
     if outcome.error is None or _continuation(outcome.error):
         for step in [] if run.root.is_cancelled else [*run.unawaited]:
             step.result()

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rayraft.client.identity import is_named, this_process, when_named
+from rayraft.client.identity import has_process_name, on_process_name_assigned, this_process
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.feed import FROM_NOW, Poll, encode
@@ -118,7 +118,7 @@ class Lifelines:
                     line.update_handle(handle)
                 else:
                     self._lines[group, node] = Lifeline((group, node), handle, self._wakeup.set)
-        if is_named():
+        if has_process_name():
             self.begin()
 
     def begin(self) -> None:
@@ -153,5 +153,5 @@ def _reset_after_fork() -> None:
     lifelines = Lifelines()
 
 
-when_named(lambda: lifelines.begin())
+on_process_name_assigned(lambda: lifelines.begin())
 os.register_at_fork(after_in_child=_reset_after_fork)

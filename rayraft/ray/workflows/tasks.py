@@ -19,7 +19,7 @@ import ray
 from ray.exceptions import RayError, RayTaskError
 
 from rayraft.client.interrupts import wait_for
-from rayraft.client.waiting import in_thread
+from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.journal import ThisStep
 from rayraft.coordination.outcomes import Outcome
 from rayraft.coordination.replay import code
@@ -190,7 +190,7 @@ def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Out
         running.append(asyncio.current_task())
         return await function(*args, **kwargs)
 
-    done = in_thread(partial(attempt_here, call, (), {}, this))
+    done = run_in_thread(partial(attempt_here, call, (), {}, this))
     try:
         block(done.wait_done, threading.TIMEOUT_MAX)
     except BaseException:  # a timeout, or the task was canceled

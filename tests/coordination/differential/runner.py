@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.client.waiting import in_thread
+from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.replay import execution, remote, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import RUNS
@@ -121,7 +121,7 @@ class Faults:
 async def launch(call: remote.RemoteCall, this: Any) -> Any:
     """Perform a remote step from its pickles, as a Ray task does."""
     about = this, call.function, call.arguments, call.externals, None
-    return call.outcome(*await in_thread(lambda: remote.perform(*about)))
+    return call.outcome(*await run_in_thread(lambda: remote.perform(*about)))
 
 
 @contextlib.contextmanager
