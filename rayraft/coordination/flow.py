@@ -28,7 +28,7 @@ from rayraft.client.waiting import (
     wait_async,
 )
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.journal import SCOPE, Branch
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
 from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.coordination.pauses import seconds_until
@@ -64,10 +64,12 @@ from rayraft.machine.coordination.runs import (
 from rayraft.machine.coordination.workflows import Submission
 
 log = logging.getLogger("rayraft")
-RESTORE_WORKERS_SECONDS: Final = 10.0  # how long to wait for Ray's head; the command itself has already taken effect
-CLEANUP_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
+RESTORE_WORKERS_TIMEOUT_SECONDS: Final = (
+    10.0  # how long to wait for Ray's head; the command itself has already taken effect
+)
+CANCEL_CLEANUP_WAIT_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
 # This process's worker pools, keyed by the hash of their modules.
-_pools: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
+_worker_pools_by_handle: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
 class _BoundResultMethod(SyncAndAsyncMethod[[float | None], Any]):
@@ -153,7 +155,7 @@ class Flow(Primitive):
                 raise BadCall(
                     f"the timeout of a run must be a positive number of seconds or a timedelta, not {timeout!r}"
                 )
-            require_lifecycle(self._coordinator, "run timeouts")
+            require_run_lifecycle_support(self._coordinator, "run timeouts")
             other._timeout = limit
         other._is_detached = self._is_detached if detached is None else bool(detached)
         return other
@@ -171,13 +173,13 @@ class Flow(Primitive):
         If this `Flow` was given a function and the run had already failed, it is retried from the failed step.
         """
         limit = check_timeout(timeout)
-        if isinstance(scope := SCOPE.get(), Branch):
+        if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
             return (yield from child_result(scope, self, limit))
         return (yield from self._run_to_completion(Timeouts(limit, self._coordinator._timeout_s), None))
 
     def _future(self) -> StepResult:
         """Return a future for the result, for use with `rayraft.wait` and similar functions."""
-        if isinstance(scope := SCOPE.get(), Branch):
+        if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
             return ChildResult(scope, self).start()
         future = StepResult(f"the run {self.name!r}")
         finishing = wait_async(self._run_to_completion(Timeouts(None, self._coordinator._timeout_s), None))
@@ -207,7 +209,8 @@ class Flow(Primitive):
             if run == CANCELLED:
                 left = limits.seconds_left
                 cleanup = Timeouts(
-                    CLEANUP_SECONDS if left is None else min(left, CLEANUP_SECONDS), limits.reply_timeout_s
+                    CANCEL_CLEANUP_WAIT_SECONDS if left is None else min(left, CANCEL_CLEANUP_WAIT_SECONDS),
+                    limits.reply_timeout_s,
                 )
                 continue
             if run is not None:
@@ -280,7 +283,7 @@ class Flow(Primitive):
         `datetime`. An existing run keeps its arguments and switches to this version of the code.
         """
         check_delay(delay := seconds_until(delay, host_for(self._coordinator)))
-        scope = SCOPE.get()
+        scope = CURRENT_WORKFLOW_SCOPE.get()
         parent = scope.run if isinstance(scope, Branch) else None
         yield from run_recorded(
             self, "start", lambda: self._start(*self._pack_code(parent, required=True), delay, parent)
@@ -294,7 +297,7 @@ class Flow(Primitive):
         group, modules = self._coordinator, code.modules.digest if supports_lifecycle(self._coordinator) else ""
         host = host_for(group)
         ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, *filter(None, [modules])))
-        pools = _pools.setdefault(group, {})
+        pools = _worker_pools_by_handle.setdefault(group, {})
 
         def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
             while True:
@@ -333,7 +336,7 @@ class Flow(Primitive):
                     f"cannot send {name} to Ray's workers: {error}. Create objects that cannot be pickled inside a step"
                 ) from error
             code = PackedCode(CODELESS, Classes() if parent is None else parent.classes.copy())
-        self._code = code, signature_of(self._function)
+        self._code = code, hash_run_arguments(self._function)
         return self._code
 
     def _submit(
@@ -372,7 +375,7 @@ class Flow(Primitive):
         if stored is None or not (keep or (yield from self._status()).get("kept")):
             return True
         with suppress(Exception):  # the run is done, or its code cannot be loaded here
-            return signature_of(loads_result(stored[0])) == signature
+            return hash_run_arguments(loads_result(stored[0])) == signature
         return True
 
     def _report_conflict(self) -> WaitGenerator[None]:
@@ -387,7 +390,7 @@ class Flow(Primitive):
     @sync_and_async
     def send(self, message: Any) -> WaitGenerator[None]:
         """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`."""
-        scope = SCOPE.get()
+        scope = CURRENT_WORKFLOW_SCOPE.get()
         data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickle_value(message)
         check_size(self._coordinator, "the message", data)
         rejection = BadCall(
@@ -408,11 +411,11 @@ class Flow(Primitive):
     def _restore_workers(self) -> WaitGenerator[None]:
         """Ensure that a waiting run gets a worker. Without a supervisor, nothing else restarts killed actors."""
         group = self._coordinator
-        if "lacks_workers" in group._group.queries and not isinstance(SCOPE.get(), Branch):
+        if "lacks_workers" in group._group.queries and not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
                 if (yield LazyCall(group.lacks_workers, self.name)):
                     yield run_in_thread(partial(host_for(group).restore_workers, group)).with_timeout(
-                        RESTORE_WORKERS_SECONDS
+                        RESTORE_WORKERS_TIMEOUT_SECONDS
                     )
 
     @sync_and_async
@@ -474,7 +477,7 @@ class Flow(Primitive):
             raise BadCall(f"cannot rewind the run {self.name!r} to step {step}: it is {status['state']}")
         if status["state"] not in (FAILED, CANCELLED) and not (status["state"] == "resting" and status["failures"]):
             return False
-        keep_count = entries_before(history, step)
+        keep_count = count_entries_before_step(history, step)
         if keep_count is None:
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
@@ -513,7 +516,7 @@ class Flow(Primitive):
         return history
 
 
-def entries_before(history: list[tuple[str, Step]], step: int) -> int | None:
+def count_entries_before_step(history: list[tuple[str, Step]], step: int) -> int | None:
     """Return how many history entries to keep when a run is retried from step number ``step``.
 
     The recorded decisions and the message that lead up to the step are dropped with it. Return None if the history ends
@@ -525,7 +528,7 @@ def entries_before(history: list[tuple[str, Step]], step: int) -> int | None:
     return steps[step - 2] + 1 if step > 1 else sum(key == ARGUMENTS for key, _ in history[:1])
 
 
-def signature_of(call: Call) -> bytes:
+def hash_run_arguments(call: Call) -> bytes:
     """Return a hash of a run's arguments, including a bound method's ``self`` and a partial's arguments."""
     function, args, kwargs = call
     while isinstance(function, partial):
@@ -537,7 +540,7 @@ def signature_of(call: Call) -> bytes:
     return call_hash("", args if owner is None else (owner, *args), dict(sorted(kwargs.items()))).hash
 
 
-def require_lifecycle(coordinator: Handle, what: str) -> None:
+def require_run_lifecycle_support(coordinator: Handle, what: str) -> None:
     if not supports_lifecycle(coordinator):
         raise unsupported_error(coordinator, what)
 
@@ -548,11 +551,11 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     This keeps the history of an endless loop from growing. The workflow unwinds as it would for a ``return``. The run
     keeps its name, its unread messages and its children.
     """
-    scope = SCOPE.get()
+    scope = CURRENT_WORKFLOW_SCOPE.get()
     if not isinstance(scope, Branch):
         raise BadCall("rayraft.continue_as_new() must be called in the function of a rayraft.Flow, outside its steps")
     run = scope.run
-    require_lifecycle(run.coordinator, "continue_as_new")
+    require_run_lifecycle_support(run.coordinator, "continue_as_new")
     try:
         data = run.classes.dumps((args, kwargs), portable=True)
     except Exception as error:

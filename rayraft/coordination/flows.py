@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
-from rayraft.coordination.flow import Flow, require_lifecycle
-from rayraft.coordination.journal import SCOPE, Branch
+from rayraft.coordination.flow import Flow, require_run_lifecycle_support
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.worker import supports_lifecycle
@@ -41,7 +41,7 @@ class Flows:
 
     @property
     def _coordinator(self) -> Handle:
-        if isinstance(SCOPE.get(), Branch):
+        if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
             raise BadCall("a replay would see different runs than this execution: use rayraft.Flows inside a step")
         return self._handle
 
@@ -93,7 +93,7 @@ class Flows:
             older_than: Delete only runs that finished at least this many seconds ago.
         """
         group, age = self._coordinator, _check_seconds("older_than", older_than, 0)
-        require_lifecycle(group, "bulk deletion of runs")
+        require_run_lifecycle_support(group, "bulk deletion of runs")
         before, count = host_for(group).now() - age, 0
         runs = self.list(prefix, state=_check_states(state, FINISHED_STATES) or FINISHED_STATES)
         while page := [*islice(runs, PAGE_SIZE)]:
@@ -114,7 +114,7 @@ class Flows:
 
     def set_retention(self, period: float | timedelta | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
-        require_lifecycle(self._coordinator, "run retention")
+        require_run_lifecycle_support(self._coordinator, "run retention")
         self._coordinator.retain_runs(None if period is None else _check_seconds("the retention period", period, 1))
 
     def retention(self) -> float | None:

@@ -12,10 +12,10 @@ from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 
 MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
-NEVER = float("inf")
+NO_EXPIRY = float("inf")
 
 
-class LostEvent(threading.Event):
+class OwnershipLostEvent(threading.Event):
     """An event that is also set when the TTL or the lease expires, even if the group is unreachable."""
 
     def __init__(self, holding: Holding) -> None:
@@ -26,7 +26,7 @@ class LostEvent(threading.Event):
         return super().is_set() or self._holding.is_lost
 
     def wait(self, timeout: float | None = None) -> bool:
-        end = NEVER if timeout is None else uptime() + timeout
+        end = NO_EXPIRY if timeout is None else uptime() + timeout
         while not self.is_set() and (left := end - uptime()) > 0:
             # The deadline may be extended during the wait.
             left = min(left, self._holding.sure_until - uptime(), threading.TIMEOUT_MAX)
@@ -50,18 +50,18 @@ class Holding:
         self.ticket = ticket
         self.ttl = ttl
         self.ended = self.was_lost = False
-        self._lost: LostEvent | None = None
+        self._lost: OwnershipLostEvent | None = None
         self._start_ttl(requested_at)
-        mailbox.track(self)
+        mailbox.track_holding(self)
 
     def _start_ttl(self, start: float) -> None:
-        self.until = NEVER if self.ttl is None else start + self.ttl * (1 - MAX_CLOCK_DRIFT)
+        self.until = NO_EXPIRY if self.ttl is None else start + self.ttl * (1 - MAX_CLOCK_DRIFT)
 
     @property
     def lost(self) -> threading.Event:
         """An event that is set when ownership may be lost: the TTL expired or this process may be presumed dead."""
         if self._lost is None:
-            self._lost = LostEvent(self)
+            self._lost = OwnershipLostEvent(self)
             if self.was_lost:  # another thread may have set the flag just now
                 self._lost.set()
         return self._lost
@@ -76,7 +76,7 @@ class Holding:
         if not self.was_lost and not self.ended and self._mailbox.lease.is_expired():
             self.lose()  # the loss is permanent, because the holder may already have stopped its work
             self._mailbox.release_later(self.ticket)
-        return self.was_lost or (self.until != NEVER and uptime() >= self.until)
+        return self.was_lost or (self.until != NO_EXPIRY and uptime() >= self.until)
 
     @property
     def is_over(self) -> bool:
@@ -101,7 +101,7 @@ class Holding:
         if self.ended:
             return
         self.ended = True
-        self._mailbox.post(command, self.ticket, *args)
+        self._mailbox.post_command(command, self.ticket, *args)
 
     def __del__(self) -> None:
         if not getattr(self, "ended", True):

@@ -15,15 +15,15 @@ from rayraft.machine.coordination.runs import INTERNAL
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
 
-ticks = itertools.count()  # orders events across the branches of a run
+event_counter = itertools.count()  # orders events across the branches of a run
 
 
-class Stop(BaseException):
+class StopExecution(BaseException):
     """Unwinds a workflow function past any ``except Exception``. ``then`` runs after the unwinding."""
 
     def __init__(self, then: WaitGenerator[None] | None) -> None:
         super().__init__()
-        self.then = then
+        self.after_unwind = then
 
 
 class RunCancelled(asyncio.CancelledError):
@@ -46,32 +46,32 @@ class Branch:
     """
 
     def __init__(self, run: RunExecution, owner: object, parent: Branch | None = None, name: str = "") -> None:
-        self.run, self.owner, self.parent = run, owner, parent
+        self.run, self.owner_thread_or_task, self.parent = run, owner, parent
         self.path: str = "" if parent is None else f"{parent.path}/{name}"
         self.is_task = False  # asyncio propagates cancellation to tasks
         self.is_cancelled = False  # the branch has seen the run's cancellation, or was created during cleanup
         # True once the branch has seen a result that no earlier execution saw, so its next step is a first attempt.
         self.has_seen_new_result = False
         self.first_call_counts: dict[bytes, int] = {}  # the number of child branches named after each first call
-        self._steps = self._decisions = self._children = 0
-        self._ticks: list[int] = []
-        self._log: list[str | Branch] = []
+        self._step_count = self._decision_count = self._children = 0
+        self._event_numbers: list[int] = []
+        self._event_log: list[str | Branch] = []
         if parent is not None:
             parent._log_event(self)
 
-    def next_step(self) -> str:
-        self._steps += 1
-        self._decisions = self._children = 0
-        return f"{self.path}:{self._steps}"
+    def next_step_key(self) -> str:
+        self._step_count += 1
+        self._decision_count = self._children = 0
+        return f"{self.path}:{self._step_count}"
 
-    def next_decision(self) -> str:
-        self._decisions += 1
-        return f"{INTERNAL}{self.path}:{self._steps}.{self._decisions}"
+    def next_decision_key(self) -> str:
+        self._decision_count += 1
+        return f"{INTERNAL}{self.path}:{self._step_count}.{self._decision_count}"
 
-    def spawn(self, *, is_task: bool) -> Branch:
+    def spawn_child_branch(self, *, is_task: bool) -> Branch:
         """Return the branch for a task or thread that this branch is creating."""
         self._children += 1
-        child = Branch(self.run, None, self, f"{self._steps}.{self._children}")
+        child = Branch(self.run, None, self, f"{self._step_count}.{self._children}")
         child.is_task, child.is_cancelled, child.has_seen_new_result = (
             is_task,
             self.is_cancelled,
@@ -79,33 +79,33 @@ class Branch:
         )
         return child
 
-    def hand_off(self) -> Branch:
+    def release_to_next_thread(self) -> Branch:
         """Detach this branch of the workflow from its thread so that another thread can continue it. Return it."""
-        self.owner = None
+        self.owner_thread_or_task = None
         return self
 
     def _log_event(self, event: str | Branch) -> None:
-        self._ticks.append(next(ticks))
-        self._log.append(event)
+        self._event_numbers.append(next(event_counter))
+        self._event_log.append(event)
 
-    def record_claim(self, key: str) -> None:
+    def record_call_key(self, key: str) -> None:
         self._log_event(key)
 
-    def keys_after(self, tick: int) -> Iterator[str]:
+    def dependent_keys_after(self, tick: int) -> Iterator[str]:
         """Yield the history keys of the calls that may depend on what this thread or task saw at event ``tick``.
 
         This includes the keys of its ancestors and of children created after that event.
         """
         branch: Branch | None = self
         while branch is not None:
-            pending = [(branch, bisect(branch._ticks, tick))]
+            pending = [(branch, bisect(branch._event_numbers, tick))]
             for each, start in pending:  # the list grows during iteration
-                for at in range(start, len(each._log)):
-                    if isinstance(event := each._log[at], str):
+                for at in range(start, len(each._event_log)):
+                    if isinstance(event := each._event_log[at], str):
                         yield event
                     else:
                         pending.append((event, 0))
             branch = branch.parent
 
 
-SCOPE: ContextVar[Branch | ThisStep | None] = ContextVar("rayraft_scope", default=None)
+CURRENT_WORKFLOW_SCOPE: ContextVar[Branch | ThisStep | None] = ContextVar("rayraft_scope", default=None)

@@ -15,7 +15,7 @@ from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.machine.digest import digest_of
 
 log = logging.getLogger("rayraft")
-PLAN_BATCH_SIZE = 10_000  # parts per command
+ADD_PARTS_BATCH_SIZE = 10_000  # parts per command
 
 
 class Part(Task):
@@ -82,7 +82,7 @@ class Progress(TaskSource[Part]):
         super().__init__(coordinator, name, ttl, attempts)
         # An empty list means that there is no work. An empty tuple is the default, for compatibility.
         self._new = None if isinstance(items, tuple) and not items else [*dict.fromkeys(items)]
-        self._items = None if self._new is None else _list_id(self._new)
+        self._items = None if self._new is None else _items_hash(self._new)
 
     def __getstate__(self) -> dict[str, Any]:
         if self._new is not None:
@@ -97,17 +97,17 @@ class Progress(TaskSource[Part]):
         """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
         if self._new is not None:
             list_args: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
-            for start in range(0, max(1, len(self._new)), PLAN_BATCH_SIZE):
+            for start in range(0, max(1, len(self._new)), ADD_PARTS_BATCH_SIZE):
                 yield LazyCall(
-                    self._coordinator.plan, self._place, self._new[start : start + PLAN_BATCH_SIZE], *list_args
+                    self._coordinator.plan, self._place, self._new[start : start + ADD_PARTS_BATCH_SIZE], *list_args
                 )
             self._new = None
         added = [*items]
         list_args = (self._items,) if self.knows_failures and self._items else ()
-        for start in range(0, len(added), PLAN_BATCH_SIZE):
-            yield LazyCall(self._coordinator.plan, self._place, added[start : start + PLAN_BATCH_SIZE], *list_args)
+        for start in range(0, len(added), ADD_PARTS_BATCH_SIZE):
+            yield LazyCall(self._coordinator.plan, self._place, added[start : start + ADD_PARTS_BATCH_SIZE], *list_args)
 
-    def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
+    def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
 
     def _next_task(self, limit: float | None) -> WaitGenerator[Part | None]:
@@ -157,7 +157,7 @@ class Progress(TaskSource[Part]):
         return forgotten
 
 
-def _list_id(items: list[Hashable]) -> str:
+def _items_hash(items: list[Hashable]) -> str:
     """Return an identifier for a list of items. Equal lists get the same identifier in every process."""
     try:
         return blake2b(msgpack.encode(items), digest_size=8).hexdigest()

@@ -32,7 +32,7 @@ class Held(Holding):
     def __init__(
         self, coordinator: Handle, place: str, ticket: str, token: int, ttl: float | None, since: float
     ) -> None:
-        super().__init__(Mailbox.of(coordinator), ticket, ttl, since)
+        super().__init__(Mailbox.for_handle(coordinator), ticket, ttl, since)
         self.place, self.token = place, token
         self.fence = f"{coordinator.name}/{place}:{token}"
 
@@ -269,7 +269,7 @@ class Election(_LockBase):
         Calls to `lead` that are waiting in this process on the same handle return None. If this process is the leader
         through that handle, its ``lost`` event is set.
         """
-        Mailbox.of(self._coordinator).withdraw(self._place)
+        Mailbox.for_handle(self._coordinator).withdraw(self._place)
 
     @sync_and_async
     def leader(self) -> WaitGenerator[Leader | None]:

@@ -34,13 +34,13 @@ _unsent_commands: dict[
 ] = {}  # commands that a closed client could not send, by group
 _creation_lock = threading.Lock()
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
-_deferred: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # pairs of due time and callback
+_deferred_callbacks: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # pairs of due time and callback
 _UNSET: Final = object()
 # Called before a workflow blocks on other runs. Its worker then takes another run, possibly one of those.
-FREE_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
+RELEASE_WORKER_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
 # How long a timed-out request waits for its withdrawal to be confirmed. If the group does not reply, the withdrawal
 # completes later.
-WITHDRAW_SECONDS = 0.5
+WITHDRAW_TIMEOUT_SECONDS = 0.5
 RECONNECT_SECONDS = 1.0  # between attempts to reach an unavailable group
 
 
@@ -57,16 +57,16 @@ class Waiter:
     def __init__(self, mailbox: Mailbox, ticket: str, place: str) -> None:
         self._mailbox = mailbox
         self.ticket, self.place = ticket, place
-        self.answer: Any = _UNSET  # a response that arrived before the caller started waiting
+        self.early_response: Any = _UNSET  # a response that arrived before the caller started waiting
         # The latest event for the ticket, which may overtake the response. None means that the ticket is lost.
-        self.latest: Any = _UNSET
-        self.arrival: WaitableFuture | None = None
+        self.latest_response: Any = _UNSET
+        self.pending_response: WaitableFuture | None = None
         self.is_settled = self.is_withdrawn = False
 
     def close(self) -> None:
         """Leave the wait queue, unless the request is already settled."""
         if not self.is_settled:
-            self._mailbox.abandon(self.ticket)
+            self._mailbox.abandon_ticket(self.ticket)
             self.is_settled = True
         self._mailbox.waiters.pop(self.ticket, None)
 
@@ -74,25 +74,25 @@ class Waiter:
         """Return a future for the response."""
         arrival = WaitableFuture()
         with self._mailbox.lock:
-            self.arrival = arrival
+            self.pending_response = arrival
             if self._mailbox.error is not None:
                 arrival.set_exception(copy_error(self._mailbox.error))
-            elif self.answer is not _UNSET:
-                arrival.set_result(self.answer)
+            elif self.early_response is not _UNSET:
+                arrival.set_result(self.early_response)
         return arrival
 
     def deliver(self, response: Any) -> None:
         """Accept the group's response for the ticket. The same response may be delivered twice."""
         with self._mailbox.lock:
-            arrival = self.arrival
-            if arrival is None and self.answer is _UNSET:
-                self.answer = response
+            arrival = self.pending_response
+            if arrival is None and self.early_response is _UNSET:
+                self.early_response = response
         if arrival is not None:
             arrival.resolve(response)
 
     def __del__(self) -> None:
         if not getattr(self, "is_settled", True):  # Ctrl-C interrupted the normal cleanup
-            defer(partial(self._mailbox.abandon, self.ticket))
+            run_in_background(partial(self._mailbox.abandon_ticket, self.ticket))
 
 
 class Mailbox:
@@ -114,17 +114,17 @@ class Mailbox:
         self._topic = f"@{this_process()}"
         self.lock = threading.Lock()  # never held while sending
         self.waiters: dict[str, weakref.ref[Waiter]] = {}
-        self._held: dict[str, weakref.ref[Holding]] = {}
-        self._posted: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # fire-and-forget commands
+        self._holdings: dict[str, weakref.ref[Holding]] = {}
+        self._posted_commands: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # fire-and-forget commands
         self._is_polling = False
-        self.started = WaitableFuture()
+        self.polling_started = WaitableFuture()
         self.lease = ProcessLease()
         self.error: BaseException | None = None
         _mailboxes.add(self)
         _start_deferred_thread()
 
     @classmethod
-    def of(cls, handle: Handle, timeout_s: float | None = None) -> Mailbox:
+    def for_handle(cls, handle: Handle, timeout_s: float | None = None) -> Mailbox:
         """Return the mailbox for the group of ``handle``.
 
         Raise BadCall if the group is not a coordinator, or ClientClosed if the handle is closed.
@@ -146,7 +146,7 @@ class Mailbox:
             if self._is_polling:  # another thread connected first
                 return
             self._client, self._keepalive = client, keepalive
-            self.started, self.error, self._is_polling = WaitableFuture(), None, True
+            self.polling_started, self.error, self._is_polling = WaitableFuture(), None, True
         try:
             self._send_poll(Poll("", FROM_NOW, self._topic, exact=True, state=False))
         except BaseException:
@@ -183,37 +183,37 @@ class Mailbox:
             if waiter.place == place:
                 waiter.is_withdrawn = True
                 waiter.deliver(None)
-        for ticket, each in [*self._held.items()]:
+        for ticket, each in [*self._holdings.items()]:
             if getattr(each(), "place", None) == place:
                 self._revoke(ticket)
 
-    def track(self, holding: Holding) -> None:
+    def track_holding(self, holding: Holding) -> None:
         """Register a held lock, job or run, so that it is notified if this process loses it."""
-        self._held[holding.ticket] = weakref.ref(holding)
+        self._holdings[holding.ticket] = weakref.ref(holding)
 
-    def untrack(self, ticket: str) -> None:
+    def untrack_holding(self, ticket: str) -> None:
         """Stop sending loss notifications for the lock, job or run with this request ID, which is being released."""
-        self._held.pop(ticket, None)
+        self._holdings.pop(ticket, None)
 
     def _revoke(self, ticket: str) -> None:
         """Release the lock, job or run with this request ID, and notify its holder of the loss."""
         self._mark_lost(ticket)
-        self.post("leave", ticket)
+        self.post_command("leave", ticket)
 
     def release_all(self) -> None:
         """Leave every wait queue and release every holding, because the handle is closed."""
         self._fail(ClientClosed(CLOSED_MESSAGE))
-        for ticket in [*self._held]:
+        for ticket in [*self._holdings]:
             self._revoke(ticket)
         for ticket in [*self.waiters]:
-            self.abandon(ticket)
+            self.abandon_ticket(ticket)
 
     # --- events (any thread) ------------------------------------------------------------------------------------------
 
     def _on_poll_response(self, response: PollResponse | BaseException) -> None:
         if isinstance(response, BaseException):
             self._fail(response)
-            if self._held and not isinstance(response, ClientClosed):
+            if self._holdings and not isinstance(response, ClientClosed):
                 threading.Thread(target=self._reconnect, name="rayraft-come-back", daemon=True).start()
             return
         if not self._is_polling:
@@ -223,9 +223,9 @@ class Mailbox:
         home = response.home if lease_valid or missed else ""  # with an empty home, the poll returns immediately
         with contextlib.suppress(ClientClosed):  # the client has already failed this mailbox
             self._send_poll(Poll(home, response.position, self._topic, exact=True, state=False))
-        if not self.started.done():
-            self.started.set_result(None)
-            missed = bool(self._held) or not lease_valid  # events may have been missed while disconnected
+        if not self.polling_started.done():
+            self.polling_started.set_result(None)
+            missed = bool(self._holdings) or not lease_valid  # events may have been missed while disconnected
         if missed:
             threading.Thread(target=self._resync_tickets, name="rayraft-catch-up", daemon=True).start()
         self._resend_failed()
@@ -235,7 +235,7 @@ class Mailbox:
 
     def _reconnect(self) -> None:
         """Resume polling once the group restarts, because the group still counts this process as a holder."""
-        while self._held and not self._is_polling:
+        while self._holdings and not self._is_polling:
             time.sleep(RECONNECT_SECONDS)
             try:
                 self.connect(self._timeout_s)
@@ -247,7 +247,7 @@ class Mailbox:
     def _deliver(self, ticket: str, response: Any) -> None:
         reference = self.waiters.get(ticket)
         if reference is not None and (waiter := reference()) is not None:
-            waiter.latest = response
+            waiter.latest_response = response
             if response is not None:
                 waiter.deliver(response)
         self._update_holding(ticket, response)
@@ -256,26 +256,26 @@ class Mailbox:
         """Forward a coordinator event to the held lock, job or run with this request ID."""
         if response is None:
             self._mark_lost(ticket)
-        elif (held := self._held.get(ticket)) is not None and (holding := held()) is not None:
+        elif (held := self._holdings.get(ticket)) is not None and (holding := held()) is not None:
             holding.update(response)
 
     def _mark_lost(self, ticket: str) -> None:
-        holding = self._held.pop(ticket, None)
+        holding = self._holdings.pop(ticket, None)
         if holding is not None and (alive := holding()) is not None:
             alive.lose()
 
     def _fail(self, error: BaseException) -> None:
         with self.lock:
             self.error, self._is_polling = error, False
-            waiting = [waiter.arrival for waiter in self._live_waiters()]
-        for arrival in (self.started, *waiting):
+            waiting = [waiter.pending_response for waiter in self._live_waiters()]
+        for arrival in (self.polling_started, *waiting):
             if arrival is not None:
                 arrival.resolve(copy_error(error))
 
     def _resync_tickets(self) -> None:
         """Query the state of all tickets after events were missed. Block until the group replies."""
-        waiting = {each.ticket: each.arrival for each in self._live_waiters()}
-        tickets = [*waiting, *self._held]
+        waiting = {each.ticket: each.pending_response for each in self._live_waiters()}
+        tickets = [*waiting, *self._holdings]
         call = encode_call("answers", (tickets,), {})
         answers: dict[str, Any] | None = None
         while answers is None and self._is_polling:
@@ -295,26 +295,26 @@ class Mailbox:
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
-    def post(self, method: str, ticket: str, *args: Any) -> None:
+    def post_command(self, method: str, ticket: str, *args: Any) -> None:
         """Send a fire-and-forget command, batched with the next command if one follows immediately."""
-        self.untrack(ticket)
+        self.untrack_holding(ticket)
         timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, MIN_REPLY_TIMEOUT_SECONDS)
         try:
             result = self._client.command_soon(encode_call(method, (ticket, *args), {}), timeout_s)
-            self._posted.append((method, (ticket, *args), result))
+            self._posted_commands.append((method, (ticket, *args), result))
         except ClientClosed:
             _unsent_commands.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
         with contextlib.suppress(IndexError):  # another thread may be draining the queue too
-            if self._posted[0][2].done():
+            if self._posted_commands[0][2].done():
                 self._resend_failed()
 
-    def abandon(self, ticket: str) -> None:
+    def abandon_ticket(self, ticket: str) -> None:
         """Leave the wait queue. Anything granted in the meantime is returned as if it had never been taken."""
-        self.post("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
+        self.post_command("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
 
     def release_later(self, ticket: str) -> None:
         """Release a lock, job or run in the background. Safe to call from the garbage collector."""
-        defer(partial(self.post, "leave", ticket))
+        run_in_background(partial(self.post_command, "leave", ticket))
 
     def timeout_error(self, seconds: float) -> CommandTimeout:
         """Return the error for a request that got no response in time."""
@@ -327,38 +327,38 @@ class Mailbox:
         """Drop the commands that were acknowledged, and resend those whose outcome is unknown."""
         to_resend = _unsent_commands.pop(self.coordinator.name, []) if self._is_polling else []
         with self.lock:
-            while self._posted and self._posted[0][2].done():
-                method, args, result = self._posted.popleft()
+            while self._posted_commands and self._posted_commands[0][2].done():
+                method, args, result = self._posted_commands.popleft()
                 if result.failed:
                     to_resend.append((method, args))
         for method, args in to_resend:
-            self.post(method, *args)
+            self.post_command(method, *args)
 
     def flush(self, group: Handle) -> WaitGenerator[bool]:
         """Wait until the group has applied all posted commands, so that later reads see their effects.
 
         Return whether it was necessary to wait.
         """
-        if all(result.done() for _, _, result in [*self._posted][-1:]):
+        if all(result.done() for _, _, result in [*self._posted_commands][-1:]):
             return False
         # A no-op that acts as a barrier, since commands apply in order.
         yield LazyCall(group.withdraw, f"{self._topic[1:]}#0")
         return True
 
 
-def defer(work: Callable[[], None], delay: float = 0.0) -> None:
+def run_in_background(work: Callable[[], None], delay: float = 0.0) -> None:
     """Run ``work`` in a background thread, for callers such as the poll thread and the garbage collector.
 
     Callbacks run in order, so ``delay`` must be short: it holds up all later callbacks.
     """
-    _deferred.put((time.monotonic() + delay, work))
+    _deferred_callbacks.put((time.monotonic() + delay, work))
 
 
 @cache
 def _start_deferred_thread() -> None:
     def run() -> None:
         while True:
-            due, work = _deferred.get()
+            due, work = _deferred_callbacks.get()
             time.sleep(max(0.0, due - time.monotonic()))
             # The group or Ray is unavailable, which the application notices anyway.
             with contextlib.suppress(Exception):
@@ -392,15 +392,15 @@ def request_many(
     coordinator: Handle, command: str, count: int, *args: Any, make: Callable[[str, Any], Any], suffix: str = ""
 ) -> list[Any]:
     """Request up to ``count`` grants in one non-blocking command. See `request` for a single grant."""
-    mailbox = Mailbox.of(coordinator)
+    mailbox = Mailbox.for_handle(coordinator)
     waiters = [mailbox.new_waiter("", suffix) for _ in range(count)]
     try:
         answers = getattr(coordinator, command)([each.ticket for each in waiters], *args)
         made = [make(each.ticket, answer) for each, answer in zip(waiters, answers, strict=False)]
         for each in waiters:
             each.is_settled = True
-            if each.latest is not _UNSET:
-                mailbox._update_holding(each.ticket, each.latest)
+            if each.latest_response is not _UNSET:
+                mailbox._update_holding(each.ticket, each.latest_response)
         return made
     finally:
         for each in waiters:
@@ -426,10 +426,10 @@ def request(
     grant cannot be undone, so it counts even if it arrives late. Exceptions from the command propagate.
     """
     limits = Timeouts(timeout_s, check_handle(coordinator)._timeout_s)
-    mailbox = Mailbox.of(coordinator, limits.reply_seconds_left)
-    if not mailbox.started.done():
+    mailbox = Mailbox.for_handle(coordinator, limits.reply_seconds_left)
+    if not mailbox.polling_started.done():
         try:
-            yield mailbox.started.with_timeout(limits.reply_seconds_left)
+            yield mailbox.polling_started.with_timeout(limits.reply_seconds_left)
         except TimeoutError:
             raise mailbox.timeout_error(limits.reply_timeout_s) from None
     group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.reply_seconds_left)
@@ -438,11 +438,13 @@ def request(
         answer = yield LazyCall(getattr(group, command), name, waiter.ticket, *args, **kwargs)
         if answer is None:
             arrival = waiter.response_future()
-            FREE_SLOT.get()()
+            RELEASE_WORKER_SLOT.get()()
             try:
                 answer = yield arrival.with_timeout(limits.seconds_left)
             except TimeoutError:
-                last_s = min(coordinator._timeout_s, MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_SECONDS)
+                last_s = min(
+                    coordinator._timeout_s, MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_TIMEOUT_SECONDS
+                )
                 group = coordinator.options(timeout_s=last_s)
                 waiter.is_settled = yield LazyCall(group.withdraw, waiter.ticket)
                 if waiter.is_settled:
@@ -451,8 +453,8 @@ def request(
         if mailbox.error is not None and not is_final:
             raise copy_error(mailbox.error)
         made = make(waiter.ticket, answer)
-        if waiter.latest is not _UNSET:
-            mailbox._update_holding(waiter.ticket, waiter.latest)
+        if waiter.latest_response is not _UNSET:
+            mailbox._update_holding(waiter.ticket, waiter.latest_response)
         if waiter.is_withdrawn:
             return None
         waiter.is_settled = True
@@ -460,7 +462,7 @@ def request(
     except CommandTimeout as error:
         if is_final:
             raise
-        if waiter.arrival is not None and mailbox.error is None:
+        if waiter.pending_response is not None and mailbox.error is None:
             return None
         raise copy_error(mailbox.error or mailbox.timeout_error(limits.reply_timeout_s)) from error.__cause__
     finally:

@@ -23,9 +23,9 @@ from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.storage.files import make_directory, write_file
 
-Dumps: TypeAlias = Callable[[Any], bytes]
+Serializer: TypeAlias = Callable[[Any], bytes]
 COMMAND_OVERHEAD_BYTES: Final = 4096  # bytes that a command needs in addition to the step's result
-SPILL_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir
+SPILL_THRESHOLD_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir
 MAX_ERROR_BYTES: Final = 1 << 20
 SMALL_ERROR_BYTES: Final = 16 << 10  # limit for each further error once a chain or group has exceeded `MAX_ERROR_BYTES`
 LOST_TYPE_ATTRIBUTE: Final = (
@@ -35,7 +35,7 @@ _EXCEPTION_GROUPS: Final[tuple[Any, ...]] = tuple(
     filter(None, [getattr(builtins, "BaseExceptionGroup", None)])
 )  # Python 3.11+
 _SPILL_PREFIX: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path follow
-_PATH_OFFSET: Final = len(_SPILL_PREFIX) + hashlib.sha256().digest_size
+_SPILL_PATH_OFFSET: Final = len(_SPILL_PREFIX) + hashlib.sha256().digest_size
 _LIBRARY_DIRS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
 _LIBRARY_FRAME_PREFIXES: Final = tuple(f'  File "{folder}/' for folder in _LIBRARY_DIRS)
 
@@ -60,7 +60,7 @@ class Outcome(NamedTuple):
             self.error.__context__ = context or self.error.__context__
 
 
-def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Dumps = pickle_value) -> bytes:
+def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Serializer = pickle_value) -> bytes:
     """Serialize a call's result, spilling it to a file if needed. Raise BadCall or OSError on failure."""
     try:
         data = dumps(value)
@@ -73,7 +73,7 @@ def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Dumps = pic
 
 def spill(data: bytes, spill_dir: str | None) -> bytes:
     """Write large data to a file in ``spill_dir``, if given, and return its path and hash. Otherwise return it."""
-    if spill_dir is None or len(data) < SPILL_BYTES:
+    if spill_dir is None or len(data) < SPILL_THRESHOLD_BYTES:
         return data
     path = Path(spill_dir, f"{secrets.token_hex(16)}.result")  # a worker presumed dead writes a different file
     make_directory(path.parent)
@@ -81,28 +81,28 @@ def spill(data: bytes, spill_dir: str | None) -> bytes:
     return _SPILL_PREFIX + hashlib.sha256(data).digest() + os.fsencode(path)
 
 
-def unspill(data: bytes) -> bytes:
+def read_spilled(data: bytes) -> bytes:
     """Return the data that was passed to `spill`. Raise Unreadable if its file is missing or corrupt."""
     if not data.startswith(_SPILL_PREFIX):
         return data
-    path = Path(os.fsdecode(data[_PATH_OFFSET:]))
+    path = Path(os.fsdecode(data[_SPILL_PATH_OFFSET:]))
     try:
         content = path.read_bytes()
     except OSError as error:
         raise Unreadable(f"{error}. Every machine that executes the run needs the same spill_dir") from error
-    if hashlib.sha256(content).digest() != data[len(_SPILL_PREFIX) : _PATH_OFFSET]:
+    if hashlib.sha256(content).digest() != data[len(_SPILL_PREFIX) : _SPILL_PATH_OFFSET]:
         raise Unreadable(f"{path} is damaged")
     return content
 
 
 def unpack(data: bytes) -> Any:
     """Deserialize the output of `pack` or `pack_error`. Raise Unreadable on failure."""
-    return loads_result(unspill(data))
+    return loads_result(read_spilled(data))
 
 
 def spilled_files(results: Iterable[bytes]) -> list[bytes]:
     """Return the paths of the results that were spilled to files."""
-    return [data[_PATH_OFFSET:] for data in results if data.startswith(_SPILL_PREFIX)]
+    return [data[_SPILL_PATH_OFFSET:] for data in results if data.startswith(_SPILL_PREFIX)]
 
 
 def remove_files(paths: Iterable[bytes]) -> None:
@@ -143,7 +143,7 @@ def with_remote_traceback(error: BaseException, trace: str, *, as_cause: bool = 
     return error
 
 
-def pack_error(error: BaseException, dumps: Dumps = pickle_value, outer: BaseException | None = None) -> bytes:
+def pack_error(error: BaseException, dumps: Serializer = pickle_value, outer: BaseException | None = None) -> bytes:
     """Serialize an error with its cause, its context and, for an exception group, its members.
 
     ``outer`` is the error that the caller was already handling. The chain ends before it.
@@ -160,15 +160,15 @@ def pack_error(error: BaseException, dumps: Dumps = pickle_value, outer: BaseExc
     nodes, size = [], 0
     for each in errors:  # the list grows during iteration
         members = [link(member) for member in each.exceptions] if isinstance(each, _EXCEPTION_GROUPS) else None
-        data = _pack_one(each, dumps, MAX_ERROR_BYTES if size < MAX_ERROR_BYTES else SMALL_ERROR_BYTES)
+        data = _pack_single_error(each, dumps, MAX_ERROR_BYTES if size < MAX_ERROR_BYTES else SMALL_ERROR_BYTES)
         size += len(data)
         nodes.append((data, members, link(each.__cause__), link(each.__context__), each.__suppress_context__))
     if nodes[0][1:4] == (None, None, None):
         return nodes[0][0]
-    return pickle_value(_Reduced(rebuild_chain, nodes))
+    return pickle_value(_PicklesAsCall(rebuild_chain, nodes))
 
 
-def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
+def _pack_single_error(error: BaseException, dumps: Serializer, limit: int) -> bytes:
     """Serialize one error so that the same ``except`` clause catches it on replay.
 
     Many exception classes cannot be recreated from their ``args``, as pickle attempts, or they hold a connection or a
@@ -180,8 +180,8 @@ def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
         attributes = {name: small(value) for name, value in vars(error).items()}
         if isinstance(error, _EXCEPTION_GROUPS):
             return dumps((type(error), error.message, attributes))
-        slots = {name: small(value) for name, value in _slots(error).items()}
-        return dumps(_Reduced(rebuild_error, type(error), tuple(map(small, error.args)), attributes, slots))
+        slots = {name: small(value) for name, value in _slot_attributes(error).items()}
+        return dumps(_PicklesAsCall(rebuild_error, type(error), tuple(map(small, error.args)), attributes, slots))
 
     for pack_it in (in_parts,) if isinstance(error, _EXCEPTION_GROUPS) else (partial(dumps, error), in_parts):
         with contextlib.suppress(Exception):
@@ -198,7 +198,7 @@ def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
     return pickle_value(substitute)
 
 
-def _slots(error: BaseException) -> dict[str, Any]:
+def _slot_attributes(error: BaseException) -> dict[str, Any]:
     """Return the attributes of an error that are not in its ``__dict__``, such as ``errno``."""
     members = [each for base in type(error).__mro__ for each in vars(base).values()]
     names = [each.__name__ for each in members if type(each) is MemberDescriptorType]
@@ -207,12 +207,12 @@ def _slots(error: BaseException) -> dict[str, Any]:
 
 def _is_faithful_copy(copy: Any, error: BaseException) -> bool:
     def shape(each: Any) -> Any:
-        return type(each), str(each), len(each.args), vars(each).keys(), _slots(each).keys()
+        return type(each), str(each), len(each.args), vars(each).keys(), _slot_attributes(each).keys()
 
     return bool(shape(copy) == shape(error))
 
 
-class _Reduced:
+class _PicklesAsCall:
     """A placeholder that unpickles as the result of calling a function with the given arguments."""
 
     def __init__(self, function: Callable[..., Any], *args: Any) -> None:
@@ -222,7 +222,7 @@ class _Reduced:
         return self._call
 
 
-def _storable_part(dumps: Dumps, limit: int, value: Any) -> Any:
+def _storable_part(dumps: Serializer, limit: int, value: Any) -> Any:
     """Return a value if it can be stored, a truncated copy of a long string, or None."""
     if isinstance(value, (str, bytes)):
         return value[:limit]

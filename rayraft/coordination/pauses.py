@@ -16,7 +16,7 @@ from rayraft.coordination.replay.execution import WAIT, Claim, Suspension
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
 from rayraft.coordination.replay.results import RecordedResult
-from rayraft.coordination.steps import scope_of
+from rayraft.coordination.steps import current_step_scope
 from rayraft.errors import BadCall
 from rayraft.machine.arguments import pickle_value
 
@@ -45,7 +45,7 @@ def _check_duration(name: str, span: Any) -> float:
     return span
 
 
-def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Branch, float]:
+def _recorded_deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Branch, float]:
     """Return the caller's branch and the wall-clock deadline that the first execution computed."""
     run = scope.run
     claim = run.claim(scope, name, shown, {}, has_effect=False)
@@ -62,7 +62,7 @@ def sleep(
 
     Given a `datetime`, sleep until that time. In a coroutine, write ``await rayraft.sleep.remote(days=3)``.
     """
-    scope = scope_of("sleep")
+    scope = current_step_scope("sleep")
     span = seconds_until(seconds, scope.run.host if isinstance(scope, Branch) else DEFAULT_HOST)
     span, minutes, hours, days = (_check_duration("sleep", each) for each in (span, minutes, hours, days))
     span = _check_duration("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
@@ -70,7 +70,7 @@ def sleep(
         yield SyncOrAsync(lambda: time.sleep(span), lambda: asyncio.sleep(span))
         return
     run = scope.run
-    branch, until = _deadline(scope, "sleep", span, *(() if isinstance(seconds, datetime) else (span,)))
+    branch, until = _recorded_deadline(scope, "sleep", span, *(() if isinstance(seconds, datetime) else (span,)))
     key, _ = run.decision(branch)
 
     def in_loop() -> Any:
@@ -91,13 +91,13 @@ def receive(timeout: float | timedelta | datetime | None = None) -> WaitGenerato
     Raise TimeoutError after ``timeout``, a duration or a deadline. The wait is durable, like `sleep`. Call this in the
     workflow function, not in a step.
     """
-    scope = scope_of("receive")
+    scope = current_step_scope("receive")
     if not isinstance(scope, Branch):
         raise BadCall("rayraft.receive() must be called in the function of a rayraft.Flow, outside its steps")
     run, until = scope.run, None
     if timeout is not None:
         span = _check_duration("receive", seconds_until(timeout, run.host))
-        scope, until = _deadline(scope, "receive", span, *(() if isinstance(timeout, datetime) else (span,)))
+        scope, until = _recorded_deadline(scope, "receive", span, *(() if isinstance(timeout, datetime) else (span,)))
     claim = run.claim(scope, "receive", (), {}, has_effect=False)
     inbox, result = run.inbox, RecordedResult(claim)
     if claim.entry is None:

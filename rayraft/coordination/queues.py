@@ -147,7 +147,7 @@ class Queue(TaskSource[Job]):
     def put_nowait(self, item: Any) -> None:
         self.put(item, block=False)
 
-    def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
+    def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return wait, True, self._ttl, [*finished], *((self._attempts or 0,) if self.knows_failures else ())
 
     @sync_and_async

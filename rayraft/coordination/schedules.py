@@ -13,7 +13,7 @@ from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.flow import Flow, continue_as_new, require_lifecycle
+from rayraft.coordination.flow import Flow, continue_as_new, require_run_lifecycle_support
 from rayraft.coordination.pauses import receive
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import Call
@@ -24,9 +24,9 @@ from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
 
 RUN_PREFIX: Final = "schedule:"  # name prefix of the run that drives a schedule
-MISSED_POLICIES: Final = "latest", "skip", "all"
+MISSED_TICK_POLICIES: Final = "latest", "skip", "all"
 OVERLAP_POLICIES: Final = "allow", "skip"
-GRACE_SECONDS: Final = 60.0  # a tick more than this late counts as missed
+MISSED_TICK_GRACE_SECONDS: Final = 60.0  # a tick more than this late counts as missed
 MAX_CATCH_UP_TICKS: Final = 100  # ticks to start before the history is cleared
 CRON_MACROS: Final = {
     "@hourly": "0 * * * *",
@@ -77,7 +77,7 @@ class Scheduler:
         """Return the ticks to start, the time up to which they cover the schedule, and the next tick."""
         start = now if last is None else min(last, now)
         if self.missed == "skip":
-            start = max(start, now - GRACE_SECONDS)
+            start = max(start, now - MISSED_TICK_GRACE_SECONDS)
         if self.missed == "latest":
             past = takewhile(lambda tick: tick.timestamp() > start, self.ticks(int(now) + 1, reverse=True))
             ticks = [*islice(past, 1)]
@@ -145,7 +145,7 @@ class Schedule:
             kwargs: Keyword arguments for the function.
         """
         Flow(coordinator, name, function)
-        require_lifecycle(coordinator, "schedules")
+        require_run_lifecycle_support(coordinator, "schedules")
         self.name, self._coordinator, self._cron = name, coordinator, cron
         self._call = None if function is None else (function, args, kwargs)
         self._run = Flow(coordinator, RUN_PREFIX + name)
@@ -169,7 +169,10 @@ class Schedule:
         """
         if self._cron is None or self._call is None:
             raise BadCall("to start a schedule, write rayraft.Schedule(coordinator, name, cron, function).start()")
-        for option, value, allowed in (("missed", missed, MISSED_POLICIES), ("overlap", overlap, OVERLAP_POLICIES)):
+        for option, value, allowed in (
+            ("missed", missed, MISSED_TICK_POLICIES),
+            ("overlap", overlap, OVERLAP_POLICIES),
+        ):
             if value not in allowed:
                 raise BadCall(f"{option} must be one of {', '.join(map(repr, allowed))}, not {value!r}")
         self._run.options(timeout=timeout)

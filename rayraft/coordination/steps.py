@@ -14,7 +14,7 @@ from difflib import get_close_matches
 from types import FrameType, MethodType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
-from rayraft.coordination.journal import SCOPE, Branch, ThisStep
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, ThisStep
 from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.calls import InlineCall, call_remotely, call_unrecorded
 from rayraft.coordination.replay.execution import Claim
@@ -28,8 +28,16 @@ Value = TypeVar("Value")
 Awaitable = TypeVar("Awaitable")
 Directory = str | os.PathLike[str] | None
 Errors = type[BaseException] | Iterable[type[BaseException]]
-OPTIONS: Final = "retries", "max_attempts", "interval_seconds", "backoff_rate", "non_retryable", "timeout", "spill_dir"
-TASK_OPTIONS: Final = (  # the options of ``ray.remote``, except those for retries and results
+STEP_OPTION_NAMES: Final = (
+    "retries",
+    "max_attempts",
+    "interval_seconds",
+    "backoff_rate",
+    "non_retryable",
+    "timeout",
+    "spill_dir",
+)
+RAY_TASK_OPTION_NAMES: Final = (  # the options of ``ray.remote``, except those for retries and results
     *("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector", "fallback_strategy"),
     *("runtime_env", "scheduling_strategy", "max_calls", "name", "enable_task_events", "object_store_memory"),
     *("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks", "_labels", "_metadata"),
@@ -54,12 +62,14 @@ class StepFunction(Generic[Arguments, Value]):
         self.function = function
         self.resources: dict[str, Any] = {}
         self.name = function.__qualname__.rpartition("<locals>.")[2]
-        self.is_local = isinstance(SCOPE.get(), Branch)
+        self.is_local = isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)
         self._apply_options(options)
 
     def _apply_options(self, options: dict[str, Any]) -> None:
-        vars(self).update({name: value for name, value in options.items() if name in OPTIONS})
-        self.resources = self.resources | {name: value for name, value in options.items() if name not in OPTIONS}
+        vars(self).update({name: value for name, value in options.items() if name in STEP_OPTION_NAMES})
+        self.resources = self.resources | {
+            name: value for name, value in options.items() if name not in STEP_OPTION_NAMES
+        }
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "retries": self.retries, "task": None}
@@ -86,7 +96,7 @@ class StepFunction(Generic[Arguments, Value]):
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """Execute the step in this thread, or return its recorded result."""
-        claim = self._claim(args, kwargs, sys._getframe(1))
+        claim = self._claim_history_slot(args, kwargs, sys._getframe(1))
         is_async = inspect.iscoroutinefunction(self.function) or (running_loop() and _wraps_coroutine(self.function))
         result: Any
         if isinstance(claim, Claim):
@@ -104,26 +114,26 @@ class StepFunction(Generic[Arguments, Value]):
     async def _call_async(self, args: Any, kwargs: Any, this: ThisStep) -> Any:
         values = [await each if isinstance(each, StepResult) else each for each in (*args, *kwargs.values())]
         function: Any = self.function
-        before = SCOPE.set(this)
+        before = CURRENT_WORKFLOW_SCOPE.set(this)
         try:
             return await function(*values[: len(args)], **dict(zip(kwargs, values[len(args) :], strict=True)))
         finally:
-            SCOPE.reset(before)
+            CURRENT_WORKFLOW_SCOPE.reset(before)
 
     def remote(self, *args: Any, **kwargs: Any) -> StepResult:
         """Start the step as a Ray task with a snapshot of its arguments, and return a future immediately.
 
         Futures from other `remote` calls may appear anywhere in the arguments. The step starts when they are ready.
         """
-        claim = self._claim(args, kwargs, sys._getframe(1))
+        claim = self._claim_history_slot(args, kwargs, sys._getframe(1))
         if isinstance(claim, Claim):
             return call_remotely(self, claim, args, kwargs)
         step = copy.copy(self)
         step.spill_dir = step.timeout = None  # the result is not recorded, so nothing would delete its file
         return call_unrecorded(step, claim, args, kwargs)
 
-    def _claim(self, args: tuple[Any, ...], kwargs: dict[str, Any], caller: FrameType) -> Claim | ThisStep:
-        scope = scope_of(self.name)
+    def _claim_history_slot(self, args: tuple[Any, ...], kwargs: dict[str, Any], caller: FrameType) -> Claim | ThisStep:
+        scope = current_step_scope(self.name)
         if isinstance(scope, ThisStep):
             return scope
         run, owner = scope.run, self.owner
@@ -139,9 +149,9 @@ def _wraps_coroutine(function: Callable[..., Any]) -> bool:
     return hasattr(function, "__wrapped__") and inspect.iscoroutinefunction(inspect.unwrap(function))
 
 
-def scope_of(name: str) -> Branch | ThisStep:
+def current_step_scope(name: str) -> Branch | ThisStep:
     """Return where a step is being called: in a workflow's thread or task, or inside another step."""
-    scope = SCOPE.get()
+    scope = CURRENT_WORKFLOW_SCOPE.get()
     if scope is None and workflow_runtime.runs:
         raise BadCall(
             f"cannot determine which run this thread's call to {name}() belongs to: use {name}.remote(...) to run it "
@@ -217,11 +227,11 @@ def step(
 def _check_options(given: dict[str, Any]) -> dict[str, Any]:
     """Validate step options and return them in their stored form. Raise BadCall if they are invalid."""
     options = {**given}
-    for name in options.keys() - {*OPTIONS, *TASK_OPTIONS}:
-        similar = get_close_matches(name, [*OPTIONS, *TASK_OPTIONS], 1, 0.5)
+    for name in options.keys() - {*STEP_OPTION_NAMES, *RAY_TASK_OPTION_NAMES}:
+        similar = get_close_matches(name, [*STEP_OPTION_NAMES, *RAY_TASK_OPTION_NAMES], 1, 0.5)
         raise BadCall(
             f"a step has no option {name}={options[name]!r}{f' (did you mean {similar[0]}=?)' if similar else ''}. It "
-            f"takes {'=, '.join(OPTIONS)}=, and the options of its Ray task, such as num_cpus="
+            f"takes {'=, '.join(STEP_OPTION_NAMES)}=, and the options of its Ray task, such as num_cpus="
         )
     for name, least in (("retries", 0), ("max_attempts", 1)):
         if name in options and (not isinstance(options[name], int) or options[name] < least):
@@ -259,7 +269,7 @@ def this_step() -> ThisStep:
     ``attempt`` is greater than 1 if the step may have started before, because it failed or its process died. With
     ``ledger.options(fence=rayraft.this_step())``, other objects reject a worker that was presumed dead.
     """
-    scope = SCOPE.get()
+    scope = CURRENT_WORKFLOW_SCOPE.get()
     if not isinstance(scope, ThisStep):
         raise BadCall("rayraft.this_step() must be called inside a function decorated with @rayraft.step")
     return scope

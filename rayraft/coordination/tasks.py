@@ -15,13 +15,15 @@ from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding
-from rayraft.coordination.mailbox import Mailbox, defer, request
+from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
 from rayraft.errors import BadCall, LockLost, RayraftError
 from rayraft.machine.coordination.retries import MAX_ERROR
 
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
-_prefetching: set[TaskSource[Any]] = set()  # sources with a `TaskSource._expire` call scheduled
+_sources_with_prefetched_tasks: set[TaskSource[Any]] = (
+    set()
+)  # sources with a `TaskSource._expire_prefetched` call scheduled
 
 
 class Failure(NamedTuple):
@@ -51,7 +53,7 @@ class Task(Holding):
     __slots__ = ("_source", "attempt")
 
     def __init__(self, source: TaskSource[Any], ticket: str, requested_at: float, attempt: int) -> None:
-        super().__init__(Mailbox.of(source._coordinator), ticket, source._ttl, requested_at)
+        super().__init__(Mailbox.for_handle(source._coordinator), ticket, source._ttl, requested_at)
         self._source = source
         self.attempt = attempt
 
@@ -137,7 +139,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         """Return the job or part that the coordinator granted in its response, or None."""
         return self._task(self, ticket, requested_at, *response) if response else None
 
-    def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
+    def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         """Return the arguments of `command` after the name and ticket. ``finished`` lists tickets to acknowledge."""
         raise NotImplementedError
 
@@ -152,7 +154,7 @@ class TaskSource(Primitive, Generic[TaskT]):
                 since, task = self._prefetched.popleft()
                 yield from task.catch_up(since)
                 return task
-        arguments, make = self._take_arguments(limit != 0), partial(self._make_task, since)
+        arguments, make = self._take_command_arguments(limit != 0), partial(self._make_task, since)
         taken: TaskT | None = yield from request(
             self._coordinator, self.command, self._place, limit, *arguments, make=make
         )
@@ -181,8 +183,8 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     def finish(self, ticket: str) -> WaitGenerator[bool]:
         """Mark a task as done and wait until that is committed. Return whether this worker still held the task."""
-        mailbox = Mailbox.of(self._coordinator)
-        mailbox.untrack(ticket)
+        mailbox = Mailbox.for_handle(self._coordinator)
+        mailbox.untrack_holding(ticket)
         try:
             done: bool = yield LazyCall(self._coordinator.finish, ticket)
         except BaseException:
@@ -196,9 +198,9 @@ class TaskSource(Primitive, Generic[TaskT]):
         if not (self._should_prefetch and self.knows_failures):
             yield from self.finish(ticket)
             return
-        mailbox, requested_at = Mailbox.of(self._coordinator), uptime()
-        mailbox.untrack(ticket)
-        arguments, make = self._take_arguments(False, ticket), partial(self._make_task, requested_at)
+        mailbox, requested_at = Mailbox.for_handle(self._coordinator), uptime()
+        mailbox.untrack_holding(ticket)
+        arguments, make = self._take_command_arguments(False, ticket), partial(self._make_task, requested_at)
         try:
             task = yield from request(self._coordinator, self.command, self._place, None, *arguments, make=make)
         except BaseException:
@@ -213,25 +215,27 @@ class TaskSource(Primitive, Generic[TaskT]):
     def _finish_later(mailbox: Mailbox, ticket: str) -> None:
         """Resend an acknowledgment whose outcome is unknown. The command is idempotent."""
         with contextlib.suppress(RayraftError):  # the caller is already raising another error
-            mailbox.post("finish", ticket)
+            mailbox.post_command("finish", ticket)
 
     # --- prefetched tasks ---------------------------------------------------------------------------------------------
 
     def _schedule_expiry(self) -> None:
-        if self in _prefetching:
+        if self in _sources_with_prefetched_tasks:
             return
         _release_prefetched_at_exit()
         try:
-            _prefetching.add(self)
-            defer(self._expire, PREFETCH_SECONDS)
+            _sources_with_prefetched_tasks.add(self)
+            run_in_background(self._expire_prefetched, PREFETCH_SECONDS)
         except BaseException:  # after Ctrl-C, the entry would block all future expiry calls
-            _prefetching.discard(self)
+            _sources_with_prefetched_tasks.discard(self)
             raise
 
-    def _expire(self) -> None:
+    def _expire_prefetched(self) -> None:
         """Release the tasks that were prefetched for workers that are now idle."""
         self.give_back_brought(PREFETCH_SECONDS)
-        _prefetching.discard(self)  # discard first, so that a concurrent prefetch schedules the next call
+        _sources_with_prefetched_tasks.discard(
+            self
+        )  # discard first, so that a concurrent prefetch schedules the next call
         if self._prefetched:
             self._schedule_expiry()
 
@@ -294,5 +298,5 @@ def _release_prefetched_at_exit() -> None:
 
     @atexit.register
     def give_back() -> None:
-        for tasks in [*_prefetching]:
+        for tasks in [*_sources_with_prefetched_tasks]:
             tasks.give_back_brought()

@@ -21,7 +21,7 @@ import ray
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, wait
-from rayraft.coordination.mailbox import FREE_SLOT
+from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.replay import code
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -90,7 +90,7 @@ class FlowWorker:
 
         with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group stores the run's error
             slot.callback(free_slot)
-            FREE_SLOT.set(free_slot)
+            RELEASE_WORKER_SLOT.set(free_slot)
             if run.start_count < ISOLATE_FROM_ATTEMPT and _install_modules(
                 run, self._pool.partition(POOL_KEY_SEPARATOR)[2]
             ):

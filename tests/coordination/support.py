@@ -199,7 +199,7 @@ class Processes:
         self._patch.setattr("rayraft.coordination.mailbox.this_process", lambda: name)
         from rayraft.coordination.mailbox import Mailbox
 
-        Mailbox.of(handle)
+        Mailbox.for_handle(handle)
         return name, handle
 
 

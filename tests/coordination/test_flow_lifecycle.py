@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 import rayraft
 from rayraft import Flow, Flows, Schedule, receive, step
 from rayraft.client.handle import Handle
-from rayraft.coordination.mailbox import FREE_SLOT
+from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.replay import execution, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.schedules import Scheduler
@@ -329,7 +329,7 @@ def test_a_cancelled_run_frees_its_slot_while_its_step_hangs(coord: Handle) -> N
     hang = step(lambda: log.do("hangs") and freed.wait(PATIENCE))
     works = Thread(
         lambda: (
-            FREE_SLOT.set(freed.set),
+            RELEASE_WORKER_SLOT.set(freed.set),
             Flow(coord, "other", lambda: None).result(),
             freed.clear(),
             Flow(coord, "main", hang).result(),
@@ -346,7 +346,7 @@ def test_a_cancelled_run_frees_its_slot_while_its_step_hangs(coord: Handle) -> N
 def test_result_does_not_wait_for_ever_for_a_cleanup(
     group: Solo, coord: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rayraft.coordination.flow.CLEANUP_SECONDS", 0.01)
+    monkeypatch.setattr("rayraft.coordination.flow.CANCEL_CLEANUP_WAIT_SECONDS", 0.01)
     run = Flow(coord, "a", member, "a", 0).start()
     serve(coord)
     waits = Thread(run.result)

@@ -18,7 +18,7 @@ import pytest
 
 from rayraft.client.handle import Handle
 from rayraft.coordination.flow import Flow
-from rayraft.coordination.mailbox import FREE_SLOT
+from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.pauses import receive, sleep
 from rayraft.coordination.replay import execution, runtime, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -707,7 +707,7 @@ def test_a_run_is_put_down_when_nothing_else_goes_on_in_it(
         return await receive.remote(), step(lambda: this_step().attempt)()
 
     run = Flow(coord, "main", main).start()
-    Thread(lambda: (FREE_SLOT.set(lambda: log.do("slot")), serve(coord))).result()
+    Thread(lambda: (RELEASE_WORKER_SLOT.set(lambda: log.do("slot")), serve(coord))).result()
     assert (run.status()["state"], run.status()["steps"]) == ("resting", 8)
     run.send("yes")
     serve(coord)

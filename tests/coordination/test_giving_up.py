@@ -134,8 +134,8 @@ def test_a_job_for_one_who_has_just_given_up_stays(group: Solo, processes: Proce
         while not await asyncio.to_thread(somebody_waits, group):
             await asyncio.sleep(0)
         others.put("order 17")
-        mailbox = Mailbox.of(ann)
-        while not all(each.arrival.done() for each in mailbox._live_waiters()):  # type: ignore[union-attr]
+        mailbox = Mailbox.for_handle(ann)
+        while not all(each.pending_response.done() for each in mailbox._live_waiters()):  # type: ignore[union-attr]
             threading.Event().wait(0.001)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -382,7 +382,7 @@ def test_a_holder_hears_of_a_group_that_is_started_again(
     kept, lost = rayraft.Lock(ann, "kept").acquire(), rayraft.Lock(ann, "lost").acquire()
     assert kept is not None
     assert lost is not None
-    mailbox = Mailbox.of(ann)
+    mailbox = Mailbox.for_handle(ann)
     ann.leave(lost.ticket)
     mailbox._on_poll_response(NoSuchGroup("it was shut down"))
     group.restart()

@@ -172,7 +172,7 @@ class Programs(RuleBasedStateMachine):
         for name_of_process, handle in zip(self.names, self.handles, strict=True):
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr("rayraft.coordination.mailbox.this_process", lambda name=name_of_process: name)
-                Mailbox.of(handle)
+                Mailbox.for_handle(handle)
         self.jobs = [rayraft.Queue(handle, name, maxsize=3) for handle in self.handles]
         self.model: list[tuple[int, int]] = []  # value, attempts: in the order of the line
         self.turns: list[int] = []  # the values, in the order in which they last joined the end of the line

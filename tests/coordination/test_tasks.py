@@ -138,7 +138,7 @@ def test_ctrl_c_does_not_keep_later_ones_from_going_back(
     work._ended_at = float("inf")
     loop = iter(work)
     with monkeypatch.context() as patch:
-        patch.setattr(tasks, "defer", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr(tasks, "run_in_background", Mock(side_effect=KeyboardInterrupt))
         with pytest.raises(KeyboardInterrupt), next(loop):
             pass
     with next(loop):

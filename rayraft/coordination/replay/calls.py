@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import SyncOrAsync, Waitable, WaitGenerator, run_in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
 from rayraft.coordination.outcomes import (
     LOST_TYPE_ATTRIBUTE,
     Outcome,
@@ -229,7 +229,7 @@ class InlineCall:
 
     async def call_async(self) -> Any:
         """Run the step in its own task, and take its outcome from the history, even after a cancellation."""
-        run, claim, scope = self._run, self._claim, SCOPE.get()
+        run, claim, scope = self._run, self._claim, CURRENT_WORKFLOW_SCOPE.get()
         branch = run.branch(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
         self._prepare({each: await each for each in self._results()})
         loop, body = run.loops.get(asyncio.get_running_loop()), _AsyncStepTask(self)
@@ -249,7 +249,7 @@ class InlineCall:
                     cancelled, cause = error, cause or (loop.cause if loop is not None else "")
                     if claim.entry is None:
                         body.cancel()
-                except Stop:
+                except StopExecution:
                     break
         if turn.exception() is not None or claim.key not in run.history.entries:
             body.cancel()
@@ -266,11 +266,11 @@ class InlineCall:
         task, timeout, expired = asyncio.current_task(), self._step.timeout, []
         assert task is not None
         timer = timeout and asyncio.get_running_loop().call_later(timeout, lambda: expired.append(task.cancel()))
-        before = SCOPE.set(this)
+        before = CURRENT_WORKFLOW_SCOPE.set(this)
         try:
             result = self._step.function(*self._args, **self._kwargs)
             return Outcome(await result if inspect.isawaitable(result) else result)
-        except Stop:
+        except StopExecution:
             raise
         except BaseException as error:
             if not expired or not isinstance(error, asyncio.CancelledError) or self._flags & SAW_CANCEL:
@@ -278,7 +278,7 @@ class InlineCall:
             getattr(task, "uncancel", lambda: None)()
             return Outcome(error=timed_out(this, timeout))
         finally:
-            SCOPE.reset(before)
+            CURRENT_WORKFLOW_SCOPE.reset(before)
             if timer:
                 timer.cancel()
 
@@ -290,7 +290,7 @@ class _AsyncStepTask:
         self._call, self._run = call, call._run
         self._loop = self._run.loops.get(asyncio.get_running_loop())
         self._context = contextvars.copy_context()
-        self._context.run(SCOPE.set, None)
+        self._context.run(CURRENT_WORKFLOW_SCOPE.set, None)
         self._task: asyncio.Task[Outcome] | None = None
         self._is_finished = False
 

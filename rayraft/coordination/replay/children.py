@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from rayraft.client.waiting import SyncOrAsync, Timeouts, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.journal import SCOPE, Branch
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
 from rayraft.coordination.replay.calls import entry_for
 from rayraft.coordination.replay.execution import EFFECT, WAIT, Claim
@@ -34,7 +34,7 @@ def run_recorded(
     flow: Flow, method: str, operation: Callable[[], WaitGenerator[Any]], *, has_effect: bool = True
 ) -> WaitGenerator[Any]:
     """Perform an operation on a run. Inside a workflow, the operation is recorded as a step."""
-    scope = SCOPE.get()
+    scope = CURRENT_WORKFLOW_SCOPE.get()
     if not isinstance(scope, Branch):
         return (yield from operation())
     claim = _claim(scope, flow, method, has_effect=has_effect)
@@ -124,7 +124,7 @@ class ChildResult(RecordedResult):
         run, claim, flow = self.run, self._claim, self._flow
         if claim.entry is None and timeout is None and flow._function is not None and not flow._is_started:
             context = contextvars.copy_context()
-            context.run(SCOPE.set, None)
+            context.run(CURRENT_WORKFLOW_SCOPE.set, None)
             if self._is_cascade(outcome := context.run(take_steps, self._run_child())):
                 run.cancel_at(claim.branch, claim.key)
             run.record(self._entry_for(outcome))

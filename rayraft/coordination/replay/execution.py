@@ -19,8 +19,8 @@ from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitableFuture, WaitGenerator, current_task_or_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.held import NEVER, Holding
-from rayraft.coordination.journal import SCOPE, Branch, RunCancelled, Stop
+from rayraft.coordination.held import NO_EXPIRY, Holding
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
@@ -97,7 +97,7 @@ class RunExecution(Holding):
         self.inputs = Inputs()
         self.root = Branch(self, None)
         self.is_on_worker = False  # a Ray-managed worker executes the run, so it may be suspended
-        self.stop: Stop | None = None
+        self.stop: StopExecution | None = None
         self.outer_error: BaseException | None = None  # the exception that the caller is handling
         self.free_slot: Callable[[], None] = lambda: None
         self.await_children: Callable[[], None] = lambda: None  # waits until cancelled children have cleaned up
@@ -149,7 +149,7 @@ class RunExecution(Holding):
 
     @property
     def sure_until(self) -> float:
-        return NEVER
+        return NO_EXPIRY
 
     def update(self, answer: Any) -> None:
         if len(answer) > 3 and answer[3]:
@@ -181,7 +181,7 @@ class RunExecution(Holding):
     def mark_released(self) -> None:
         """Stop tracking the run after the group has recorded that this process released it."""
         self.ended = True
-        self._mailbox.untrack(self.ticket)
+        self._mailbox.untrack_holding(self.ticket)
 
     def check(self) -> None:
         """Raise `Stop` if the execution is over. Block while the lease is expired and ownership is uncertain."""
@@ -190,12 +190,12 @@ class RunExecution(Holding):
         if self.stop is not None or self.is_over:
             raise self.stopped()
 
-    def stopped(self, then: WaitGenerator[None] | None = None) -> Stop:
+    def stopped(self, then: WaitGenerator[None] | None = None) -> StopExecution:
         """Stop the execution and return the exception to raise. The first reason takes precedence."""
         if self.stop is None:
-            self.stop = Stop(then)
+            self.stop = StopExecution(then)
             self.history.abandon()
-        return Stop(None)
+        return StopExecution(None)
 
     def is_crash(self, error: BaseException | None) -> bool:
         """Return whether an error comes from a signal. It is not recorded, and the run resumes as after a kill."""
@@ -211,7 +211,7 @@ class RunExecution(Holding):
         self.abandon()
         return error
 
-    def halt(self, why: str, retry_keys: list[str]) -> Stop:
+    def halt(self, why: str, retry_keys: list[str]) -> StopExecution:
         """Fail the run with FlowStopped and return the exception to raise.
 
         The entries in ``retry_keys`` are dropped only by `Flow.retry`.
@@ -224,7 +224,7 @@ class RunExecution(Holding):
 
         return self.stopped(then())
 
-    def halt_on_mismatch(self, entry: HistoryEntry, problem: str) -> Stop:
+    def halt_on_mismatch(self, entry: HistoryEntry, problem: str) -> StopExecution:
         """Halt because the workflow does not match an entry in its history."""
         number = [key for key, each in self.history.entries.items() if each.is_step].index(entry.key) + 1
         return self.halt(
@@ -241,9 +241,9 @@ class RunExecution(Holding):
     def branch(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
         """Return the branch of the current task or thread, given the ``scope`` from its context."""
         owner = current_task_or_thread()
-        if scope.owner is None and scope is self.root:
-            scope.owner = owner
-        if scope.owner == owner:
+        if scope.owner_thread_or_task is None and scope is self.root:
+            scope.owner_thread_or_task = owner
+        if scope.owner_thread_or_task == owner:
             return scope
         if (loop := self.loops.get(running_loop())) is not None:
             return loop.branch_of(owner)
@@ -254,7 +254,7 @@ class RunExecution(Holding):
         with self.history.lock:
             count = scope.first_call_counts[name] = scope.first_call_counts.get(name, 0) + 1
             branch = Branch(self, owner, scope, f"{THREAD_PREFIX}{name.hex()}.{count}")
-        SCOPE.set(branch)
+        CURRENT_WORKFLOW_SCOPE.set(branch)
         self.threads.add(threading.current_thread())
         return branch
 
@@ -282,21 +282,21 @@ class RunExecution(Holding):
         hashed = call_hash(name + receiver, args, kwargs, self.classes.register_classes_of)
         branch = self.branch(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
         if not history.has_first_call_keys:
-            key = branch.next_step()
+            key = branch.next_step_key()
         elif is_step:
             key, digest = FirstCallKeys.next(name, args, kwargs)
             hashed = CallHash(digest, [])
         else:
-            key = branch.next_decision()
+            key = branch.next_decision_key()
         entry = history.entries.get(key)
         is_unchecked = entry is not None and entry.flags & UNCHECKED and entry.call.startswith(f"{name}(")
         if entry is not None and entry.hash != hashed.hash and not is_unchecked:
             where = " on an object with different attributes" if receiver and entry.call == text else ""
             raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
         history.unclaimed.pop(key, None)
-        if entry is None and branch is not scope and branch.owner is not None and history.unclaimed:
+        if entry is None and branch is not scope and branch.owner_thread_or_task is not None and history.unclaimed:
             self._await_other_threads(scope, name, text)
-        branch.record_claim(key)
+        branch.record_call_key(key)
         self.failures.record_call(key, has_effect=has_effect)
         claim = Claim(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
         return claim if entry is not None else self._reuse(claim, name)
@@ -329,8 +329,8 @@ class RunExecution(Holding):
 
     def decision(self, branch: Branch) -> tuple[str, HistoryEntry | None]:
         """Return the history key of the next nondeterministic event, such as a timeout, and its entry if recorded."""
-        key = branch.next_decision()
-        branch.record_claim(key)
+        key = branch.next_decision_key()
+        branch.record_call_key(key)
         self.history.unclaimed.pop(key, None)
         return key, self.history.entries.get(key)
 
@@ -378,7 +378,7 @@ class RunExecution(Holding):
         written = None
         try:
             written = yield from (write or self.write)(entry)
-        except Stop:
+        except StopExecution:
             raise
         except BaseException as error:  # the entry may or may not be committed, so the workflow must not continue
             raise self.crashed(error) from error.__cause__
@@ -400,7 +400,7 @@ class RunExecution(Holding):
 
         def end(task: asyncio.Task[HistoryEntry | None]) -> None:
             error = None if task.cancelled() else task.exception()
-            if error is not None and not isinstance(error, Stop):
+            if error is not None and not isinstance(error, StopExecution):
                 self.crashed(error)
             elif error is None and not self.is_over and (entry := cancelled if task.cancelled() else task.result()):
                 self.record_soon(entry)
@@ -496,7 +496,7 @@ class RunExecution(Holding):
         times = [*self.deadlines.values(), *(each.until for each in pauses if each.until is not None)]
         return Suspension(min(times, default=None), any(each.awaits_message for each in pauses))
 
-    def suspend(self) -> Stop:
+    def suspend(self) -> StopExecution:
         """Return the exception that suspends the run, freeing its process until its next pause ends."""
         pause, deadlines, last_seq = self._next_suspension(), {**self.deadlines}, self.history.last_seq
         extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
@@ -569,5 +569,5 @@ def _raising(error: BaseException) -> WaitGenerator[None]:
 
 def current_branch() -> Branch | None:
     """Return the workflow `Branch` of the current thread or task, or None in a step or outside a run."""
-    scope = SCOPE.get()
+    scope = CURRENT_WORKFLOW_SCOPE.get()
     return scope.run.branch(scope) if isinstance(scope, Branch) else None

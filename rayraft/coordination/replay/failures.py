@@ -10,7 +10,7 @@ from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
-from rayraft.coordination.journal import Branch, ticks
+from rayraft.coordination.journal import Branch, event_counter
 from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE_PREFIX, History, HistoryEntry
 from rayraft.machine.coordination.runs import CANCELLATION
 
@@ -59,7 +59,7 @@ class FailureTracker:
     def record_failure(self, error: BaseException | None, branch: Branch, *keys: str) -> None:
         """Record that a branch has just observed the error or timeout of these entries."""
         self._observed.setdefault(
-            keys if error is None else id(error), ObservedFailure(error, keys, branch, next(ticks))
+            keys if error is None else id(error), ObservedFailure(error, keys, branch, next(event_counter))
         )
 
     def record_call(self, key: str, *, has_effect: bool) -> None:
@@ -91,7 +91,7 @@ class FailureTracker:
         causes, entries = {id(each) for each in causes_of(error)}, self._history.entries
         failed, followed = dict[str, None](), dict[str, None]()
         for failure in sorted(self._observed.values(), key=lambda each: id(each.error) not in causes):
-            later = (key for key in failure.branch.keys_after(failure.tick) if key in entries)
+            later = (key for key in failure.branch.dependent_keys_after(failure.tick) if key in entries)
             if id(failure.error) in causes:
                 followed |= dict.fromkeys(later)
             elif any(entries[key].is_step for key in later):

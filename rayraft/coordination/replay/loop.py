@@ -24,7 +24,7 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.coordination.journal import SCOPE, Branch, Stop
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution
 from rayraft.coordination.replay.failures import DEADLINE_SUFFIX
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -114,7 +114,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     @staticmethod
     def _on_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if not isinstance(context.get("exception"), Stop):
+        if not isinstance(context.get("exception"), StopExecution):
             loop.default_exception_handler(context)
 
     # --- tasks and threads --------------------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def _calling_branch(self) -> Branch | None:
         """Return the branch that is calling the loop, or None for a step."""
-        scope = SCOPE.get()
+        scope = CURRENT_WORKFLOW_SCOPE.get()
         if not isinstance(scope, Branch) or scope.run is not self._run or self._is_aborted:
             return None
         return self.branch_of(asyncio.current_task(self))
@@ -147,7 +147,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def _spawn(self, parent: Branch, coro: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         is_main = not self.is_running() and self._branch not in self._branches.values()
-        branch = self._branch if is_main else parent.spawn(is_task=True)
+        branch = self._branch if is_main else parent.spawn_child_branch(is_task=True)
         task: asyncio.Task[Any]
         if self.get_task_factory() is None:
             options.pop("eager_start", None)
@@ -163,7 +163,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         parent, run = self._calling_branch(), self._run
         if parent is None or func is socket.getaddrinfo or not isinstance(executor, ThreadPoolExecutor | None):
             return super().run_in_executor(executor, func, *args)
-        branch, (key, entry) = parent.spawn(is_task=False), run.decision(parent)
+        branch, (key, entry) = parent.spawn_child_branch(is_task=False), run.decision(parent)
         future = self.create_future()
 
         def in_thread() -> Any:
@@ -302,7 +302,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
         handle = super().call_soon(callback, *args, context=context)
-        if isinstance(SCOPE.get() if context is None else context.get(SCOPE), Branch):
+        if isinstance(CURRENT_WORKFLOW_SCOPE.get() if context is None else context.get(CURRENT_WORKFLOW_SCOPE), Branch):
             self._busy, self._idle_since = True, 0.0
             self._wake()
         return handle
@@ -329,7 +329,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         try:
             if self._run.stop is None:
                 self._advance()
-        except Stop:
+        except StopExecution:
             pass
         except Exception as error:  # asyncio would only log the error, and the workflow would wait forever
             self._run.crashed(error)
@@ -423,7 +423,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         """Raise `Stop` in each task that waits for the history, and cancel those that wait for anything else."""
         if waiting := [future for future in self._futures if not future.done()]:
             for future in waiting:
-                future.set_exception(Stop(None))
+                future.set_exception(StopExecution(None))
             self._wake()
         elif not self._is_aborted:
             self._is_aborted = True
@@ -464,7 +464,7 @@ class _LoopFactory:
         self._original = asyncio.events.new_event_loop
 
     def __call__(self) -> asyncio.AbstractEventLoop:
-        scope = SCOPE.get()
+        scope = CURRENT_WORKFLOW_SCOPE.get()
         if isinstance(scope, Branch) and scope.run in workflow_runtime.runs:
             run: RunExecution = scope.run
             return ReplayLoop(run.branch(scope))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from cloudpickle import cloudpickle
 
 from rayraft.client.waiting import run_in_thread
-from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
 from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
 from rayraft.coordination.replay.classes import Classes, ClassPickler, external
 from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branch | ThisStep) -> Any:
     """Call a function or a coroutine function in this thread, as a run or as a step. Return its result."""
-    before = SCOPE.set(scope)
+    before = CURRENT_WORKFLOW_SCOPE.set(scope)
     try:
         result = function(*args, **kwargs)
         if not inspect.isawaitable(result):
@@ -34,14 +34,14 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
         if asyncio._get_running_loop() is None:
             return asyncio.run(_await_result(result))
         # A loop is already running, as in a notebook cell.
-        SCOPE.set(scope if isinstance(scope, ThisStep) else scope.hand_off())
+        CURRENT_WORKFLOW_SCOPE.set(scope if isinstance(scope, ThisStep) else scope.release_to_next_thread())
         return run_in_thread(lambda: asyncio.run(_await_result(result))).with_timeout(None).result()
     finally:
-        SCOPE.reset(before)
+        CURRENT_WORKFLOW_SCOPE.reset(before)
 
 
 async def _await_result(awaitable: Awaitable[Any]) -> Any:
-    if isinstance(SCOPE.get(), Branch):
+    if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
         FirstCallKeys.adopt_current_task()
     return await awaitable
 
@@ -49,7 +49,7 @@ async def _await_result(awaitable: Awaitable[Any]) -> Any:
 def attempt_here(function: Callable[..., Any], args: Any, kwargs: Any, this: ThisStep) -> Outcome:
     try:
         return Outcome(call_here(function, args, kwargs, this))
-    except Stop:
+    except StopExecution:
         raise
     except BaseException as error:
         return Outcome(error=error)

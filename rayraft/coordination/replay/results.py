@@ -11,8 +11,8 @@ from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.waiting import WaitableFuture
-from rayraft.coordination.journal import SCOPE, Branch
-from rayraft.coordination.outcomes import Outcome, unspill
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.coordination.outcomes import Outcome, read_spilled
 from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -81,7 +81,7 @@ class RecordedResult(StepResult):
         self.run.unawaited.pop(self, None)
 
     def _branch(self) -> Branch | None:
-        scope = SCOPE.get()
+        scope = CURRENT_WORKFLOW_SCOPE.get()
         return self.run.branch(scope, self.key.encode) if isinstance(scope, Branch) and scope.run is self.run else None
 
     def result(self, timeout: float | None = None) -> Any:
@@ -151,7 +151,7 @@ def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes]
     data = run.inbox.messages[entry.data.decode()] if entry.flags & MESSAGE else entry.data
     try:
         with run.classes.active():
-            value = (loads or run.classes.loads)(unspill(data))
+            value = (loads or run.classes.loads)(read_spilled(data))
     except Unreadable as error:
         advice = "Fix that and start the run again, or repeat the step with run.retry()"
         why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}. {advice}"

@@ -11,8 +11,8 @@ from typing import Any
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import WaitGenerator, current_task_or_thread
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.journal import SCOPE, RunCancelled, Stop
-from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request, request_many
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, RunCancelled, StopExecution
+from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
 from rayraft.coordination.outcomes import (
     Outcome,
     check_size,
@@ -57,7 +57,7 @@ def join_run(
     """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
 
     def make(ticket: str, answer: Any) -> Any:
-        return RunExecution(Mailbox.of(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
+        return RunExecution(Mailbox.for_handle(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
     now = host_for(group).now()
     return (yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED))
@@ -80,7 +80,7 @@ def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[R
     """Take up to ``count`` queued runs from a worker pool with a single command."""
 
     def make(ticket: str, answer: Any) -> RunExecution:
-        run = RunExecution(Mailbox.of(group), ticket, *answer)
+        run = RunExecution(Mailbox.for_handle(group), ticket, *answer)
         run.is_on_worker = True
         return run
 
@@ -99,7 +99,7 @@ def work(run: RunExecution, call: Call | None = None, classes: Classes | None = 
 
     Raise FlowStopped if the workflow does not match its history. Exceptions from signal handlers propagate.
     """
-    run.free_slot, run.outer_error = FREE_SLOT.get(), sys.exc_info()[1]
+    run.free_slot, run.outer_error = RELEASE_WORKER_SLOT.get(), sys.exc_info()[1]
     run.await_children = partial(_await_children, run)
     run.classes = classes or run.classes
     try:
@@ -107,11 +107,11 @@ def work(run: RunExecution, call: Call | None = None, classes: Classes | None = 
             outcome = _execute(run, call)
             run.drain()
             if run.stop is None:
-                with suppress(Stop):
+                with suppress(StopExecution):
                     return _report_outcome(run, outcome)
             assert run.stop is not None
-            with suppress(Stop):
-                take_steps(run.stop.then or (_ for _ in ()))
+            with suppress(StopExecution):
+                take_steps(run.stop.after_unwind or (_ for _ in ()))
             return None
     finally:
         run.abandon()
@@ -120,14 +120,14 @@ def work(run: RunExecution, call: Call | None = None, classes: Classes | None = 
 def _execute(run: RunExecution, call: Call | None) -> Outcome:
     try:
         function, args, kwargs = _load(run, call)
-        run.root.owner = current_task_or_thread()
+        run.root.owner_thread_or_task = current_task_or_thread()
         run.inputs.register_roots(function, args, kwargs)
         run.classes.namespace = getattr(function, "__globals__", {})
         with replay_loops, FirstCallKeys().as_root() if run.history.has_first_call_keys else nullcontext():
             outcome = Outcome(call_here(function, args, kwargs, run.root))
     except BaseException as error:
         outcome = Outcome(error=error)
-    before = SCOPE.set(run.root)
+    before = CURRENT_WORKFLOW_SCOPE.set(run.root)
     try:
         return _join_steps(run, outcome)
     except BaseException as error:
@@ -135,7 +135,7 @@ def _execute(run: RunExecution, call: Call | None) -> Outcome:
             run.crashed(error)
         return Outcome(error=error)
     finally:
-        SCOPE.reset(before)
+        CURRENT_WORKFLOW_SCOPE.reset(before)
 
 
 def _load(run: RunExecution, call: Call | None) -> Call:
@@ -163,7 +163,7 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
         run.crashed(outcome.error)
     if run.stop is not None:
         return outcome
-    run.root.owner = current_task_or_thread()
+    run.root.owner_thread_or_task = current_task_or_thread()
     if outcome.error is None or _continuation(outcome.error):
         for step in [] if run.root.is_cancelled else [*run.unawaited]:
             step.result()

@@ -82,7 +82,7 @@ def causes_are_lost(patch: pytest.MonkeyPatch) -> str:
     patch.setattr(
         calls,
         "pack_error",
-        lambda error, dumps=outcomes.pickle_value, _=None: outcomes._pack_one(error, dumps, 1 << 20),
+        lambda error, dumps=outcomes.pickle_value, _=None: outcomes._pack_single_error(error, dumps, 1 << 20),
     )
     return "describe("
 
