@@ -33,15 +33,15 @@ from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
 from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.coordination.pauses import seconds_until
 from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
-from rayraft.coordination.replay.children import ChildResult, child_result, run_recorded, send_from_run
+from rayraft.coordination.replay.children import ChildResult, child_result, perform_recorded_operation, send_from_run
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import CODELESS, Call, PackedCode, pack_code
+from rayraft.coordination.replay.code import NO_STORED_CODE, Call, PackedCode, pack_code
 from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.hosts import host_for
+from rayraft.coordination.replay.hosts import workflow_environment_for
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.coordination.replay.worker import ContinueAsNew, join_run, supports_lifecycle, work
+from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run, supports_run_lifecycle
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost
 from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.unpickling import loads_result
@@ -198,7 +198,9 @@ class Flow(Primitive):
         def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
             awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
             wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
-            return join_run(self._coordinator, self.name, wait, data, True, retry_failed, *submission, *awaits_cleanup)
+            return acquire_run(
+                self._coordinator, self.name, wait, data, True, retry_failed, *submission, *awaits_cleanup
+            )
 
         while True:
             try:
@@ -228,7 +230,7 @@ class Flow(Primitive):
 
     def _execute_here(self, run: RunExecution, code: PackedCode, limits: Timeouts) -> WaitGenerator[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
-        working = partial(work, run, self._function, code.classes.copy() if self._function else None)
+        working = partial(execute_run, run, self._function, code.classes.copy() if self._function else None)
         try:
             if limits.seconds_left is None:
                 outcome: Outcome | None = yield SyncOrAsync(working)
@@ -248,7 +250,7 @@ class Flow(Primitive):
 
     def _outcome(self, *, must_exist: bool = True) -> WaitGenerator[Outcome | None]:
         group = self._coordinator
-        if supports_lifecycle(group):
+        if supports_run_lifecycle(group):
             record = yield LazyCall(group.run_outcome, self.name)
         else:
             record = (stored := (yield LazyCall(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
@@ -282,10 +284,10 @@ class Flow(Primitive):
         The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
         `datetime`. An existing run keeps its arguments and switches to this version of the code.
         """
-        check_delay(delay := seconds_until(delay, host_for(self._coordinator)))
+        check_delay(delay := seconds_until(delay, workflow_environment_for(self._coordinator)))
         scope = CURRENT_WORKFLOW_SCOPE.get()
         parent = scope.run if isinstance(scope, Branch) else None
-        yield from run_recorded(
+        yield from perform_recorded_operation(
             self, "start", lambda: self._start(*self._pack_code(parent, required=True), delay, parent)
         )
         self._is_fresh, self._is_started = False, True
@@ -294,8 +296,8 @@ class Flow(Primitive):
     def _start(
         self, code: PackedCode, signature: bytes, delay: float, parent: RunExecution | None
     ) -> WaitGenerator[None]:
-        group, modules = self._coordinator, code.modules.digest if supports_lifecycle(self._coordinator) else ""
-        host = host_for(group)
+        group, modules = self._coordinator, code.modules.digest if supports_run_lifecycle(self._coordinator) else ""
+        host = workflow_environment_for(group)
         ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, *filter(None, [modules])))
         pools = _worker_pools_by_handle.setdefault(group, {})
 
@@ -335,7 +337,7 @@ class Flow(Primitive):
                 raise BadCall(
                     f"cannot send {name} to Ray's workers: {error}. Create objects that cannot be pickled inside a step"
                 ) from error
-            code = PackedCode(CODELESS, Classes() if parent is None else parent.classes.copy())
+            code = PackedCode(NO_STORED_CODE, Classes() if parent is None else parent.classes.copy())
         self._code = code, hash_run_arguments(self._function)
         return self._code
 
@@ -353,7 +355,7 @@ class Flow(Primitive):
         is_child = parent is not None and parent.coordinator.name == group.name
         submitter = parent.ticket if parent is not None and is_child else ""
         submission = Submission(signature, False, self._timeout, submitter, self._is_detached, code.modules.digest)
-        response = UNSIGNED if data and not supports_lifecycle(group) else None
+        response = UNSIGNED if data and not supports_run_lifecycle(group) else None
         while True:
             if response == NO_MODULES:
                 submission = submission._replace(sources=code.modules.sources)
@@ -362,10 +364,10 @@ class Flow(Primitive):
             elif response is not None:
                 yield from self._report_conflict()
                 data = b""
-            response = yield from send(data, *([[*submission]] if supports_lifecycle(group) else []))
+            response = yield from send(data, *([[*submission]] if supports_run_lifecycle(group) else []))
             if response == STALE and parent is not None:
                 parent.lose()
-                raise parent.stopped()
+                raise parent.stop_execution()
             if response not in (NO_MODULES, UNSIGNED, CONFLICT):
                 return response
 
@@ -402,10 +404,10 @@ class Flow(Primitive):
                 raise rejection
 
         group = self._coordinator
-        if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and supports_lifecycle(group):
+        if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and supports_run_lifecycle(group):
             yield from send_from_run(scope, self, data, rejection)
         else:
-            yield from run_recorded(self, "send", sending)
+            yield from perform_recorded_operation(self, "send", sending)
             yield from self._restore_workers()
 
     def _restore_workers(self) -> WaitGenerator[None]:
@@ -414,7 +416,7 @@ class Flow(Primitive):
         if "lacks_workers" in group._group.queries and not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
                 if (yield LazyCall(group.lacks_workers, self.name)):
-                    yield run_in_thread(partial(host_for(group).restore_workers, group)).with_timeout(
+                    yield run_in_thread(partial(workflow_environment_for(group).restore_workers, group)).with_timeout(
                         RESTORE_WORKERS_TIMEOUT_SECONDS
                     )
 
@@ -426,7 +428,7 @@ class Flow(Primitive):
         `result`), ``resting`` (suspended), ``done``, ``failed``, ``cancelled`` and ``not begun``. ``cleaning_up``
         indicates that a cancelled run is still executing.
         """
-        return (yield from run_recorded(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
+        return (yield from perform_recorded_operation(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
 
     def _status(self) -> WaitGenerator[dict[str, Any]]:
         statuses = yield LazyCall((yield from self._flushed_handle()).runs, self.name, exact=True)
@@ -439,16 +441,16 @@ class Flow(Primitive):
         `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
         clean up.
         """
-        return (yield from run_recorded(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
+        return (yield from perform_recorded_operation(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 
     @sync_and_async
     def terminate(self) -> WaitGenerator[bool]:
         """Cancel the run and its children without cleanup, or abort their cleanup. No further step starts."""
-        return (yield from run_recorded(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
+        return (yield from perform_recorded_operation(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
     def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
         group = self._coordinator
-        if not supports_lifecycle(group):
+        if not supports_run_lifecycle(group):
             return bool((yield LazyCall(group.drop, RUNS, [self.name])))
         cancelled: bool = yield LazyCall(group.cancel_run, self.name, cleanup)
         yield from self._restore_workers()
@@ -463,7 +465,7 @@ class Flow(Primitive):
         """
         if step is not None and (type(step) is not int or step < 1):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
-        return (yield from run_recorded(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
+        return (yield from perform_recorded_operation(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
 
     def _retry(self, step: int | None) -> WaitGenerator[bool]:
         group = self._coordinator
@@ -482,7 +484,7 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
-        if supports_lifecycle(group):
+        if supports_run_lifecycle(group):
             rewound: bool = yield LazyCall(group.rewind_run, self.name, keep_count)
         else:
             rewound = (yield LazyCall(group.forget_run, self.name, keep_count)) and (
@@ -495,7 +497,7 @@ class Flow(Primitive):
     @sync_and_async
     def forget(self) -> WaitGenerator[bool]:
         """Delete the run so that its name can be reused. Return False if the run is unknown or executing."""
-        forgotten: bool = yield from run_recorded(self, "forget", self._forget)
+        forgotten: bool = yield from perform_recorded_operation(self, "forget", self._forget)
         self._is_started &= not forgotten
         return forgotten
 
@@ -541,7 +543,7 @@ def hash_run_arguments(call: Call) -> bytes:
 
 
 def require_run_lifecycle_support(coordinator: Handle, what: str) -> None:
-    if not supports_lifecycle(coordinator):
+    if not supports_run_lifecycle(coordinator):
         raise unsupported_error(coordinator, what)
 
 

@@ -13,8 +13,8 @@ from rayraft.client.waiting import wait
 from rayraft.coordination.flow import Flow, require_run_lifecycle_support
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import remove_files, spilled_files
-from rayraft.coordination.replay.hosts import host_for
-from rayraft.coordination.replay.worker import supports_lifecycle
+from rayraft.coordination.replay.hosts import workflow_environment_for
+from rayraft.coordination.replay.worker import supports_run_lifecycle
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 
@@ -66,7 +66,7 @@ class Flows:
 
     def _pages(self, prefix: str, states: tuple[str, ...], after: str, size: int) -> Iterator[tuple[str, Any]]:
         group = self._coordinator
-        if not supports_lifecycle(group):
+        if not supports_run_lifecycle(group):
             runs = sorted(group.runs(prefix, 0).items())
             yield from (run for run in runs if run[0] > after and (not states or run[1]["state"] in states))
             return
@@ -78,7 +78,7 @@ class Flows:
 
     def counts(self, prefix: str = "") -> dict[str, int]:
         """Return the number of runs in each state, counting those whose names start with ``prefix``."""
-        if supports_lifecycle(self._coordinator):
+        if supports_run_lifecycle(self._coordinator):
             return self._coordinator.count_runs(prefix)  # type: ignore[no-any-return]
         return dict(Counter(status["state"] for _, status in self.list(prefix)))
 
@@ -94,7 +94,7 @@ class Flows:
         """
         group, age = self._coordinator, _check_seconds("older_than", older_than, 0)
         require_run_lifecycle_support(group, "bulk deletion of runs")
-        before, count = host_for(group).now() - age, 0
+        before, count = workflow_environment_for(group).now() - age, 0
         runs = self.list(prefix, state=_check_states(state, FINISHED_STATES) or FINISHED_STATES)
         while page := [*islice(runs, PAGE_SIZE)]:
             old = {name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)}

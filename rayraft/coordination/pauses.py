@@ -12,9 +12,9 @@ from typing import Any
 from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, WaitGenerator
 from rayraft.coordination.journal import Branch
 from rayraft.coordination.outcomes import pack_error
-from rayraft.coordination.replay.execution import WAIT, Claim, Suspension
+from rayraft.coordination.replay.execution import WAIT, HistorySlot, Suspension
 from rayraft.coordination.replay.history import HistoryEntry
-from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
+from rayraft.coordination.replay.hosts import DEFAULT_WORKFLOW_ENVIRONMENT, WorkflowEnvironment
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.coordination.steps import current_step_scope
 from rayraft.errors import BadCall
@@ -32,7 +32,7 @@ class _Function(SyncAndAsyncMethod[..., Any]):
         return self._name
 
 
-def seconds_until(when: float | timedelta | datetime, host: RunHost) -> float:
+def seconds_until(when: float | timedelta | datetime, host: WorkflowEnvironment) -> float:
     """Convert a duration or a deadline to seconds from now."""
     if isinstance(when, datetime):
         return max(0.0, when.timestamp() - host.now())
@@ -48,9 +48,9 @@ def _check_duration(name: str, span: Any) -> float:
 def _recorded_deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Branch, float]:
     """Return the caller's branch and the wall-clock deadline that the first execution computed."""
     run = scope.run
-    claim = run.claim(scope, name, shown, {}, has_effect=False)
+    claim = run.claim_history_slot(scope, name, shown, {}, has_effect=False)
     if claim.entry is None:
-        run.record(claim.make_entry(True, pickle_value(run.host.now() + span)))
+        run.record(claim.make_entry(True, pickle_value(run.environment.now() + span)))
     return claim.branch, RecordedResult(claim).deliver(claim.branch).get()
 
 
@@ -63,7 +63,7 @@ def sleep(
     Given a `datetime`, sleep until that time. In a coroutine, write ``await rayraft.sleep.remote(days=3)``.
     """
     scope = current_step_scope("sleep")
-    span = seconds_until(seconds, scope.run.host if isinstance(scope, Branch) else DEFAULT_HOST)
+    span = seconds_until(seconds, scope.run.environment if isinstance(scope, Branch) else DEFAULT_WORKFLOW_ENVIRONMENT)
     span, minutes, hours, days = (_check_duration("sleep", each) for each in (span, minutes, hours, days))
     span = _check_duration("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
     if not isinstance(scope, Branch):
@@ -71,17 +71,17 @@ def sleep(
         return
     run = scope.run
     branch, until = _recorded_deadline(scope, "sleep", span, *(() if isinstance(seconds, datetime) else (span,)))
-    key, _ = run.decision(branch)
+    key, _ = run.next_decision(branch)
 
     def in_loop() -> Any:
-        loop = run.loops.get(asyncio.get_running_loop())
-        return run.host.sleep_until(until) if loop is None else loop.sleep_until(key, until)
+        loop = run.event_loops.get(asyncio.get_running_loop())
+        return run.environment.sleep_until(until) if loop is None else loop.sleep_until(key, until)
 
-    run.pauses[key] = Suspension(until)
+    run.suspensions[key] = Suspension(until)
     try:
-        yield SyncOrAsync(lambda: run.wait(branch, lambda: run.host.now() >= until, key, until), in_loop)
+        yield SyncOrAsync(lambda: run.wait(branch, lambda: run.environment.now() >= until, key, until), in_loop)
     finally:
-        del run.pauses[key]
+        del run.suspensions[key]
 
 
 @_Function
@@ -96,26 +96,26 @@ def receive(timeout: float | timedelta | datetime | None = None) -> WaitGenerato
         raise BadCall("rayraft.receive() must be called in the function of a rayraft.Flow, outside its steps")
     run, until = scope.run, None
     if timeout is not None:
-        span = _check_duration("receive", seconds_until(timeout, run.host))
+        span = _check_duration("receive", seconds_until(timeout, run.environment))
         scope, until = _recorded_deadline(scope, "receive", span, *(() if isinstance(timeout, datetime) else (span,)))
-    claim = run.claim(scope, "receive", (), {}, has_effect=False)
+    claim = run.claim_history_slot(scope, "receive", (), {}, has_effect=False)
     inbox, result = run.inbox, RecordedResult(claim)
     if claim.entry is None:
         run.start(claim.key, WAIT, _receive(claim, until, timeout))
-    run.pauses[claim.key] = Suspension(until, awaits_message=True)
+    run.suspensions[claim.key] = Suspension(until, awaits_message=True)
     try:
         return (yield result)
     except BaseException:
         if result.outcome is None:
             inbox.withdraw(claim.key)
-            if (operation := run.operations.get(claim.key)) is not None:
+            if (operation := run.background_operations.get(claim.key)) is not None:
                 operation.cancel()
         raise
     finally:
-        del run.pauses[claim.key]
+        del run.suspensions[claim.key]
 
 
-async def _receive(claim: Claim, until: float | None, timeout: object) -> HistoryEntry | None:
+async def _receive(claim: HistorySlot, until: float | None, timeout: object) -> HistoryEntry | None:
     if await claim.branch.run.inbox.receive(claim.make_entry(True, b""), until):
         return None
     limit = f"within {timeout:g} s" if isinstance(timeout, (int, float)) else f"in time ({timeout})"

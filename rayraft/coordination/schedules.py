@@ -18,7 +18,7 @@ from rayraft.coordination.pauses import receive
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import Call
 from rayraft.coordination.replay.execution import current_branch
-from rayraft.coordination.replay.hosts import host_for
+from rayraft.coordination.replay.hosts import workflow_environment_for
 from rayraft.coordination.steps import step
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
@@ -93,7 +93,7 @@ class Scheduler:
 
         @step
         def plan() -> Any:  # records the options too, so that a replay after an update makes the same calls
-            return *self.due(last, host_for(group).now()), self.overlap
+            return *self.due(last, workflow_environment_for(group).now()), self.overlap
 
         ticks, settled, upcoming, overlap = plan()
         for tick in ticks:
@@ -177,7 +177,7 @@ class Schedule:
                 raise BadCall(f"{option} must be one of {', '.join(map(repr, allowed))}, not {value!r}")
         self._run.options(timeout=timeout)
         scheduler = Scheduler(self.name, self._cron, timezone, missed, overlap, timeout, self._call)
-        if next(scheduler.ticks(host_for(self._coordinator).now()), None) is None:
+        if next(scheduler.ticks(workflow_environment_for(self._coordinator).now()), None) is None:
             raise BadCall(f"{self._cron!r} never matches a date: check its day and month")
         if (state := self._run.status()["state"]) == CANCELLED:
             self.delete()
@@ -186,14 +186,14 @@ class Schedule:
             while not run._has_stored_code():  # a run keeps its code while a worker executes it
                 time.sleep(0.1)
                 run = Flow(self._coordinator, self._run.name, scheduler).start()
-            run.send(host_for(self._coordinator).now())
+            run.send(workflow_environment_for(self._coordinator).now())
         return self
 
     def next_run(self) -> datetime | None:
         """Return the next tick in UTC, or None if the schedule does not exist or has no more ticks."""
         if (stored := self._coordinator.run(self._run.name, sys.maxsize)) is None or stored[1] is not None:
             return None
-        tick = next(Classes().load_code(stored[0])[0].ticks(host_for(self._coordinator).now()), None)
+        tick = next(Classes().load_code(stored[0])[0].ticks(workflow_environment_for(self._coordinator).now()), None)
         return tick.astimezone(UTC) if tick is not None else None
 
     def delete(self) -> bool:

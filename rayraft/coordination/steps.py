@@ -16,8 +16,8 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, ThisStep
 from rayraft.coordination.primitive import check_timeout
-from rayraft.coordination.replay.calls import InlineCall, call_remotely, call_unrecorded
-from rayraft.coordination.replay.execution import Claim
+from rayraft.coordination.replay.calls import InlineStepCall, call_remotely, call_unrecorded
+from rayraft.coordination.replay.execution import HistorySlot
 from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.results import StepResult, completion_order
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -99,8 +99,8 @@ class StepFunction(Generic[Arguments, Value]):
         claim = self._claim_history_slot(args, kwargs, sys._getframe(1))
         is_async = inspect.iscoroutinefunction(self.function) or (running_loop() and _wraps_coroutine(self.function))
         result: Any
-        if isinstance(claim, Claim):
-            call = InlineCall(self, claim, args, kwargs)
+        if isinstance(claim, HistorySlot):
+            call = InlineStepCall(self, claim, args, kwargs)
             result = call.call_async() if is_async else call.call()
         elif is_async:
             result = self._call_async(args, kwargs, claim)
@@ -126,13 +126,15 @@ class StepFunction(Generic[Arguments, Value]):
         Futures from other `remote` calls may appear anywhere in the arguments. The step starts when they are ready.
         """
         claim = self._claim_history_slot(args, kwargs, sys._getframe(1))
-        if isinstance(claim, Claim):
+        if isinstance(claim, HistorySlot):
             return call_remotely(self, claim, args, kwargs)
         step = copy.copy(self)
         step.spill_dir = step.timeout = None  # the result is not recorded, so nothing would delete its file
         return call_unrecorded(step, claim, args, kwargs)
 
-    def _claim_history_slot(self, args: tuple[Any, ...], kwargs: dict[str, Any], caller: FrameType) -> Claim | ThisStep:
+    def _claim_history_slot(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], caller: FrameType
+    ) -> HistorySlot | ThisStep:
         scope = current_step_scope(self.name)
         if isinstance(scope, ThisStep):
             return scope
@@ -141,8 +143,10 @@ class StepFunction(Generic[Arguments, Value]):
             run.classes.register_classes_of(self.function)
         if owner is not None:
             run.classes.register_classes_of(owner)
-        receiver = "" if owner is None else run.inputs.receiver(owner, caller)
-        return run.claim(scope, self.name, args, kwargs, function=self.is_local and self.function, receiver=receiver)
+        receiver = "" if owner is None else run.implicit_inputs.identify_self(owner, caller)
+        return run.claim_history_slot(
+            scope, self.name, args, kwargs, function=self.is_local and self.function, receiver=receiver
+        )
 
 
 def _wraps_coroutine(function: Callable[..., Any]) -> bool:

@@ -25,7 +25,13 @@ from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.replay import code
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.coordination.replay.worker import serve, serve_pool, supports_lifecycle, take_queued, work
+from rayraft.coordination.replay.worker import (
+    execute_run,
+    supports_run_lifecycle,
+    take_queued_runs,
+    take_run_from_pool,
+    take_run_from_shared_pool,
+)
 from rayraft.errors import BadConfiguration, CommandTimeout, LockLost, Overloaded, RayraftError, SessionExpired
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
@@ -79,7 +85,7 @@ class FlowWorker:
 
     def _serve(self, coordinator: Handle) -> None:
         while True:
-            _start_next_run(self, partial(serve, coordinator, LONG_POLL_SECONDS))
+            _start_next_run(self, partial(take_run_from_shared_pool, coordinator, LONG_POLL_SECONDS))
 
     def _work(self, run: RunExecution) -> None:
         is_freed = threading.Lock()
@@ -94,7 +100,7 @@ class FlowWorker:
             if run.start_count < ISOLATE_FROM_ATTEMPT and _install_modules(
                 run, self._pool.partition(POOL_KEY_SEPARATOR)[2]
             ):
-                work(run)
+                execute_run(run)
                 return
             free_slot()
             with self._isolation_lock:
@@ -117,15 +123,15 @@ def _install_modules(run: RunExecution, allowed: str | None = None) -> bool:
     Return False if their version is not the ``allowed`` one.
     """
     digest = code.modules_digest(run.load())
-    if not digest or not supports_lifecycle(run.coordinator):
+    if not digest or not supports_run_lifecycle(run.coordinator):
         return True
     if allowed not in (None, digest):
         return False
     with _modules_lock:
-        if code.hosted.digest != digest:
-            modules = code.Modules(digest, wait(run.call(run.coordinator.run_modules, digest)) or b"")
+        if code.active_shipped_modules.digest != digest:
+            modules = code.Modules(digest, wait(run.call_with_retries(run.coordinator.run_modules, digest)) or b"")
             modules.overlay().install()
-            code.hosted = modules
+            code.active_shipped_modules = modules
     return True
 
 
@@ -145,7 +151,7 @@ def _start_queued_runs(worker: PoolWorker, coordinator: Handle) -> list[threadin
     slots, runs = sum(worker._slots.acquire(blocking=False) for _ in range(BATCH_SIZE)), []
     try:
         with contextlib.suppress(*TRANSIENT_ERRORS):
-            runs = take_queued(coordinator, slots, worker._pool, worker._generation) if slots else []
+            runs = take_queued_runs(coordinator, slots, worker._pool, worker._generation) if slots else []
     finally:
         for _ in range(slots - len(runs)):
             worker._slots.release()
@@ -177,13 +183,13 @@ class PoolWorker(FlowWorker):
         if self._may_be_misplaced and is_misplaced([self._group]) and self._hand_over(coordinator):
             return
         self._may_be_misplaced = False
-        take = partial(serve_pool, coordinator, self._idle_s / 2, self._pool, self._generation)
+        take = partial(take_run_from_pool, coordinator, self._idle_s / 2, self._pool, self._generation)
         while has_pools(coordinator):
             self._threads = [thread for thread in self._threads if thread.is_alive()]
             began = time.monotonic()
             if (thread := _start_next_run(self, take)) is not None:
                 self._threads.append(thread)
-                is_busy = time.monotonic() - began < LINGER_SECONDS and supports_lifecycle(coordinator)
+                is_busy = time.monotonic() - began < LINGER_SECONDS and supports_run_lifecycle(coordinator)
                 while is_busy and (threads := _start_queued_runs(self, coordinator)):
                     self._threads = [*filter(threading.Thread.is_alive, self._threads), *threads]
                     time.sleep(LINGER_SECONDS if len(threads) < BATCH_SIZE else 0)
@@ -215,9 +221,9 @@ class PoolWorker(FlowWorker):
 
 def work_apart(group: str, ticket: str) -> None:
     """Execute one workflow run in this separate process, so that a crash does not affect other runs."""
-    if (run := serve(connect(group), None, ticket)) is not None:
+    if (run := take_run_from_shared_pool(connect(group), None, ticket)) is not None:
         _install_modules(run)
-        work(run)
+        execute_run(run)
 
 
 _isolated_task = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(work_apart)
@@ -375,7 +381,12 @@ class WorkerKeeper:
                 self._seen -= gone
 
 
-workflow_runtime.has_cluster, workflow_runtime.launch, workflow_runtime.externalize, workflow_runtime.block = (
+(
+    workflow_runtime.has_cluster,
+    workflow_runtime.launch_step,
+    workflow_runtime.pass_out_of_band,
+    workflow_runtime.wait_for_remote_steps,
+) = (
     ray_is_up,
     launch,
     externalize,

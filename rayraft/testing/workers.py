@@ -12,9 +12,9 @@ from math import inf
 from rayraft.client.handle import Handle
 from rayraft.coordination.flows import FINISHED_STATES, Flows
 from rayraft.coordination.replay.execution import WAIT, RunExecution
-from rayraft.coordination.replay.hosts import RunHost
+from rayraft.coordination.replay.hosts import WorkflowEnvironment
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.coordination.replay.worker import serve, work
+from rayraft.coordination.replay.worker import execute_run, take_run_from_shared_pool
 from rayraft.errors import CommandTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.pools import SHARED_POOL
 from rayraft.testing.clock import SandboxClock
@@ -23,7 +23,7 @@ RECHECK_SECONDS = 0.02  # how often a waiting run checks whether the clock has a
 JOIN_SECONDS = 1.0  # time for runs to unwind on close; Python cannot interrupt a step that takes longer
 
 
-class LocalWorkers(RunHost):
+class LocalWorkers(WorkflowEnvironment):
     """Executes the started runs of one coordinator, each in a thread."""
 
     def __init__(self, clock: SandboxClock, connect: Callable[[], Handle]) -> None:
@@ -35,11 +35,11 @@ class LocalWorkers(RunHost):
     def now(self) -> float:
         return self._clock.now()
 
-    def wait_for(self, until: float) -> float:
-        return min(super().wait_for(until), RECHECK_SECONDS)
+    def seconds_to_wait(self, until: float) -> float:
+        return min(super().seconds_to_wait(until), RECHECK_SECONDS)
 
     async def sleep_until(self, until: float) -> None:
-        while left := self.wait_for(until):
+        while left := self.seconds_to_wait(until):
             await asyncio.sleep(left)
 
     def has_cluster(self) -> bool:
@@ -58,7 +58,7 @@ class LocalWorkers(RunHost):
         with suppress(RayraftError):  # the sandbox is closed
             while True:
                 with suppress(CommandTimeout, LockLost):  # the node was paused at a breakpoint or restarted
-                    if (run := serve(coordinator, None)) is not None:
+                    if (run := take_run_from_shared_pool(coordinator, None)) is not None:
                         running = filter(threading.Thread.is_alive, self._threads)
                         self._threads = [*running, _start_thread(f"run {run.name}", _execute_run, run)]
 
@@ -74,7 +74,7 @@ class LocalWorkers(RunHost):
 
     def _runs(self) -> list[RunExecution]:
         """Return the executing runs, whether in a worker thread or in a thread that called `Flow.result`."""
-        return [run for run in [*workflow_runtime.runs] if run.host is self]
+        return [run for run in [*workflow_runtime.runs] if run.environment is self]
 
     def next_timer(self) -> float:
         """Return the seconds until the next timer of a run that is not suspended."""
@@ -89,11 +89,11 @@ class LocalWorkers(RunHost):
         return is_idle, counts | {run.ticket: run.history.version for run in runs}
 
     def _is_idle(self, run: RunExecution, coordinator: Handle) -> bool:
-        operations, pauses, timers = {**run.operations}, {**run.pauses}, _timers(run)
+        operations, pauses, timers = {**run.background_operations}, {**run.suspensions}, _timers(run)
         children = [name for key, name in [*run.awaited_runs.items()] if key not in run.history.entries]
-        if run.running_steps or run.stop is not None or not run.history.is_settled:
+        if run.running_steps or run.stop_exception is not None or not run.history.is_settled:
             return False
-        if not run.backoffs and any(operation.kind != WAIT for operation in operations.values()):
+        if not run.step_retry_times and any(operation.kind != WAIT for operation in operations.values()):
             return False  # during a backoff, the other steps may be waiting for the retried step
         if any(
             pause.awaits_message and key not in operations for key, pause in pauses.items()
@@ -106,13 +106,13 @@ class LocalWorkers(RunHost):
 
 
 def _timers(run: RunExecution) -> list[float]:
-    pauses = [pause.until for pause in [*run.pauses.values()] if pause.until is not None]
-    return [*pauses, *run.deadlines.values(), *run.backoffs.values()]
+    pauses = [pause.until for pause in [*run.suspensions.values()] if pause.until is not None]
+    return [*pauses, *run.timer_deadlines.values(), *run.step_retry_times.values()]
 
 
 def _execute_run(run: RunExecution) -> None:
     with suppress(Exception):  # the group has recorded the run's error
-        work(run)
+        execute_run(run)
 
 
 def _start_thread(name: str, target: Callable[..., None], *args: object) -> threading.Thread:

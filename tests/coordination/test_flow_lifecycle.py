@@ -43,12 +43,12 @@ def drain(coord: Handle) -> None:
     """Execute runs side by side until none waits for a worker."""
     threads: list[Thread] = []
     while (
-        (run := worker.serve(coord, 0.02))
+        (run := worker.take_run_from_shared_pool(coord, 0.02))
         or any(each.is_alive() for each in threads)
         or Flows(coord).counts().get("waiting")
     ):
         if run:
-            threads.append(Thread(lambda run=run: worker.work(run)))
+            threads.append(Thread(lambda run=run: worker.execute_run(run)))
 
 
 def payment(amount: int) -> Any:

@@ -81,9 +81,9 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def serve(coord: Handle) -> None:
     """Do the next run that waits, until it ends or is put down."""
-    run = worker.serve(coord, 30)
+    run = worker.take_run_from_shared_pool(coord, 30)
     assert run is not None
-    worker.work(run)
+    worker.execute_run(run)
 
 
 def count(to: int) -> int:
@@ -197,7 +197,7 @@ def test_a_step_can_be_a_method(processes: Processes) -> None:
         def sell(self, what: str) -> str:
             return f"{self.name} sells {what}"
 
-        def operations(self) -> list[str]:
+        def background_operations(self) -> list[str]:
             return [self.sell("tea"), self.sell.remote("cups").result()]
 
     _, coord = processes.new()
@@ -276,7 +276,7 @@ def test_a_step_that_begins_while_its_run_is_lost_is_not_launched(
         Thread(Flow(coord, "main").terminate).result()
         until(lambda: run.is_lost)
         call_soon(begin)
-        until(lambda: not run.operations)
+        until(lambda: not run.background_operations)
 
     monkeypatch.setattr(
         workflow_runtime, "call_soon", lambda f: (terminate_and_begin if f.__name__ == "begin" else call_soon)(f)
@@ -774,7 +774,7 @@ def test_workers_go_on_with_the_function_that_was_kept(processes: Processes, kep
     _, other = processes.new()
     serve(other)
     assert run.result() == 6
-    assert worker.serve(other, 0.0) is None
+    assert worker.take_run_from_shared_pool(other, 0.0) is None
 
 
 def test_modules_beside_the_program_travel_with_it(processes: Processes, kept: None, tmp_path: Path) -> None:

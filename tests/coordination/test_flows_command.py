@@ -80,9 +80,9 @@ def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle, monkeypatch
     monkeypatch.setattr("rayraft.coordination.replay.runtime.workflow_runtime.ensure_workers", lambda _: "")
     runs = [rayraft.Flow(coord, name, approved).start() for name in ("a", "b")]
     assert flows("send", "coord", "a", "yes").exit_code == 0
-    taken = worker.serve(coord, 30)
+    taken = worker.take_run_from_shared_pool(coord, 30)
     assert taken is not None
-    worker.work(taken)
+    worker.execute_run(taken)
     assert runs[0].result() == "yes"
     assert flows("cancel", "coord", "b").output == "1 cancelled\n"
     assert runs[1].status()["state"] == "cancelled"

@@ -126,7 +126,7 @@ def test_start_reopens_a_pool_that_has_closed(coord: Handle, monkeypatch: pytest
 
     monkeypatch.setattr(workflow_runtime, "ensure_workers", ensure_workers)
     run = rayraft.Flow(coord, "run", len, "four").start()
-    taken = worker.serve_pool(coord, PATIENCE, "a", generations[-1])
+    taken = worker.take_run_from_pool(coord, PATIENCE, "a", generations[-1])
     assert taken is not None
-    worker.work(taken)
+    worker.execute_run(taken)
     assert run.result() == 4

@@ -15,7 +15,7 @@ class Container:
     """A cgroup v2 with a limit of 16 GiB, on a machine with 64. Forked children see changes, too."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.root = directory
+        self.root_branch = directory
         monkeypatch.setattr(headroom, "PROC", directory / "proc")
         monkeypatch.setattr(headroom, "CGROUPS", directory / "cgroup")
         monkeypatch.delenv("RAY_memory_usage_threshold", raising=False)
@@ -27,10 +27,10 @@ class Container:
         self.write("cgroup/memory.current", 0)
 
     def write(self, name: str, content: object) -> None:
-        file = self.root / name
+        file = self.root_branch / name
         file.parent.mkdir(parents=True, exist_ok=True)
-        (self.root / "new").write_text(f"{content}\n")
-        (self.root / "new").replace(file)
+        (self.root_branch / "new").write_text(f"{content}\n")
+        (self.root_branch / "new").replace(file)
 
     def leave(self, size: int) -> None:
         """Fill the container up to a headroom of ``size`` bytes."""

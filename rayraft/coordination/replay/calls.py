@@ -27,11 +27,17 @@ from rayraft.coordination.outcomes import (
     spilled_files,
     traceback_of,
 )
-from rayraft.coordination.replay.changes import ArgumentWatch, Patch, Unreplayable
+from rayraft.coordination.replay.changes import ArgumentMutationTracker, Patch, UnreplayableMutation
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.execution import EFFECT, STEP, Claim
-from rayraft.coordination.replay.history import CONCURRENT, SAW_CANCEL, UNCHECKED, WATCHED, HistoryEntry
-from rayraft.coordination.replay.remote import RemoteCall, attempt_here, launch, timed_out
+from rayraft.coordination.replay.execution import EFFECT, STEP, HistorySlot
+from rayraft.coordination.replay.history import (
+    FLAG_CANCELLED_DURING_STEP,
+    FLAG_CONCURRENT_MUTATIONS,
+    FLAG_REFERS_TO_ARGUMENTS,
+    FLAG_SKIP_ARGUMENT_CHECK,
+    HistoryEntry,
+)
+from rayraft.coordination.replay.remote import RemoteCall, attempt_in_this_thread, launch_step, timed_out
 from rayraft.coordination.replay.results import RecordedResult, StepResult, entry_future, load_outcome
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, NonRetryableError
@@ -43,16 +49,19 @@ if TYPE_CHECKING:
     from rayraft.coordination.steps import StepFunction
 
 MAX_STEP_CRASHES: Final = 3  # crashes of a remote step's process that are tolerated before the step fails
-NOT_WATCHING: Final = nullcontext()
+NO_MUTATION_TRACKING: Final = nullcontext()
 
 
 def _run_with_retries(
-    step: StepFunction[Any, Any], claim: Claim, attempt: Callable[[ThisStep], Waitable], pause: Callable[[float], Any]
+    step: StepFunction[Any, Any],
+    claim: HistorySlot,
+    attempt: Callable[[ThisStep], Waitable],
+    pause: Callable[[float], Any],
 ) -> WaitGenerator[Outcome]:
     """Attempt a step until it succeeds or may not be retried."""
     run, failures, crashes = claim.branch.run, 0, 0
     while True:
-        run.check()
+        run.raise_if_stopped()
         run.running_steps[claim.key] = claim.call, uptime()
         try:
             outcome: Outcome = yield attempt(
@@ -63,7 +72,7 @@ def _run_with_retries(
         if (error := outcome.error) is None:
             return outcome
         if run.is_crash(error) and outcome.data is None:
-            raise run.crashed(error)
+            raise run.stop_as_crashed(error)
         if not isinstance(error, Exception) or isinstance(error, (BadCall, NonRetryableError, *step.non_retryable)):
             return outcome
         crashes += isinstance(error, FlowStopped)
@@ -76,15 +85,15 @@ def _run_with_retries(
             longest = max(LONGEST_REST, step.interval_seconds)
             delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + crashes - 1, 100))
         if delay:
-            until = run.backoffs[claim.key] = run.host.now() + delay
+            until = run.step_retry_times[claim.key] = run.environment.now() + delay
             try:
-                yield SyncOrAsync(partial(pause, delay), partial(run.host.sleep_until, until))
+                yield SyncOrAsync(partial(pause, delay), partial(run.environment.sleep_until, until))
             finally:
-                del run.backoffs[claim.key]
+                del run.step_retry_times[claim.key]
 
 
-def entry_for(
-    claim: Claim, outcome: Outcome, spill_dir: str | None = None, outer: Any = None
+def history_entry_for_outcome(
+    claim: HistorySlot, outcome: Outcome, spill_dir: str | None = None, outer: Any = None
 ) -> tuple[HistoryEntry, Outcome]:
     """Return the history entry for an outcome. A result that cannot be stored is turned into an error."""
     run = claim.branch.run
@@ -101,77 +110,89 @@ def entry_for(
         return claim.make_entry(False, check_size(run.coordinator, "", data)), outcome
     except BadCall:
         outcome = Outcome(error=CommandFailed(traceback_of(outcome.error)))
-        return entry_for(claim, outcome)
+        return history_entry_for_outcome(claim, outcome)
 
 
 # --- inline steps -----------------------------------------------------------------------------------------------------
 
 
-class InlineCall:
+class InlineStepCall:
     """One call to a step in the workflow's own thread or event loop."""
 
     def __init__(
-        self, step: StepFunction[Any, Any], claim: Claim, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, step: StepFunction[Any, Any], claim: HistorySlot, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        self._step, self._claim, self._run = step, claim, claim.branch.run
+        self._step, self._history_slot, self._run = step, claim, claim.branch.run
         self._args, self._kwargs = args, kwargs
-        self._watch: ArgumentWatch | None = None
+        self._mutation_tracker: ArgumentMutationTracker | None = None
         self._outcome: Outcome | None = None
-        self._outer_error = sys.exc_info()[1]
-        self._flags = 0
+        self._exception_being_handled = sys.exc_info()[1]
+        self._history_entry_flags = 0
 
-    def _results(self) -> Iterable[StepResult]:
+    def _future_arguments(self) -> Iterable[StepResult]:
         return [each for each in (*self._args, *self._kwargs.values()) if isinstance(each, StepResult)]
 
     def _has_plain_inputs(self) -> bool:
         return self._step.owner is None and PLAIN_TYPES.issuperset(map(type, self._args))
 
-    def _prepare(self, values: dict[StepResult, Any]) -> None:
+    def _prepare_arguments(self, values: dict[StepResult, Any]) -> None:
         """Substitute the results of other steps into the arguments, and start watching for mutations."""
         if values:
             self._args = tuple(values[each] if isinstance(each, StepResult) else each for each in self._args)
             self._kwargs = {k: values[v] if isinstance(v, StepResult) else v for k, v in self._kwargs.items()}
-        claim = self._claim
-        if claim.entry is None or claim.entry.flags & WATCHED:
-            inputs = [*self._args, *self._kwargs.values(), *self._run.inputs.captured_by(self._step)]
+        claim = self._history_slot
+        if claim.entry is None or claim.entry.flags & FLAG_REFERS_TO_ARGUMENTS:
+            inputs = [*self._args, *self._kwargs.values(), *self._run.implicit_inputs.captured_by(self._step)]
             if not PLAIN_TYPES.issuperset(map(type, inputs)):
-                outer = self._run.inputs.outer_cells
-                self._watch = ArgumentWatch(claim.covered, inputs, outer, snapshots=claim.entry is None)
+                outer = self._run.implicit_inputs.workflow_closure_cells
+                self._mutation_tracker = ArgumentMutationTracker(
+                    claim.hashed_arguments, inputs, outer, snapshots=claim.entry is None
+                )
 
-    def _entry(self, outcome: Outcome) -> HistoryEntry:
+    def _make_history_entry(self, outcome: Outcome) -> HistoryEntry:
         """Return the history entry for a new outcome, including the step's changes to its arguments."""
-        watch, self._outcome = self._watch, outcome
+        watch, self._outcome = self._mutation_tracker, outcome
         patches: list[Patch] | str = watch.changes() if watch is not None else []
-        self._flags |= UNCHECKED if patches and watch is not None and watch.is_shared else 0
+        self._history_entry_flags |= (
+            FLAG_SKIP_ARGUMENT_CHECK if patches and watch is not None and watch.is_shared else 0
+        )
         if watch is not None and (patches or outcome.error is None):
             try:
                 return self._entry_with(watch, outcome, patches)
-            except Unreplayable as error:
+            except UnreplayableMutation as error:
                 patches = str(error)
             except Exception as error:
                 patches = patches and f"the changes cannot be stored ({error})"
-        entry, self._outcome = entry_for(self._claim, outcome, self._step.spill_dir, self._outer_error)
+        entry, self._outcome = history_entry_for_outcome(
+            self._history_slot, outcome, self._step.spill_dir, self._exception_being_handled
+        )
         if watch is None or not patches:
-            return entry._replace(flags=self._flags) if self._flags else entry
+            return entry._replace(flags=self._history_entry_flags) if self._history_entry_flags else entry
         remove_files(spilled_files([entry.data]))
         return self._entry_with(watch, self._outcome, patches)
 
-    def _entry_with(self, watch: ArgumentWatch, outcome: Outcome, patches: list[Patch] | str) -> HistoryEntry:
-        claim, run, succeeded = self._claim, self._run, outcome.error is None
-        result = outcome.value if succeeded else entry_for(claim, outcome, None, self._outer_error)[0].data
-        patches = patches if isinstance(patches, str) else watch.storable(run.classes, patches)
+    def _entry_with(self, watch: ArgumentMutationTracker, outcome: Outcome, patches: list[Patch] | str) -> HistoryEntry:
+        claim, run, succeeded = self._history_slot, self._run, outcome.error is None
+        result = (
+            outcome.value
+            if succeeded
+            else history_entry_for_outcome(claim, outcome, None, self._exception_being_handled)[0].data
+        )
+        patches = patches if isinstance(patches, str) else watch.storable_patches(run.classes, patches)
         data, is_watched = watch.dumps(run.classes, result, patches)
         data = data if succeeded or is_watched else result
         data = check_size(run.coordinator, "the outcome", spill(data, self._step.spill_dir))
-        return claim.make_entry(succeeded, data, self._flags | (WATCHED if is_watched else 0))
+        return claim.make_entry(
+            succeeded, data, self._history_entry_flags | (FLAG_REFERS_TO_ARGUMENTS if is_watched else 0)
+        )
 
-    def _deliver(self, branch: Branch, *causes: str) -> Outcome:
-        run, claim = self._run, self._claim
+    def _deliver_outcome(self, branch: Branch, *causes: str) -> Outcome:
+        run, claim = self._run, self._history_slot
         entry = run.history.entries.get(claim.key)
         if entry is None:
-            raise run.stopped()
+            raise run.stop_execution()
         outcome = self._outcome or load_outcome(
-            run, entry, partial(self._replay, entry) if entry.flags & WATCHED else None
+            run, entry, partial(self._replay, entry) if entry.flags & FLAG_REFERS_TO_ARGUMENTS else None
         )
         if self._outcome is None and (lost := getattr(outcome.error, LOST_TYPE_ATTRIBUTE, "")):
             why = f"{claim.call} raised a {lost}, which cannot be pickled, so the run {run.name!r} cannot replay it"
@@ -184,10 +205,10 @@ class InlineCall:
     def _replay(self, entry: HistoryEntry, data: bytes) -> Any:
         run = self._run
         try:
-            value = (self._watch or ArgumentWatch([], [], set(), snapshots=False)).replay(
-                run.classes, data, concurrent=bool(entry.flags & CONCURRENT)
+            value = (self._mutation_tracker or ArgumentMutationTracker([], [], set(), snapshots=False)).replay(
+                run.classes, data, concurrent=bool(entry.flags & FLAG_CONCURRENT_MUTATIONS)
             )
-        except Unreplayable as error:
+        except UnreplayableMutation as error:
             raise run.halt(
                 f"{entry.call} changed its arguments, and the run {run.name!r} cannot replay that: {error}. Have the "
                 "step return a new value instead, or leave caches out of __getstate__. run.retry() repeats the step",
@@ -198,19 +219,23 @@ class InlineCall:
     # --- in a thread --------------------------------------------------------------------------------------------------
 
     def call(self) -> Any:
-        run, claim = self._run, self._claim
+        run, claim = self._run, self._history_slot
         if self._kwargs or self._step.is_local or not self._has_plain_inputs():
-            self._prepare({each: each.result() for each in self._results()})
-        run.cancel_at_claim(claim)
+            self._prepare_arguments({each: each.result() for each in self._future_arguments()})
+        run.raise_if_cancelled_before_call(claim)
         if claim.entry is None:
-            with NOT_WATCHING if self._watch is None else run.inputs.watching(self._watch):
+            with (
+                NO_MUTATION_TRACKING
+                if self._mutation_tracker is None
+                else run.implicit_inputs.link_mutation_tracker(self._mutation_tracker)
+            ):
                 outcome = take_steps(_run_with_retries(self._step, claim, self._attempt, self._back_off))
-                entry = self._entry(outcome)
+                entry = self._make_history_entry(outcome)
             run.record(entry)
-        return self._deliver(claim.branch).get()
+        return self._deliver_outcome(claim.branch).get()
 
     def _attempt(self, this: ThisStep) -> Waitable:
-        attempt = partial(attempt_here, self._step.function, self._args, self._kwargs, this)
+        attempt = partial(attempt_in_this_thread, self._step.function, self._args, self._kwargs, this)
 
         def with_timeout() -> Outcome:  # Python cannot kill a thread, so a late attempt is abandoned
             with suppress(TimeoutError):
@@ -220,44 +245,46 @@ class InlineCall:
         return SyncOrAsync(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_async, this))
 
     def _back_off(self, seconds: float) -> None:
-        run, branch = self._run, self._claim.branch
-        until = run.host.now() + seconds
-        run.wait(branch, lambda: run.awaits_cancellation(branch), until=until)
-        run.cancel_at(branch, self._claim.key, is_live=run.awaits_cancellation(branch))
+        run, branch = self._run, self._history_slot.branch
+        until = run.environment.now() + seconds
+        run.wait(branch, lambda: run.has_undelivered_cancellation(branch), until=until)
+        run.raise_if_cancelled_at(branch, self._history_slot.key, is_live=run.has_undelivered_cancellation(branch))
 
     # --- in an event loop ---------------------------------------------------------------------------------------------
 
     async def call_async(self) -> Any:
         """Run the step in its own task, and take its outcome from the history, even after a cancellation."""
-        run, claim, scope = self._run, self._claim, CURRENT_WORKFLOW_SCOPE.get()
+        run, claim, scope = self._run, self._history_slot, CURRENT_WORKFLOW_SCOPE.get()
         branch = run.branch(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
-        self._prepare({each: await each for each in self._results()})
-        loop, body = run.loops.get(asyncio.get_running_loop()), _AsyncStepTask(self)
+        self._prepare_arguments({each: await each for each in self._future_arguments()})
+        loop, body = run.event_loops.get(asyncio.get_running_loop()), _AsyncStepTask(self)
         if claim.entry is None:
-            self._flags |= CONCURRENT if loop is None or loop.has_other_tasks else 0
-            if self._watch is not None:
-                self._watch.is_shared = run.inputs.is_shared(self._watch)
-            body.start() if loop is None else loop.when_live(body.start)
+            self._history_entry_flags |= FLAG_CONCURRENT_MUTATIONS if loop is None or loop.has_other_tasks else 0
+            if self._mutation_tracker is not None:
+                self._mutation_tracker.is_shared = run.implicit_inputs.is_shared(self._mutation_tracker)
+            body.start() if loop is None else loop.call_after_replay(body.start)
         cancelled, cause = None, ""
-        awaits_cancel = loop is None and claim.entry is not None and claim.entry.flags & SAW_CANCEL
+        awaits_cancel = loop is None and claim.entry is not None and claim.entry.flags & FLAG_CANCELLED_DURING_STEP
         turn = asyncio.wrap_future(entry_future(run, claim.key))
-        with run.inputs.sharing(self._watch if claim.entry is None else None):
+        with run.implicit_inputs.track_shared_objects(self._mutation_tracker if claim.entry is None else None):
             while not turn.done() or (awaits_cancel and cancelled is None):  # anyio cancels repeatedly
                 try:
                     await (asyncio.Future() if turn.done() else asyncio.shield(turn))
                 except asyncio.CancelledError as error:
-                    cancelled, cause = error, cause or (loop.cause if loop is not None else "")
+                    cancelled, cause = error, cause or (loop.last_timeout_key if loop is not None else "")
                     if claim.entry is None:
                         body.cancel()
                 except StopExecution:
                     break
         if turn.exception() is not None or claim.key not in run.history.entries:
             body.cancel()
-            raise run.stopped()
-        outcome = self._deliver(branch, *filter(None, [cause]))
+            raise run.stop_execution()
+        outcome = self._deliver_outcome(branch, *filter(None, [cause]))
         if cancelled is None:
             return outcome.get()
-        if run.history.entries[claim.key].flags & SAW_CANCEL and not isinstance(outcome.error, asyncio.CancelledError):
+        if run.history.entries[claim.key].flags & FLAG_CANCELLED_DURING_STEP and not isinstance(
+            outcome.error, asyncio.CancelledError
+        ):
             return outcome.get()
         run.failures.record_failure(cancelled, branch, claim.key, *filter(None, [cause]))
         raise cancelled
@@ -273,7 +300,11 @@ class InlineCall:
         except StopExecution:
             raise
         except BaseException as error:
-            if not expired or not isinstance(error, asyncio.CancelledError) or self._flags & SAW_CANCEL:
+            if (
+                not expired
+                or not isinstance(error, asyncio.CancelledError)
+                or self._history_entry_flags & FLAG_CANCELLED_DURING_STEP
+            ):
                 return Outcome(error=error)
             getattr(task, "uncancel", lambda: None)()
             return Outcome(error=timed_out(this, timeout))
@@ -286,9 +317,9 @@ class InlineCall:
 class _AsyncStepTask:
     """The task that runs an async step inline. It records exactly one outcome, however it is cancelled."""
 
-    def __init__(self, call: InlineCall) -> None:
+    def __init__(self, call: InlineStepCall) -> None:
         self._call, self._run = call, call._run
-        self._loop = self._run.loops.get(asyncio.get_running_loop())
+        self._loop = self._run.event_loops.get(asyncio.get_running_loop())
         self._context = contextvars.copy_context()
         self._context.run(CURRENT_WORKFLOW_SCOPE.set, None)
         self._task: asyncio.Task[Outcome] | None = None
@@ -298,7 +329,7 @@ class _AsyncStepTask:
         if self._is_finished:
             return
         call = self._call
-        work = wait_async(_run_with_retries(call._step, call._claim, call._attempt, call._back_off))
+        work = wait_async(_run_with_retries(call._step, call._history_slot, call._attempt, call._back_off))
         self._task = self._context.run(asyncio.ensure_future, work)
         self._task.add_done_callback(self._on_task_done, context=self._context)
         if self._loop is not None:
@@ -306,10 +337,10 @@ class _AsyncStepTask:
 
     def cancel(self) -> None:
         if self._task is None and not self._is_finished:
-            self._call._flags |= SAW_CANCEL
+            self._call._history_entry_flags |= FLAG_CANCELLED_DURING_STEP
             self._finish(Outcome(error=asyncio.CancelledError()))
         elif self._task is not None and self._task.cancel():
-            self._call._flags |= SAW_CANCEL
+            self._call._history_entry_flags |= FLAG_CANCELLED_DURING_STEP
 
     def _on_task_done(self, task: asyncio.Task[Outcome]) -> None:
         if self._loop is not None:
@@ -322,40 +353,45 @@ class _AsyncStepTask:
     def _finish(self, outcome: Outcome) -> None:
         call, run = self._call, self._run
         self._is_finished = True
-        if run.is_over or (run.stop is not None and isinstance(outcome.error, asyncio.CancelledError)):
+        if run.is_over or (run.stop_exception is not None and isinstance(outcome.error, asyncio.CancelledError)):
             return
         if self._task is None:  # the step never started
-            call._watch = None
-        if self._loop is not None and call._flags & CONCURRENT and call._watch is not None and call._watch.changes():
+            call._mutation_tracker = None
+        if (
+            self._loop is not None
+            and call._history_entry_flags & FLAG_CONCURRENT_MUTATIONS
+            and call._mutation_tracker is not None
+            and call._mutation_tracker.changes()
+        ):
             # Other tasks may change the same objects, so the entry must capture their state at delivery time.
-            self._loop.when_settled(lambda: run.record(call._entry(outcome)) and None)
+            self._loop.call_after_delivery(lambda: run.record(call._make_history_entry(outcome)) and None)
         else:
-            run.record_soon(call._entry(outcome))
+            run.record_in_background(call._make_history_entry(outcome))
 
 
 # --- remote steps -----------------------------------------------------------------------------------------------------
 
 
-def call_remotely(step: StepFunction[Any, Any], claim: Claim, args: Any, kwargs: Any) -> StepResult:
+def call_remotely(step: StepFunction[Any, Any], claim: HistorySlot, args: Any, kwargs: Any) -> StepResult:
     run, result = claim.branch.run, RecordedResult(claim)
     if claim.entry is None:
-        call = RemoteCall.capture(step, args, kwargs, run.classes, run.host)
-        is_held = run.awaits_cancellation(claim.branch)
-        kind = EFFECT if run.cancel_reason and not is_held and not run.root.is_cancelled else STEP
+        call = RemoteCall.capture(step, args, kwargs, run.classes, run.environment)
+        is_held = run.has_undelivered_cancellation(claim.branch)
+        kind = EFFECT if run.cancel_reason and not is_held and not run.root_branch.is_cancelled else STEP
         cancelled = claim.make_entry(False, pack_error(asyncio.CancelledError())) if kind == STEP else None
         run.start(claim.key, kind, _remote_entry(call, claim, result, is_held), cancelled)
-    run.unawaited[result] = None
+    run.unawaited_futures[result] = None
     return result
 
 
-async def _remote_entry(call: RemoteCall, claim: Claim, result: RecordedResult, is_held: bool) -> HistoryEntry:
+async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedResult, is_held: bool) -> HistoryEntry:
     if is_held:  # block until the cancellation ends this task
         await asyncio.Future()
     ready = await _resolve_dependencies(call)
     if isinstance(ready, RemoteCall):
-        attempt: Any = partial(launch, ready)
+        attempt: Any = partial(launch_step, ready)
         ready = await wait_async(_run_with_retries(call.step, claim, attempt, time.sleep))
-    entry, outcome = entry_for(claim, ready)
+    entry, outcome = history_entry_for_outcome(claim, ready)
     result.outcome = None if outcome.error is None else outcome
     return entry
 
@@ -379,7 +415,7 @@ def call_unrecorded(step: StepFunction[Any, Any], this: ThisStep, args: Any, kwa
     async def work() -> Outcome:
         try:
             ready = await _resolve_dependencies(call)
-            outcome = await launch(ready, this) if isinstance(ready, RemoteCall) else ready
+            outcome = await launch_step(ready, this) if isinstance(ready, RemoteCall) else ready
             return outcome if outcome.error is not None else outcome._replace(value=classes.loads(outcome.data or b""))
         except Exception as error:
             return Outcome(error=error)

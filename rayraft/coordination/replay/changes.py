@@ -27,7 +27,7 @@ from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.digest import digest_of
 
-Path: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an object
+InputPath: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an object
 Patch: TypeAlias = tuple[Any, str, Any]  # the object, the kind of its content, and the change
 ITEMS, PAIRS, MEMBERS, ATTRIBUTES, CELL, GENERATOR, OPAQUE = "items", "pairs", "set", "vars", "cell", "gen", "opaque"
 EVENT = "event"
@@ -35,14 +35,14 @@ _IMMUTABLE_TYPES: Final = (
     *(type, ModuleType, Enum, frozenset, range, complex),
     *(date, time, timedelta, tzinfo, Decimal, UUID, PurePath),
 )
-_PATCHES: Final = "changes"  # separates the result from the patches, by identity
+_PATCHES_SEPARATOR: Final = "changes"  # separates the result from the patches, by identity
 
 
-class Unreplayable(Exception):
+class UnreplayableMutation(Exception):
     """A step's changes to its arguments cannot be replayed."""
 
 
-class ArgumentWatch:
+class ArgumentMutationTracker:
     """The mutable objects that a step can reach through its inputs, and their content before it runs.
 
     Containers and instances of user classes are traversed. Other objects are compared as a whole, and those that cannot
@@ -55,25 +55,27 @@ class ArgumentWatch:
         A replay verifies only the inputs in ``covered``, so the step's result may refer only to those.
         """
         self.nodes: dict[int, tuple[Any, int, Any]] = {}  # object id -> (object, parent id, position in the parent)
-        self.concurrent_nodes: list[dict[int, Any]] = []  # the nodes of steps that ran concurrently in other threads
+        self.concurrently_used_objects: list[
+            dict[int, Any]
+        ] = []  # the nodes of steps that ran concurrently in other threads
         self.is_shared = False  # another task's step may be changing the objects, so patches carry their full content
-        self._outer_cells = outer_cells  # variables that outlive the run
-        self._callbacks: list[tuple[int, Any, Any]] = []  # objects reachable from functions among the inputs
+        self._workflow_closure_cells = outer_cells  # variables that outlive the run
+        self._callback_captures: list[tuple[int, Any, Any]] = []  # objects reachable from functions among the inputs
         self._children: dict[tuple[int, Any], Any] = {}
-        self._before: list[tuple[Any, str, Any]] = []
+        self._snapshots_before_step: list[tuple[Any, str, Any]] = []
         self._walk([(0, at, value) for at, value in enumerate(covered)], snapshots)
-        self._covered = {*self.nodes}
-        self._callbacks += [(0, -1 - at, value) for at, value in enumerate(others)]
-        while self._callbacks:
-            pending, self._callbacks = self._callbacks, []
+        self._hashed_object_ids = {*self.nodes}
+        self._callback_captures += [(0, -1 - at, value) for at, value in enumerate(others)]
+        while self._callback_captures:
+            pending, self._callback_captures = self._callback_captures, []
             self._walk(pending, snapshots)
 
     def _walk(self, pending: list[tuple[int, Any, Any]], snapshots: bool) -> None:
         for parent, place, value in pending:  # the list grows during iteration
-            if type(value) in PLAIN_TYPES or id(value) in self._outer_cells:
+            if type(value) in PLAIN_TYPES or id(value) in self._workflow_closure_cells:
                 continue
             if callable(value) and (reached := _captured_objects(value)) is not None:
-                self._callbacks += [(parent, (place, at), each) for at, each in enumerate(reached)]
+                self._callback_captures += [(parent, (place, at), each) for at, each in enumerate(reached)]
                 continue
             if isinstance(value, _IMMUTABLE_TYPES) or _is_handle(value):
                 continue
@@ -84,8 +86,8 @@ class ArgumentWatch:
             if isinstance(value, tuple):
                 pending += _mutable_children(id(value), value, enumerate(value))
             for kind in _content_kinds(value):
-                content: Any = _content(value, kind) if snapshots or kind != OPAQUE else None
-                self._before.append((value, kind, content))
+                content: Any = _snapshot_content(value, kind) if snapshots or kind != OPAQUE else None
+                self._snapshots_before_step.append((value, kind, content))
                 if kind == ITEMS:
                     pending += _mutable_children(id(value), content, enumerate(content))
                 elif kind == PAIRS:
@@ -100,7 +102,8 @@ class ArgumentWatch:
 
     def changes(self) -> list[Patch]:
         candidates = (
-            (value, kind, _difference(value, kind, before, self.is_shared)) for value, kind, before in self._before
+            (value, kind, _diff_content(value, kind, before, self.is_shared))
+            for value, kind, before in self._snapshots_before_step
         )
         return [patch for patch in candidates if patch[2] is not None]
 
@@ -109,23 +112,25 @@ class ArgumentWatch:
 
         Also return whether the data must be loaded with `replay`.
         """
-        alias = self._path(id(result)) if id(result) in self.nodes and id(result) not in self._covered else None
+        alias = (
+            self._path(id(result)) if id(result) in self.nodes and id(result) not in self._hashed_object_ids else None
+        )
         pickler = _AliasPickler(classes, self)
         if not patches and alias is None:
             data = pickler.dumps(result)
             if not pickler.has_aliases:
                 return data, False
             pickler = _AliasPickler(classes, self)
-        return pickler.dumps((result, _PATCHES, patches, alias)), True
+        return pickler.dumps((result, _PATCHES_SEPARATOR, patches, alias)), True
 
-    def storable(self, classes: Classes, patches: list[Patch]) -> list[Patch]:
+    def storable_patches(self, classes: Classes, patches: list[Patch]) -> list[Patch]:
         """Drop new attributes that cannot be pickled from the patches. Raise Unreplayable if replay is unsafe."""
         for value, kind, change in patches:
             name = type(value).__name__
             if kind == GENERATOR and change != inspect.GEN_CLOSED:
-                raise Unreplayable("it consumed part of a generator")
-            if kind != OPAQUE and any(id(value) in rival for rival in self.concurrent_nodes):
-                raise Unreplayable(f"a step in another thread used the same {name}")
+                raise UnreplayableMutation("it consumed part of a generator")
+            if kind != OPAQUE and any(id(value) in rival for rival in self.concurrently_used_objects):
+                raise UnreplayableMutation(f"a step in another thread used the same {name}")
             for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
                 if _content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN_TYPES and id(new) not in self.nodes:
                     try:
@@ -134,7 +139,7 @@ class ArgumentWatch:
                         del change[1][key]
         return patches
 
-    def _path(self, node: int) -> Path:
+    def _path(self, node: int) -> InputPath:
         places = []
         while node:
             _, node, place = self.nodes[node]
@@ -147,18 +152,18 @@ class ArgumentWatch:
         """Apply the patches that `dumps` recorded and return the result. May raise Unreplayable or Unreadable."""
         result, _, patches, alias = classes.loads(data, persistent_load=self._resolve_path)
         if isinstance(patches, str):
-            raise Unreplayable(patches)
+            raise UnreplayableMutation(patches)
         for value, kind, change in patches:
             try:
-                _apply(value, kind, change, concurrent)
+                _apply_patch(value, kind, change, concurrent)
             except Exception as error:
-                raise Unreplayable(f"a {type(value).__name__} cannot be updated in place ({error})") from error
+                raise UnreplayableMutation(f"a {type(value).__name__} cannot be updated in place ({error})") from error
         with suppress(Exception):
             if alias is not None and _is_equal(self._resolve_path(alias), result):
                 return self._resolve_path(alias)
         return result
 
-    def _resolve_path(self, path: Path) -> Any:
+    def _resolve_path(self, path: InputPath) -> Any:
         value = None
         for place in path:
             value = self._children[0 if value is None else id(value), place]
@@ -168,14 +173,14 @@ class ArgumentWatch:
 class _AliasPickler(ClassPickler):
     """Pickles the objects that were passed to the step as paths into its inputs."""
 
-    def __init__(self, classes: Classes, watch: ArgumentWatch) -> None:
+    def __init__(self, classes: Classes, watch: ArgumentMutationTracker) -> None:
         super().__init__(classes, portable=False)
         self.has_aliases = False
         self._watch = watch
-        self._aliased: Any = watch._covered
+        self._aliased: Any = watch._hashed_object_ids
 
-    def persistent_id(self, obj: Any) -> Path | None:
-        if obj is _PATCHES:
+    def persistent_id(self, obj: Any) -> InputPath | None:
+        if obj is _PATCHES_SEPARATOR:
             self._aliased = self._watch.nodes
         if id(obj) not in self._aliased or type(obj) is tuple:
             return None
@@ -229,7 +234,7 @@ def _is_array(value: Any) -> bool:
     return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
 
 
-def _content(value: Any, kind: str) -> Any:
+def _snapshot_content(value: Any, kind: str) -> Any:
     """Return a shallow copy or a hash of an object's content."""
     if kind == ITEMS:
         return [*value]
@@ -253,11 +258,11 @@ def _content(value: Any, kind: str) -> Any:
         return {} if kind == CELL else None
 
 
-def _difference(value: Any, kind: str, before: Any, whole: bool) -> Any:
+def _diff_content(value: Any, kind: str, before: Any, whole: bool) -> Any:
     """Return the change that `_apply` needs to turn ``before`` into the current content, or None if equal."""
     if before is None:
         return None
-    after = _content(value, kind)
+    after = _snapshot_content(value, kind)
     if kind == ITEMS:
         if len(before) == len(after) and all(map(operator.is_, before, after)):
             return None
@@ -270,7 +275,7 @@ def _difference(value: Any, kind: str, before: Any, whole: bool) -> Any:
     if kind == GENERATOR:
         return after if after != before or after == inspect.GEN_SUSPENDED else None
     if kind == OPAQUE:
-        return None if after == before or after is None else _Copy(value)
+        return None if after == before or after is None else _PicklesAsCopy(value)
     if len(before) == len(after) and all(map(operator.is_, (*before, *before.values()), (*after, *after.values()))):
         return None
     removed = [key for key in before if key not in after]
@@ -279,7 +284,7 @@ def _difference(value: Any, kind: str, before: Any, whole: bool) -> Any:
     return removed, {key: new for key, new in after.items() if whole or key not in before or before[key] is not new}
 
 
-class _Copy:
+class _PicklesAsCopy:
     """A wrapper that makes a step's argument pickle by value instead of as a reference into the arguments."""
 
     def __init__(self, value: Any) -> None:
@@ -295,7 +300,7 @@ def _is_equal(one: Any, other: Any) -> bool:
     return False
 
 
-def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
+def _apply_patch(value: Any, kind: str, change: Any, concurrent: bool) -> None:
     """Apply a step's recorded mutation to an object.
 
     With ``concurrent``, other tasks may have made the same change and may hold references to its objects.
@@ -313,9 +318,9 @@ def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
     elif kind == GENERATOR:
         value.close()
     elif kind == OPAQUE:
-        _overwrite(value, change)
+        _overwrite_state(value, change)
     else:
-        current = _content(value, kind) if concurrent or change[0] else {}
+        current = _snapshot_content(value, kind) if concurrent or change[0] else {}
         for key in change[0]:
             if key in current:
                 del current[key]
@@ -325,7 +330,7 @@ def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
                 value.__setitem__(key, new) if kind == PAIRS else object.__setattr__(value, key, new)
 
 
-def _overwrite(value: Any, new: Any) -> None:
+def _overwrite_state(value: Any, new: Any) -> None:
     """Overwrite the state of a third-party object with the state of another."""
     if (_is_array(value) and value.shape == new.shape) or type(value).__name__ == "Tensor":
         value[...] = new

@@ -12,8 +12,8 @@ from rayraft.client.waiting import SyncOrAsync, Timeouts, WaitGenerator, wait_as
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
-from rayraft.coordination.replay.calls import entry_for
-from rayraft.coordination.replay.execution import EFFECT, WAIT, Claim
+from rayraft.coordination.replay.calls import history_entry_for_outcome
+from rayraft.coordination.replay.execution import EFFECT, WAIT, HistorySlot
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import BadCall
@@ -23,28 +23,28 @@ if TYPE_CHECKING:
     from rayraft.coordination.flow import Flow
 
 
-def _claim(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -> Claim:
+def _claim_history_slot(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -> HistorySlot:
     run = scope.run
-    claim = run.claim(scope, f"Flow.{method}", (flow.name,), {}, is_step=False, has_effect=has_effect)
-    run.cancel_at_claim(claim)
+    claim = run.claim_history_slot(scope, f"Flow.{method}", (flow.name,), {}, is_step=False, has_effect=has_effect)
+    run.raise_if_cancelled_before_call(claim)
     return claim
 
 
-def run_recorded(
+def perform_recorded_operation(
     flow: Flow, method: str, operation: Callable[[], WaitGenerator[Any]], *, has_effect: bool = True
 ) -> WaitGenerator[Any]:
     """Perform an operation on a run. Inside a workflow, the operation is recorded as a step."""
     scope = CURRENT_WORKFLOW_SCOPE.get()
     if not isinstance(scope, Branch):
         return (yield from operation())
-    claim = _claim(scope, flow, method, has_effect=has_effect)
+    claim = _claim_history_slot(scope, flow, method, has_effect=has_effect)
 
     async def perform(steps: WaitGenerator[Any]) -> HistoryEntry:
         try:
             outcome = Outcome(await wait_async(steps))
         except Exception as error:
             outcome = Outcome(error=error)
-        return entry_for(claim, outcome)[0]
+        return history_entry_for_outcome(claim, outcome)[0]
 
     if claim.entry is None:
         scope.run.start(claim.key, EFFECT, perform(operation()))
@@ -53,7 +53,7 @@ def run_recorded(
 
 def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall) -> WaitGenerator[None]:
     """Send a message exactly once, by delivering and recording it in the same command."""
-    run, claim = scope.run, _claim(scope, flow, "send")
+    run, claim = scope.run, _claim_history_slot(scope, flow, "send")
 
     def write(entry: HistoryEntry) -> WaitGenerator[HistoryEntry | None]:
         args = flow.name, message, entry.key, entry.call, entry.header, entry.data
@@ -63,7 +63,7 @@ def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall)
         return entry if sent else None
 
     if claim.entry is None:
-        run.record_soon(claim.make_entry(True, pickle_value(None)), write)
+        run.record_in_background(claim.make_entry(True, pickle_value(None)), write)
     yield _UninterruptibleResult(claim)
 
 
@@ -79,11 +79,14 @@ class ChildResult(RecordedResult):
     """The future for the outcome of another run."""
 
     def __init__(self, scope: Branch, flow: Flow) -> None:
-        self._claim, self._flow = _claim(scope, flow, "result", has_effect=flow._function is not None), flow
-        super().__init__(self._claim)
+        self._history_slot, self._flow = (
+            _claim_history_slot(scope, flow, "result", has_effect=flow._function is not None),
+            flow,
+        )
+        super().__init__(self._history_slot)
         if flow._coordinator.name == self.run.coordinator.name:
             self.run.awaited_runs[self.key] = flow.name
-        if self._claim.entry is None and not (flow._is_started and flow._code):
+        if self._history_slot.entry is None and not (flow._is_started and flow._code):
             flow._pack_code(self.run, required=False)
 
     def _run_child(self) -> WaitGenerator[Outcome]:
@@ -94,40 +97,40 @@ class ChildResult(RecordedResult):
         except BadCall as error:
             return Outcome(error=error)
 
-    def _entry_for(self, outcome: Outcome) -> HistoryEntry:
-        entry, outcome = entry_for(self._claim, outcome)
+    def _history_entry_for(self, outcome: Outcome) -> HistoryEntry:
+        entry, outcome = history_entry_for_outcome(self._history_slot, outcome)
         self.outcome = outcome if self._flow._function is not None and not self._flow._is_started else None
         return entry
 
-    def _is_cascade(self, outcome: Outcome) -> bool:
+    def _is_cascaded_cancellation(self, outcome: Outcome) -> bool:
         """Return whether the child ended because of a cancellation that the parent has not seen yet."""
         return (
             isinstance(outcome.error, CancelledError)
             and bool(self.run.cancel_reason)
-            and not self.run.root.is_cancelled
+            and not self.run.root_branch.is_cancelled
         )
 
     def start(self) -> ChildResult:
         """Wait for the child in the background."""
 
         async def finish() -> HistoryEntry:
-            if self._is_cascade(outcome := await wait_async(self._run_child())):
+            if self._is_cascaded_cancellation(outcome := await wait_async(self._run_child())):
                 await self.run.root_cancelled
-            return self._entry_for(outcome)
+            return self._history_entry_for(outcome)
 
-        if self._claim.entry is None:
+        if self._history_slot.entry is None:
             self.run.start(self.key, WAIT, finish())
         return self
 
     def wait_blocking(self, timeout: float | None) -> Outcome:
         """Wait for the child in this thread, executing it here if it was not started on Ray's workers."""
-        run, claim, flow = self.run, self._claim, self._flow
+        run, claim, flow = self.run, self._history_slot, self._flow
         if claim.entry is None and timeout is None and flow._function is not None and not flow._is_started:
             context = contextvars.copy_context()
             context.run(CURRENT_WORKFLOW_SCOPE.set, None)
-            if self._is_cascade(outcome := context.run(take_steps, self._run_child())):
-                run.cancel_at(claim.branch, claim.key)
-            run.record(self._entry_for(outcome))
+            if self._is_cascaded_cancellation(outcome := context.run(take_steps, self._run_child())):
+                run.raise_if_cancelled_at(claim.branch, claim.key)
+            run.record(self._history_entry_for(outcome))
         else:
             self.start()
         try:
@@ -161,7 +164,7 @@ class ChildResult(RecordedResult):
         return TimeoutError(f"the run {self._flow.name!r} is not done within {timeout} s")
 
     def _stop_waiting(self) -> None:
-        if (operation := self.run.operations.get(self.key)) is not None:
+        if (operation := self.run.background_operations.get(self.key)) is not None:
             operation.cancel()
 
 

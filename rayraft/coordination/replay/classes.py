@@ -20,9 +20,11 @@ from cloudpickle import cloudpickle
 from rayraft.machine.arguments import PLAIN_TYPES, PROTOCOL, ValuePickler
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE, ClassMappingUnpickler, ResultUnpickler, loads_with
 
-Name: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
-ANONYMOUS: Final = -1  # the ordinal of a class that is not part of the code, and must not be mistaken for one that is
-_SKELETONS: Final = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
+ClassKey: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
+UNREGISTERED_CLASS_ORDINAL: Final = (
+    -1
+)  # the ordinal of a class that is not part of the code, and must not be mistaken for one that is
+_CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
 
 
 def known_class(module: str, qualname: str, ordinal: int) -> Any:
@@ -39,11 +41,11 @@ class Classes:
     """The user's classes in one execution of a workflow or of a remote step."""
 
     def __init__(self) -> None:
-        self.names: dict[type, Name] = {}
+        self.names: dict[type, ClassKey] = {}
         self.tracker_ids: dict[type, str] = {}  # cloudpickle's ID for each class in the process that defined it
         self.modules: dict[int, ModuleType] = {}  # modules that were pickled by value, keyed by id
         self.namespace: Mapping[str, Any] = {}  # the function's globals, used if it cannot be pickled
-        self._by_name: dict[Name, type] = {}
+        self._by_name: dict[ClassKey, type] = {}
 
     def copy(self) -> Classes:
         copy = Classes()
@@ -129,13 +131,13 @@ class ClassPickler(ValuePickler):
         if is_class and not self._portable and obj in classes.names:
             return known_class, classes.names[obj]
         reduced = super().reducer_override(obj)
-        if not is_class or reduced is NotImplemented or reduced[0] not in _SKELETONS:
+        if not is_class or reduced is NotImplemented or reduced[0] not in _CLOUDPICKLE_CLASS_FACTORIES:
             return reduced
         if self._registers:
             classes.add(obj)
             classes.tracker_ids.setdefault(obj, reduced[1][-2])
         make, (*args, tracker_id, _), *rest = reduced
-        extra = {"qualname": obj.__qualname__, "ordinal": classes.names.get(obj, (ANONYMOUS,))[-1]}
+        extra = {"qualname": obj.__qualname__, "ordinal": classes.names.get(obj, (UNREGISTERED_CLASS_ORDINAL,))[-1]}
         return make, (*args, classes.tracker_ids.get(obj, tracker_id), extra), *rest
 
 
@@ -155,7 +157,7 @@ class _ValueUnpickler(ResultUnpickler):
 
     def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
         extra = args[-1] or {"qualname": name[1], "ordinal": 0}
-        if extra["ordinal"] == ANONYMOUS:
+        if extra["ordinal"] == UNREGISTERED_CLASS_ORDINAL:
             return self._create_class(name, make, *args)
         return self._classes.find(name[0], extra["qualname"], extra["ordinal"]) or super()._find_or_create(
             name, make, *args
@@ -168,7 +170,7 @@ class _CodeUnpickler(ClassMappingUnpickler):
     def __init__(self, classes: Classes, data: bytes, externals: Callable[[int], Any]) -> None:
         super().__init__(io.BytesIO(data))
         self._classes, self._externals = classes, externals
-        self._known = {tracker_id: cls for cls, tracker_id in [*classes.tracker_ids.items()]}
+        self._known_classes = {tracker_id: cls for cls, tracker_id in [*classes.tracker_ids.items()]}
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (__name__, "external"):
@@ -183,12 +185,12 @@ class _CodeUnpickler(ClassMappingUnpickler):
 
     def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
         *shape, tracker_id, extra = args
-        if tracker_id in self._known:
-            return self._known[tracker_id]
+        if tracker_id in self._known_classes:
+            return self._known_classes[tracker_id]
         made = self.created[name[0], tracker_id] = make(*shape, None, None)
         if extra:
             made.__qualname__ = extra["qualname"]
-        if not extra or extra["ordinal"] != ANONYMOUS:
+        if not extra or extra["ordinal"] != UNREGISTERED_CLASS_ORDINAL:
             self._classes.add(made, extra["ordinal"] if extra else None)
         self._classes.tracker_ids[made] = tracker_id
         return made

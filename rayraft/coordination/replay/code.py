@@ -25,8 +25,8 @@ from rayraft.machine.code.modules import (
 )
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
-CODELESS: Final = b"-"  # placeholder for a function that only its own process can run
-_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
+NO_STORED_CODE: Final = b"-"  # placeholder for a function that only its own process can run
+_MODULES_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
 _DIGEST_LENGTH: Final = 12  # hexadecimal digits
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
 
@@ -47,7 +47,7 @@ class PackedCode(NamedTuple):
     modules: Modules = Modules()
 
 
-hosted = Modules()  # the modules that this process imports instead of its own files
+active_shipped_modules = Modules()  # the modules that this process imports instead of its own files
 
 
 @lru_cache(maxsize=8)
@@ -57,7 +57,11 @@ def _overlay(sources: bytes) -> Overlay:
 
 def modules_digest(data: bytes) -> str:
     """Return the hash of the `Modules` that stored code needs, or an empty string if it needs none."""
-    return data[-len(_TRAILER) - _DIGEST_LENGTH : -len(_TRAILER)].decode() if data.endswith(_TRAILER) else ""
+    return (
+        data[-len(_MODULES_TRAILER) - _DIGEST_LENGTH : -len(_MODULES_TRAILER)].decode()
+        if data.endswith(_MODULES_TRAILER)
+        else ""
+    )
 
 
 def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
@@ -77,10 +81,10 @@ def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
 def _pack(call: Call, copied: Collection[str], parent: Classes | None) -> PackedCode:
     with by_value(copied):
         data = (pickler := _CodePickler((), parent)).dumps(call)
-        modules = _modules_for(frozenset(pickler.imports))
+        modules = _collect_module_sources(frozenset(pickler.imports))
         if modules.digest:
             data = (pickler := _CodePickler(modules.overlay().sources, parent)).dumps(call)
-            data += modules.digest.encode() + _TRAILER
+            data += modules.digest.encode() + _MODULES_TRAILER
     return PackedCode(data, pickler.classes, modules)
 
 
@@ -100,7 +104,7 @@ class _CodePickler(ClassPickler):
             return NotImplemented
         reduced = super().reducer_override(obj)
         if type(obj) is FunctionType and reduced is not NotImplemented:
-            self.imports.update(_imports(obj.__code__, obj.__globals__.get("__package__") or ""))
+            self.imports.update(_imported_module_names(obj.__code__, obj.__globals__.get("__package__") or ""))
         elif reduced is NotImplemented and (is_class or type(obj) is FunctionType):
             self.imports.add(obj.__module__)
         elif type(obj) is ModuleType and self.dispatch_table[ModuleType](obj)[1] == (obj.__name__,):
@@ -116,9 +120,11 @@ def _is_importable(cls: type) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _imports(code: CodeType, package: str) -> frozenset[str]:
+def _imported_module_names(code: CodeType, package: str) -> frozenset[str]:
     """Return the modules that a function may import when it runs. Some of these names may not be modules."""
-    names = {name for inner in code.co_consts if type(inner) is CodeType for name in _imports(inner, package)}
+    names = {
+        name for inner in code.co_consts if type(inner) is CodeType for name in _imported_module_names(inner, package)
+    }
     if "import_module" in code.co_names or "__import__" in code.co_names:
         names |= {text for text in code.co_consts if type(text) is str and text.replace(".", "_").isidentifier()}
     if _IMPORT_NAME in code.co_code[::2]:
@@ -137,10 +143,12 @@ def _import_statements(code: CodeType, package: str) -> Iterator[str]:
 _modules_cache: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, int]]]] = {}
 
 
-def _modules_for(imports: frozenset[str]) -> Modules:
+def _collect_module_sources(imports: frozenset[str]) -> Modules:
     """Return the sources of the user modules among ``imports`` and their transitive imports."""
-    if hosted.digest and not imports.isdisjoint(hosted.overlay().sources):  # a child run gets its parent's version
-        return hosted
+    if active_shipped_modules.digest and not imports.isdisjoint(
+        active_shipped_modules.overlay().sources
+    ):  # a child run gets its parent's version
+        return active_shipped_modules
     if (known := _modules_cache.get(imports)) is not None and _file_versions(known[1]) == known[2]:
         return known[0]
     sources = sources_of(sorted(name for name in imports if name and name != MAIN and is_user_module(name)))

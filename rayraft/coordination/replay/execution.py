@@ -25,9 +25,16 @@ from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.failures import DEADLINE_SUFFIX, FailureTracker, is_cleaning_up
-from rayraft.coordination.replay.history import REUSED, UNCHECKED, History, HistoryEntry
-from rayraft.coordination.replay.hosts import host_for
-from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text, thread_hash
+from rayraft.coordination.replay.history import FLAG_REUSED_AFTER_RETRY, FLAG_SKIP_ARGUMENT_CHECK, History, HistoryEntry
+from rayraft.coordination.replay.hosts import workflow_environment_for
+from rayraft.coordination.replay.identity import (
+    CallHash,
+    ImplicitStepInputs,
+    LegacyStepKeys,
+    call_hash,
+    format_call,
+    thread_hash,
+)
 from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired
@@ -38,21 +45,21 @@ if TYPE_CHECKING:
 
 SUSPEND_AFTER_SECONDS = 1.0  # how long a run waits in its thread before it is suspended
 REPLAY_STEPS_PER_SECOND: Final = 100  # A long history extends that wait, because all of it is replayed on resumption.
-POLL_SECONDS: Final = 60.0  # interval between clock readings, in case the clock is adjusted
-THREAD_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
+CLOCK_CHECK_SECONDS: Final = 60.0  # interval between clock readings, in case the clock is adjusted
+THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
 THREAD_WAIT_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
 # The kinds of background operations. A run ends after its steps and effects; cancellation interrupts only its steps.
 STEP, EFFECT, WAIT = "step", "effect", "wait"
 
 
-class Claim(NamedTuple):
+class HistorySlot(NamedTuple):
     """One call that the workflow makes, bound to its position in the history."""
 
     branch: Branch
     key: str
     call: str
     hash: bytes
-    covered: list[Any]  # the arguments whose content the hash verifies
+    hashed_arguments: list[Any]  # the arguments whose content the hash verifies
     entry: HistoryEntry | None  # the outcome, if one was already recorded when the call was made
     # How many times the call may have started, including this one. Nothing is stored before a step starts.
     attempt: int
@@ -62,7 +69,7 @@ class Claim(NamedTuple):
 
 
 @dataclass(slots=True)
-class Operation:
+class BackgroundOperation:
     """Work in the background loop that produces a history entry."""
 
     kind: str
@@ -94,24 +101,24 @@ class RunExecution(Holding):
         self.code: bytes | None = code
         self.history, self.classes = History(), Classes()
         self.failures = FailureTracker(self.history)
-        self.inputs = Inputs()
-        self.root = Branch(self, None)
+        self.implicit_inputs = ImplicitStepInputs()
+        self.root_branch = Branch(self, None)
         self.is_on_worker = False  # a Ray-managed worker executes the run, so it may be suspended
-        self.stop: StopExecution | None = None
-        self.outer_error: BaseException | None = None  # the exception that the caller is handling
-        self.free_slot: Callable[[], None] = lambda: None
+        self.stop_exception: StopExecution | None = None
+        self.exception_being_handled: BaseException | None = None  # the exception that the caller is handling
+        self.release_worker_slot: Callable[[], None] = lambda: None
         self.await_children: Callable[[], None] = lambda: None  # waits until cancelled children have cleaned up
-        self.operations: dict[str, Operation] = {}
-        self.pauses: dict[str, Suspension] = {}
-        self.deadlines: dict[str, float] = {}  # wall-clock deadlines of asyncio timers
-        self.backoffs: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
-        self.host = host_for(mailbox.coordinator)
-        self.unawaited: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
+        self.background_operations: dict[str, BackgroundOperation] = {}
+        self.suspensions: dict[str, Suspension] = {}
+        self.timer_deadlines: dict[str, float] = {}  # wall-clock deadlines of asyncio timers
+        self.step_retry_times: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
+        self.environment = workflow_environment_for(mailbox.coordinator)
+        self.unawaited_futures: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
         self.root_cancelled = WaitableFuture()
         self.cancellations: list[BaseException] = []
         self.awaited_runs: dict[str, str] = {}  # run names, by the key of the entry that holds their outcome
-        self.loops: dict[Any, ReplayLoop] = {}
+        self.event_loops: dict[Any, ReplayLoop] = {}
         self.executor_branches: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
         self.threads: set[threading.Thread] = set()  # user threads in which branches have started
         self.running_steps: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
@@ -133,7 +140,7 @@ class RunExecution(Holding):
         """Fetch the history if necessary, and return the stored code."""
         stored: list[HistoryEntry] = []
         while self.code is None:
-            code, _, _, count, steps = take_steps(self.call(self.coordinator.run, self.name, len(stored)))
+            code, _, _, count, steps = take_steps(self.call_with_retries(self.coordinator.run, self.name, len(stored)))
             stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
                 self.history, self.code = History(stored), code
@@ -157,7 +164,7 @@ class RunExecution(Holding):
 
     def _set_cancelled(self, reason: str) -> None:
         self.cancel_reason = reason
-        self.free_slot()  # the run's current step may hang
+        self.release_worker_slot()  # the run's current step may hang
         self.history.notify()
 
     def lose(self) -> None:
@@ -167,13 +174,13 @@ class RunExecution(Holding):
     def abandon(self) -> None:
         """Stop the workflow and its background work. Nothing more is recorded."""
         self._end("leave")
-        self.stopped()
-        self.free_slot()
+        self.stop_execution()
+        self.release_worker_slot()
         self.cancel_operations(STEP, EFFECT, WAIT)
 
     def cancel_operations(self, *kinds: str) -> list[str]:
         with self.history.lock:
-            operations = {key: each for key, each in self.operations.items() if each.kind in kinds}
+            operations = {key: each for key, each in self.background_operations.items() if each.kind in kinds}
         for each in operations.values():
             each.cancel()
         return [*operations]
@@ -183,31 +190,35 @@ class RunExecution(Holding):
         self.ended = True
         self._mailbox.untrack_holding(self.ticket)
 
-    def check(self) -> None:
+    def raise_if_stopped(self) -> None:
         """Raise `Stop` if the execution is over. Block while the lease is expired and ownership is uncertain."""
-        while self.stop is None and not self.is_over and self._mailbox.lease.is_expired():
+        while self.stop_exception is None and not self.is_over and self._mailbox.lease.is_expired():
             continue
-        if self.stop is not None or self.is_over:
-            raise self.stopped()
+        if self.stop_exception is not None or self.is_over:
+            raise self.stop_execution()
 
-    def stopped(self, then: WaitGenerator[None] | None = None) -> StopExecution:
+    def stop_execution(self, then: WaitGenerator[None] | None = None) -> StopExecution:
         """Stop the execution and return the exception to raise. The first reason takes precedence."""
-        if self.stop is None:
-            self.stop = StopExecution(then)
+        if self.stop_exception is None:
+            self.stop_exception = StopExecution(then)
             self.history.abandon()
         return StopExecution(None)
 
     def is_crash(self, error: BaseException | None) -> bool:
         """Return whether an error comes from a signal. It is not recorded, and the run resumes as after a kill."""
-        if self.is_on_worker or error is self.outer_error or not isinstance(error, (KeyboardInterrupt, SystemExit)):
+        if (
+            self.is_on_worker
+            or error is self.exception_being_handled
+            or not isinstance(error, (KeyboardInterrupt, SystemExit))
+        ):
             return False
         handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
         frames = traceback.walk_tb(error.__traceback__)
         return isinstance(error, KeyboardInterrupt) or any(frame.f_code in handlers for frame, _ in frames)
 
-    def crashed(self, error: BaseException) -> BaseException:
+    def stop_as_crashed(self, error: BaseException) -> BaseException:
         """Stop the execution with an error that reaches the caller but not the history. Return the error."""
-        self.stopped(_raising(error))
+        self.stop_execution(_raising(error))
         self.abandon()
         return error
 
@@ -222,7 +233,7 @@ class RunExecution(Holding):
             yield from self.send(self.coordinator.end_run, False, pack_error(error), why, retry_keys, False)
             raise error
 
-        return self.stopped(then())
+        return self.stop_execution(then())
 
     def halt_on_mismatch(self, entry: HistoryEntry, problem: str) -> StopExecution:
         """Halt because the workflow does not match an entry in its history."""
@@ -233,7 +244,7 @@ class RunExecution(Holding):
             "object that a concurrent step changes? Restore the code, or choose how to continue. With run = "
             f"Flow(coordinator, {self.name!r}), run.retry() repeats this step and all later ones, run.forget() "
             "starts over, and run.result() finishes the run with the old code",
-            [entry.key, *self.history.unclaimed],
+            [entry.key, *self.history.unreplayed_keys],
         )
 
     # --- claims -------------------------------------------------------------------------------------------------------
@@ -241,11 +252,11 @@ class RunExecution(Holding):
     def branch(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
         """Return the branch of the current task or thread, given the ``scope`` from its context."""
         owner = current_task_or_thread()
-        if scope.owner_thread_or_task is None and scope is self.root:
+        if scope.owner_thread_or_task is None and scope is self.root_branch:
             scope.owner_thread_or_task = owner
         if scope.owner_thread_or_task == owner:
             return scope
-        if (loop := self.loops.get(running_loop())) is not None:
+        if (loop := self.event_loops.get(running_loop())) is not None:
             return loop.branch_of(owner)
         if (job := self.executor_branches.get(threading.get_ident())) is not None and running_loop() is None:
             return job
@@ -253,12 +264,12 @@ class RunExecution(Holding):
         name = first_call()
         with self.history.lock:
             count = scope.first_call_counts[name] = scope.first_call_counts.get(name, 0) + 1
-            branch = Branch(self, owner, scope, f"{THREAD_PREFIX}{name.hex()}.{count}")
+            branch = Branch(self, owner, scope, f"{THREAD_BRANCH_PREFIX}{name.hex()}.{count}")
         CURRENT_WORKFLOW_SCOPE.set(branch)
         self.threads.add(threading.current_thread())
         return branch
 
-    def claim(
+    def claim_history_slot(
         self,
         scope: Branch,
         name: str,
@@ -269,44 +280,54 @@ class RunExecution(Holding):
         receiver: str = "",
         is_step: bool = True,
         has_effect: bool = True,
-    ) -> Claim:
+    ) -> HistorySlot:
         """Assign a call its key and look up its outcome. Raise `Stop` if the history has a different call there.
 
         Earlier versions recorded only ``is_step`` calls, so other calls do not consume a step number in their
         histories.
         """
-        self.check()
+        self.raise_if_stopped()
         if (handled := sys.exc_info()[1]) is not None and self.is_crash(handled):
-            raise self.crashed(handled)
-        history, text = self.history, call_text(name, args, kwargs)
+            raise self.stop_as_crashed(handled)
+        history, text = self.history, format_call(name, args, kwargs)
         hashed = call_hash(name + receiver, args, kwargs, self.classes.register_classes_of)
         branch = self.branch(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
-        if not history.has_first_call_keys:
+        if not history.has_legacy_keys:
             key = branch.next_step_key()
         elif is_step:
-            key, digest = FirstCallKeys.next(name, args, kwargs)
+            key, digest = LegacyStepKeys.next(name, args, kwargs)
             hashed = CallHash(digest, [])
         else:
             key = branch.next_decision_key()
         entry = history.entries.get(key)
-        is_unchecked = entry is not None and entry.flags & UNCHECKED and entry.call.startswith(f"{name}(")
+        is_unchecked = (
+            entry is not None and entry.flags & FLAG_SKIP_ARGUMENT_CHECK and entry.call.startswith(f"{name}(")
+        )
         if entry is not None and entry.hash != hashed.hash and not is_unchecked:
             where = " on an object with different attributes" if receiver and entry.call == text else ""
             raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
-        history.unclaimed.pop(key, None)
-        if entry is None and branch is not scope and branch.owner_thread_or_task is not None and history.unclaimed:
+        history.unreplayed_keys.pop(key, None)
+        if (
+            entry is None
+            and branch is not scope
+            and branch.owner_thread_or_task is not None
+            and history.unreplayed_keys
+        ):
             self._await_other_threads(scope, name, text)
         branch.record_call_key(key)
         self.failures.record_call(key, has_effect=has_effect)
-        claim = Claim(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
-        return claim if entry is not None else self._reuse(claim, name)
+        claim = HistorySlot(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
+        return claim if entry is not None else self._reuse_saved_outcome(claim, name)
 
     def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
         """Stop the run if a replay cannot tell whether this thread is new or is a recorded thread that changed."""
-        entries, first_steps = self.history.entries, re.compile(rf"{re.escape(parent.path)}/{THREAD_PREFIX}[^/]*:1")
-        keys = [key for key in [*self.history.unclaimed] if first_steps.fullmatch(key)]
+        entries, first_steps = (
+            self.history.entries,
+            re.compile(rf"{re.escape(parent.path)}/{THREAD_BRANCH_PREFIX}[^/]*:1"),
+        )
+        keys = [key for key in [*self.history.unreplayed_keys] if first_steps.fullmatch(key)]
         keys, left, deadline = [key for key in keys if entries[key].call.startswith(f"{name}(")], 0, 0.0
-        while keys := [key for key in keys if key in self.history.unclaimed]:
+        while keys := [key for key in keys if key in self.history.unreplayed_keys]:
             if len(keys) != left:
                 left, deadline = len(keys), time.monotonic() + THREAD_WAIT_SECONDS
             if time.monotonic() > deadline:
@@ -314,12 +335,14 @@ class RunExecution(Holding):
                     entries[keys[0]], f"starts a thread with {call}, or with arguments that have changed"
                 )
             time.sleep(0.002)
-            self.check()
+            self.raise_if_stopped()
 
-    def _reuse(self, claim: Claim, name: str) -> Claim:
+    def _reuse_saved_outcome(self, claim: HistorySlot, name: str) -> HistorySlot:
         """Give a new call the outcome that the same call had before the run was retried."""
-        if (spare := self.failures.take_spare(claim.hash)) is not None:
-            return claim._replace(entry=self.record(claim.make_entry(True, spare.data, spare.flags | REUSED)))
+        if (spare := self.failures.take_reusable_step(claim.hash)) is not None:
+            return claim._replace(
+                entry=self.record(claim.make_entry(True, spare.data, spare.flags | FLAG_REUSED_AFTER_RETRY))
+            )
         if (spare := self.failures.repeated_compensation(claim.key, name)) is not None:
             why = (
                 f"the run {self.name!r} has already handled this failure with {spare.call}, and now calls {claim.call}"
@@ -327,16 +350,16 @@ class RunExecution(Holding):
             raise self.halt(f"{why}. To run this call as well, call run.retry() again", [spare.key])
         return claim
 
-    def decision(self, branch: Branch) -> tuple[str, HistoryEntry | None]:
+    def next_decision(self, branch: Branch) -> tuple[str, HistoryEntry | None]:
         """Return the history key of the next nondeterministic event, such as a timeout, and its entry if recorded."""
         key = branch.next_decision_key()
         branch.record_call_key(key)
-        self.history.unclaimed.pop(key, None)
+        self.history.unreplayed_keys.pop(key, None)
         return key, self.history.entries.get(key)
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
-    def call(self, method: Any, *args: Any) -> WaitGenerator[Any]:
+    def call_with_retries(self, method: Any, *args: Any) -> WaitGenerator[Any]:
         """Repeat an idempotent call until it gets a response."""
         while True:
             try:
@@ -344,11 +367,11 @@ class RunExecution(Holding):
             except (CommandTimeout, Overloaded, SessionExpired):
                 continue
             except ClientClosed as error:
-                raise self.stopped(_raising(error)) from error
+                raise self.stop_execution(_raising(error)) from error
 
     def send(self, method: Any, *args: Any) -> WaitGenerator[Any]:
         """Send a command for this run. The response is False if this process has lost the run."""
-        response = yield from self.call(method, self.ticket, *args)
+        response = yield from self.call_with_retries(method, self.ticket, *args)
         if response is False:
             self.lose()
         return response
@@ -356,10 +379,10 @@ class RunExecution(Holding):
     def record(self, entry: HistoryEntry) -> HistoryEntry:
         """Commit an entry, however long that takes, and return it with its sequence number. May raise `Stop`."""
         take_steps(self._commit(entry := self.history.assign_seq(entry), None))
-        self.check()
+        self.raise_if_stopped()
         return entry
 
-    def record_soon(
+    def record_in_background(
         self, entry: HistoryEntry, write: Callable[[HistoryEntry], WaitGenerator[HistoryEntry | None]] | None = None
     ) -> None:
         """Commit an entry in the background. If given, ``write`` commits the entry or a replacement."""
@@ -381,16 +404,16 @@ class RunExecution(Holding):
         except StopExecution:
             raise
         except BaseException as error:  # the entry may or may not be committed, so the workflow must not continue
-            raise self.crashed(error) from error.__cause__
+            raise self.stop_as_crashed(error) from error.__cause__
         finally:
-            self.history.settle(written or entry, committed=written is not None)
+            self.history.finish_commit(written or entry, committed=written is not None)
 
     def start(
         self, key: str, kind: str, work: Coroutine[Any, Any, HistoryEntry | None], cancelled: HistoryEntry | None = None
     ) -> None:
         """Run a coroutine in the background and record its entry, or ``cancelled`` if the run is cancelled."""
         with self.history.lock:
-            operation = self.operations[key] = Operation(kind)
+            operation = self.background_operations[key] = BackgroundOperation(kind)
 
         def begin() -> None:
             operation.task = asyncio.ensure_future(work)
@@ -401,11 +424,11 @@ class RunExecution(Holding):
         def end(task: asyncio.Task[HistoryEntry | None]) -> None:
             error = None if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, StopExecution):
-                self.crashed(error)
+                self.stop_as_crashed(error)
             elif error is None and not self.is_over and (entry := cancelled if task.cancelled() else task.result()):
-                self.record_soon(entry)
+                self.record_in_background(entry)
             with self.history.lock:
-                del self.operations[key]
+                del self.background_operations[key]
                 self.history.notify()
 
         workflow_runtime.call_soon(begin)
@@ -419,21 +442,21 @@ class RunExecution(Holding):
         allows it.
         """
         began = time.monotonic()
-        self.cancel_at(branch, position, is_live=False)
+        self.raise_if_cancelled_at(branch, position, is_live=False)
         while True:
             version = self.history.version
             if is_ready():
                 return True
-            self.check()
-            self.cancel_at(branch, position)
-            if (left := POLL_SECONDS if until is None else self.host.wait_for(until)) <= 0:
+            self.raise_if_stopped()
+            self.raise_if_cancelled_at(branch, position)
+            if (left := CLOCK_CHECK_SECONDS if until is None else self.environment.seconds_to_wait(until)) <= 0:
                 return False
             suspend_in = self.time_to_suspend(began)
             if suspend_in <= 0 and (running_loop() is None or len(asyncio.all_tasks()) == 1):
                 raise self.suspend()
-            self.free_slot()
-            seconds = min(left, suspend_in if suspend_in > 0 else POLL_SECONDS)
-            workflow_runtime.block(partial(self.history.wait_for_change, version), seconds)
+            self.release_worker_slot()
+            seconds = min(left, suspend_in if suspend_in > 0 else CLOCK_CHECK_SECONDS)
+            workflow_runtime.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
 
     def wait_with_recorded_timeout(
         self, branch: Branch, is_ready: Callable[[], Any], timeout: float | None, error: Any = None, awaited: str = ""
@@ -442,12 +465,12 @@ class RunExecution(Holding):
 
         Cancellation does not interrupt a wait for the operation ``awaited`` if that operation continues anyway.
         """
-        key, entry = self.decision(branch)
+        key, entry = self.next_decision(branch)
         if entry is None:
-            operation = self.operations.get(awaited)
-            self.cancel_at(branch, key, is_live=False)
+            operation = self.background_operations.get(awaited)
+            self.raise_if_cancelled_at(branch, key, is_live=False)
             position = "" if operation is not None and operation.kind == EFFECT else key
-            if self.wait(branch, is_ready, position, None if timeout is None else self.host.now() + timeout):
+            if self.wait(branch, is_ready, position, None if timeout is None else self.environment.now() + timeout):
                 return False
             self.record(HistoryEntry(key, f"timeout({timeout:g})"))
         self.failures.record_failure(error, branch, key)
@@ -456,26 +479,26 @@ class RunExecution(Holding):
     @property
     def has_pending_steps(self) -> bool:
         with self.history.lock:
-            return any(operation.kind != WAIT for operation in self.operations.values())
+            return any(operation.kind != WAIT for operation in self.background_operations.values())
 
     def drain(self) -> None:
         """Block until the run's background work has ended and no history entry is waiting to be committed."""
         self.cancel_operations(WAIT)
         while True:
             version = self.history.version
-            if self.is_over or (not self.operations and self.history.is_settled):
+            if self.is_over or (not self.background_operations and self.history.is_settled):
                 return
-            if self.cancel_reason and self.stop is not None:
+            if self.cancel_reason and self.stop_exception is not None:
                 self.cancel_operations(STEP)
-            self.free_slot()
-            workflow_runtime.block(partial(self.history.wait_for_change, version), POLL_SECONDS)
+            self.release_worker_slot()
+            workflow_runtime.wait_for_remote_steps(partial(self.history.wait_for_change, version), CLOCK_CHECK_SECONDS)
 
     # --- suspension ---------------------------------------------------------------------------------------------------
 
     def time_to_suspend(self, idle_since: float) -> float:
         """Return the seconds until a workflow idle since ``idle_since`` may be suspended or should check again."""
-        if not self.is_on_worker or not self.pauses:
-            return POLL_SECONDS
+        if not self.is_on_worker or not self.suspensions:
+            return CLOCK_CHECK_SECONDS
         grace_period, pause = (
             SUSPEND_AFTER_SECONDS + len(self.history.entries) / REPLAY_STEPS_PER_SECOND,
             self._next_suspension(),
@@ -485,20 +508,24 @@ class RunExecution(Holding):
             or any(thread.is_alive() for thread in [*self.threads])
             or not self.history.is_settled
         )
-        if is_busy or len(self.operations) > len(self.pauses) or {*self.operations} - {*self.pauses}:
+        if (
+            is_busy
+            or len(self.background_operations) > len(self.suspensions)
+            or {*self.background_operations} - {*self.suspensions}
+        ):
             return max(grace_period, 0.01)
-        if pause.until is not None and pause.until - self.host.now() <= grace_period:
+        if pause.until is not None and pause.until - self.environment.now() <= grace_period:
             return max(grace_period, 0.01)
         return idle_since + grace_period - time.monotonic() if pause.awaits_message else 0.0
 
     def _next_suspension(self) -> Suspension:
-        pauses = [*self.pauses.values()]
-        times = [*self.deadlines.values(), *(each.until for each in pauses if each.until is not None)]
+        pauses = [*self.suspensions.values()]
+        times = [*self.timer_deadlines.values(), *(each.until for each in pauses if each.until is not None)]
         return Suspension(min(times, default=None), any(each.awaits_message for each in pauses))
 
     def suspend(self) -> StopExecution:
         """Return the exception that suspends the run, freeing its process until its next pause ends."""
-        pause, deadlines, last_seq = self._next_suspension(), {**self.deadlines}, self.history.last_seq
+        pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self.history.last_seq
         extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
 
         def then() -> WaitGenerator[None]:
@@ -510,32 +537,34 @@ class RunExecution(Holding):
                     entry = HistoryEntry(key + DEADLINE_SUFFIX, "deadline", data=repr(due).encode())
                     yield from self._commit(self.history.assign_seq(entry), None)
             until = 0.0 if is_due else pause.until
-            yield from self.send(self.coordinator.pause_run, until, pause.awaits_message, self.host.now(), *extra)
+            yield from self.send(
+                self.coordinator.pause_run, until, pause.awaits_message, self.environment.now(), *extra
+            )
 
-        return self.stopped(then())
+        return self.stop_execution(then())
 
     # --- cancellation -------------------------------------------------------------------------------------------------
 
-    def awaits_cancellation(self, branch: Branch) -> bool:
+    def has_undelivered_cancellation(self, branch: Branch) -> bool:
         """Return whether the run is cancelled, but this thread or task has not seen that or started cleaning up."""
-        if not self.cancel_reason or branch.is_cancelled or (branch.is_task and self.root.is_cancelled):
+        if not self.cancel_reason or branch.is_cancelled or (branch.is_task and self.root_branch.is_cancelled):
             return False
-        return not is_cleaning_up(self.outer_error)
+        return not is_cleaning_up(self.exception_being_handled)
 
-    def cancel_at(self, branch: Branch, position: str, *, is_live: bool = True) -> None:
+    def raise_if_cancelled_at(self, branch: Branch, position: str, *, is_live: bool = True) -> None:
         """Raise the run's cancellation if the workflow should be cancelled at this history position.
 
         On replay, that is the position where the cancellation was recorded. A new cancellation is raised only if
         ``is_live``, meaning that the position is not being replayed.
         """
         if self.cancel_reason and position and self.records_cancellation(branch, position, is_live=is_live):
-            raise self.cancellation(branch)
+            raise self.cancellation_error(branch)
 
-    def cancel_at_claim(self, claim: Claim) -> None:
+    def raise_if_cancelled_before_call(self, claim: HistorySlot) -> None:
         """Raise the run's cancellation before a call starts. A new cancellation does not affect recorded calls."""
         if self.cancel_reason:
-            is_live = claim.entry is None and self.awaits_cancellation(claim.branch)
-            self.cancel_at(claim.branch, claim.key, is_live=is_live)
+            is_live = claim.entry is None and self.has_undelivered_cancellation(claim.branch)
+            self.raise_if_cancelled_at(claim.branch, claim.key, is_live=is_live)
 
     def records_cancellation(self, branch: Branch, position: str, *, is_live: bool) -> bool:
         if branch.is_task or branch.is_cancelled:
@@ -545,18 +574,18 @@ class RunExecution(Holding):
             entry = self.record(HistoryEntry(CANCELLATION + branch.path, "cancel", data=position.encode()))
         return entry is not None and entry.data == position.encode()
 
-    def cancellation(self, branch: Branch) -> RunCancelled:
+    def cancellation_error(self, branch: Branch) -> RunCancelled:
         """Return the exception that cancels a workflow thread or task.
 
         In the workflow's main thread, remote steps and child runs end first.
         """
         branch.is_cancelled = True
-        self.history.unclaimed.pop(CANCELLATION + branch.path, None)
-        if branch is self.root:
+        self.history.unreplayed_keys.pop(CANCELLATION + branch.path, None)
+        if branch is self.root_branch:
             self.root_cancelled.resolve(None)
             steps = self.cancel_operations(STEP)
             self.await_children()
-            self.wait(branch, lambda: self.operations.keys().isdisjoint(steps) and self.history.is_settled)
+            self.wait(branch, lambda: self.background_operations.keys().isdisjoint(steps) and self.history.is_settled)
         verb = "has timed out" if self.cancel_reason == TIMED_OUT else "was cancelled"
         self.cancellations.append(error := RunCancelled(f"the run {self.name!r} {verb}"))
         return error

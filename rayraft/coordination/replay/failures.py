@@ -11,7 +11,13 @@ from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
 from rayraft.coordination.journal import Branch, event_counter
-from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE_PREFIX, History, HistoryEntry
+from rayraft.coordination.replay.history import (
+    FLAG_RECEIVED_MESSAGE,
+    FLAG_REUSED_AFTER_RETRY,
+    REUSABLE_STEP_PREFIX,
+    History,
+    HistoryEntry,
+)
 from rayraft.machine.coordination.runs import CANCELLATION
 
 DEADLINE_SUFFIX: Final = "@"  # suffix on the key of a timer or timeout, for the entry that stores its deadline
@@ -22,14 +28,14 @@ class ObservedFailure(NamedTuple):
     """An error or a timeout that a branch observed."""
 
     error: BaseException | None
-    keys: tuple[str, ...]
+    history_keys: tuple[str, ...]
     branch: Branch
-    tick: int
+    event_number: int
 
 
 class RetryPlan(NamedTuple):
-    dropped: dict[str, None]  # the keys to remove from the history
-    spares: list[HistoryEntry]  # copies of the completed steps among them
+    dropped_keys: dict[str, None]  # the keys to remove from the history
+    reusable_steps: list[HistoryEntry]  # copies of the completed steps among them
     compensation: str  # the first completed step that the failure triggered; if set, only an operator may retry
 
 
@@ -42,44 +48,47 @@ class FailureTracker:
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._observed: dict[object, ObservedFailure] = {}
-        self._non_compensating: set[str] = (
+        self._observed_failures: dict[object, ObservedFailure] = {}
+        self._non_cleanup_keys: set[str] = (
             set()
         )  # steps that would also have run without the error, and read-only calls
-        self._spares: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
+        self._reusable_steps: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
         entries = history.entries
-        used = Counter(entry.hash for entry in entries.values() if entry.flags & REUSED and entry.is_step)
-        for spare in [entry for key, entry in entries.items() if key.startswith(SPARE_PREFIX)]:
-            seq, key = _spare_origin(spare)
+        used = Counter(
+            entry.hash for entry in entries.values() if entry.flags & FLAG_REUSED_AFTER_RETRY and entry.is_step
+        )
+        for spare in [entry for key, entry in entries.items() if key.startswith(REUSABLE_STEP_PREFIX)]:
+            seq, key = _reusable_step_origin(spare)
             if key not in entries or entries[key].seq != seq:
                 used[spare.hash] -= 1
                 if used[spare.hash] < 0:
-                    self._spares.setdefault(spare.hash, []).append(spare)
+                    self._reusable_steps.setdefault(spare.hash, []).append(spare)
 
     def record_failure(self, error: BaseException | None, branch: Branch, *keys: str) -> None:
         """Record that a branch has just observed the error or timeout of these entries."""
-        self._observed.setdefault(
+        self._observed_failures.setdefault(
             keys if error is None else id(error), ObservedFailure(error, keys, branch, next(event_counter))
         )
 
     def record_call(self, key: str, *, has_effect: bool) -> None:
         """Record whether the current step call could be cleaning up after an error."""
-        if self._observed and (not has_effect or _handles_in_finally()):
-            self._non_compensating.add(key)
+        if self._observed_failures and (not has_effect or _handles_in_finally()):
+            self._non_cleanup_keys.add(key)
 
-    def take_spare(self, digest: bytes) -> HistoryEntry | None:
-        return spares.pop(0) if (spares := self._spares.get(digest)) else None
+    def take_reusable_step(self, digest: bytes) -> HistoryEntry | None:
+        return spares.pop(0) if (spares := self._reusable_steps.get(digest)) else None
 
     def repeated_compensation(self, key: str, name: str) -> HistoryEntry | None:
         """Return the cleanup step that already ran here before a retry, if its arguments were different.
 
         A cleanup step is one that the workflow calls in an ``except`` block.
         """
-        if not self._spares or sys.exc_info()[1] is None or key in self._non_compensating:
+        if not self._reusable_steps or sys.exc_info()[1] is None or key in self._non_cleanup_keys:
             return None
-        unused = (spare for spares in self._spares.values() for spare in spares)
+        unused = (spare for spares in self._reusable_steps.values() for spare in spares)
         return next(
-            (each for each in unused if _spare_origin(each)[1] == key and each.call.startswith(f"{name}(")), None
+            (each for each in unused if _reusable_step_origin(each)[1] == key and each.call.startswith(f"{name}(")),
+            None,
         )
 
     def plan_retry(self, error: BaseException, *, is_cancelled: bool) -> RetryPlan:
@@ -90,39 +99,43 @@ class FailureTracker:
         """
         causes, entries = {id(each) for each in causes_of(error)}, self._history.entries
         failed, followed = dict[str, None](), dict[str, None]()
-        for failure in sorted(self._observed.values(), key=lambda each: id(each.error) not in causes):
-            later = (key for key in failure.branch.dependent_keys_after(failure.tick) if key in entries)
+        for failure in sorted(self._observed_failures.values(), key=lambda each: id(each.error) not in causes):
+            later = (key for key in failure.branch.dependent_keys_after(failure.event_number) if key in entries)
             if id(failure.error) in causes:
                 followed |= dict.fromkeys(later)
             elif any(entries[key].is_step for key in later):
                 continue
-            failed |= dict.fromkeys(failure.keys)
+            failed |= dict.fromkeys(failure.history_keys)
         if is_cancelled:
             first = min(entry.seq for key, entry in entries.items() if key.startswith(CANCELLATION))
             followed |= {
-                key: None for key, entry in entries.items() if entry.seq >= first and not key.startswith(SPARE_PREFIX)
+                key: None
+                for key, entry in entries.items()
+                if entry.seq >= first and not key.startswith(REUSABLE_STEP_PREFIX)
             }
-        seen = {key for failure in self._observed.values() for key in failure.keys}
+        seen = {key for failure in self._observed_failures.values() for key in failure.history_keys}
         unseen = [key for key, entry in entries.items() if not (entry.succeeded or key in seen)]
         # A cancelled await of a step that succeeds anyway leaves nothing to repeat.
         dropped = [key for key in failed if key not in entries or not (entries[key].succeeded and entries[key].is_step)]
-        dropped += [*followed, *(key for key in unseen if key not in self._history.unclaimed)]
+        dropped += [*followed, *(key for key in unseen if key not in self._history.unreplayed_keys)]
         dropped += [deadline for key in dropped if (deadline := key + DEADLINE_SUFFIX) in entries]
         completed = [entries[key] for key in followed if _has_effect(entries[key])]
         spares = [
-            each._replace(key=f"{SPARE_PREFIX}{each.seq}:{each.key}") for each in completed if not each.flags & REUSED
+            each._replace(key=f"{REUSABLE_STEP_PREFIX}{each.seq}:{each.key}")
+            for each in completed
+            if not each.flags & FLAG_REUSED_AFTER_RETRY
         ]
-        compensation = next((each.call for each in completed if each.key not in self._non_compensating), "")
+        compensation = next((each.call for each in completed if each.key not in self._non_cleanup_keys), "")
         return RetryPlan(dict.fromkeys(dropped), [each for each in spares if each.key not in entries], compensation)
 
 
 def _has_effect(entry: HistoryEntry) -> bool:
     is_deadline = entry.call.startswith(("sleep(", "receive(")) and entry.call != "receive()"
-    return entry.succeeded and entry.is_step and not entry.flags & MESSAGE and not is_deadline
+    return entry.succeeded and entry.is_step and not entry.flags & FLAG_RECEIVED_MESSAGE and not is_deadline
 
 
-def _spare_origin(spare: HistoryEntry) -> tuple[int, str]:
-    seq, _, key = spare.key.removeprefix(SPARE_PREFIX).partition(":")
+def _reusable_step_origin(spare: HistoryEntry) -> tuple[int, str]:
+    seq, _, key = spare.key.removeprefix(REUSABLE_STEP_PREFIX).partition(":")
     return int(seq), key
 
 

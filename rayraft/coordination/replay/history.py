@@ -11,16 +11,16 @@ from rayraft.client.waiting import WaitableFuture
 from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, Step
 
 # Entry flags. These values are stored.
-WATCHED: Final = 1  # the data refers to the step's arguments or contains changes to them
-SAW_CANCEL: Final = 2  # the task was cancelled while the step ran
-MESSAGE: Final = 4  # the data is the key of the received message
-REUSED: Final = 8  # the entry is a copy of a step that completed before a retry
-FIRST_CALL_KEYS: Final = 16  # the run names its branches like versions that predate `_HEADER`
-CONCURRENT: Final = 32  # the changes may include those of other tasks
-UNCHECKED: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
+FLAG_REFERS_TO_ARGUMENTS: Final = 1  # the data refers to the step's arguments or contains changes to them
+FLAG_CANCELLED_DURING_STEP: Final = 2  # the task was cancelled while the step ran
+FLAG_RECEIVED_MESSAGE: Final = 4  # the data is the key of the received message
+FLAG_REUSED_AFTER_RETRY: Final = 8  # the entry is a copy of a step that completed before a retry
+FLAG_LEGACY_KEYS: Final = 16  # the run names its branches like versions that predate `_HEADER`
+FLAG_CONCURRENT_MUTATIONS: Final = 32  # the changes may include those of other tasks
+FLAG_SKIP_ARGUMENT_CHECK: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
-SPARE_PREFIX: Final = f"{INTERNAL}spare:"
+REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
 NO_HASH: Final = bytes(8)
 _HEADER: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
 
@@ -40,7 +40,7 @@ class HistoryEntry(NamedTuple):
     def load(cls, key: str, step: Step) -> HistoryEntry:
         call, header, succeeded, data, _ = step
         if len(header) != _HEADER.size:  # a message or arguments, or a step with a bare hash
-            return cls(key, call, header, succeeded, data, FIRST_CALL_KEYS if header else 0)
+            return cls(key, call, header, succeeded, data, FLAG_LEGACY_KEYS if header else 0)
         digest, flags, seq = _HEADER.unpack(header)
         return cls(key, call, digest, succeeded, data, flags, seq)
 
@@ -62,35 +62,37 @@ class History:
 
     def __init__(self, stored: Iterable[HistoryEntry] = ()) -> None:
         self.entries = {entry.key: entry for entry in stored}
-        self.has_first_call_keys = any(entry.flags & FIRST_CALL_KEYS for entry in self.entries.values())
-        self.last_seq = self.last_loaded = max((entry.seq for entry in self.entries.values()), default=0)
+        self.has_legacy_keys = any(entry.flags & FLAG_LEGACY_KEYS for entry in self.entries.values())
+        self.last_seq = self.last_loaded_seq = max((entry.seq for entry in self.entries.values()), default=0)
         # The loaded entries that the function has not reached yet, in order.
-        self.unclaimed = dict.fromkeys(
-            key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, SPARE_PREFIX))
+        self.unreplayed_keys = dict.fromkeys(
+            key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, REUSABLE_STEP_PREFIX))
         )
-        self._order = sorted(((self.entries[key].seq, key) for key in self.unclaimed), reverse=True)
+        self._unreplayed_by_seq = sorted(((self.entries[key].seq, key) for key in self.unreplayed_keys), reverse=True)
         self.version = 0  # incremented on every event that a waiter may care about
         self.lock = threading.Condition()
         self.listeners: list[Callable[[HistoryEntry | None], None]] = []  # called with the lock held
         self._in_flight: dict[int, None] = {}
         self._commit_futures: dict[str, WaitableFuture] = {}
 
-    def first_unclaimed(self) -> int:
+    def first_unreplayed_seq(self) -> int:
         """Return the lowest sequence number that the workflow has not reached, or 0 if there is none."""
         with self.lock:
-            while self._order and (not self._order[-1][0] or self._order[-1][1] not in self.unclaimed):
-                self._order.pop()
-            return self._order[-1][0] if self._order else 0
+            while self._unreplayed_by_seq and (
+                not self._unreplayed_by_seq[-1][0] or self._unreplayed_by_seq[-1][1] not in self.unreplayed_keys
+            ):
+                self._unreplayed_by_seq.pop()
+            return self._unreplayed_by_seq[-1][0] if self._unreplayed_by_seq else 0
 
     def assign_seq(self, entry: HistoryEntry) -> HistoryEntry:
         """Return the entry with the next sequence number assigned. The caller must then call `settle`."""
         with self.lock:
             self.last_seq += 1
             self._in_flight[self.last_seq] = None
-            flags = entry.flags | (FIRST_CALL_KEYS if self.has_first_call_keys else 0)
+            flags = entry.flags | (FLAG_LEGACY_KEYS if self.has_legacy_keys else 0)
             return HistoryEntry(*entry[:5], flags, self.last_seq)
 
-    def settle(self, entry: HistoryEntry, *, committed: bool) -> None:
+    def finish_commit(self, entry: HistoryEntry, *, committed: bool) -> None:
         with self.lock:
             del self._in_flight[entry.seq]
             if committed:
@@ -100,7 +102,7 @@ class History:
             self.notify(entry if committed else None)
 
     @property
-    def horizon(self) -> int:
+    def settled_below_seq(self) -> int:
         """The sequence number below which no entry is still being committed. Read it with the lock held."""
         return next(iter(self._in_flight), self.last_seq + 1)
 
@@ -134,6 +136,6 @@ class History:
                 self._commit_futures.popitem()[1].resolve(None)
             self.notify()
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         assert self._in_flight.keys().isdisjoint(entry.seq for entry in self.entries.values()), "1: committed first"
         assert [*self._in_flight] == sorted(self._in_flight), "2: sequence numbers grow"

@@ -9,13 +9,13 @@ from rayraft.client.handle import Handle
 from rayraft.coordination.replay.runtime import workflow_runtime
 
 
-class RunHost:
+class WorkflowEnvironment:
     """The system clock and Ray's workers."""
 
     def now(self) -> float:
         return time.time()
 
-    def wait_for(self, until: float) -> float:
+    def seconds_to_wait(self, until: float) -> float:
         """Return how long to wait for a wall-clock time before checking again, or 0 if it has passed."""
         return max(0.0, until - self.now())
 
@@ -32,8 +32,8 @@ class RunHost:
         workflow_runtime.restore_workers(coordinator)
 
 
-DEFAULT_HOST = RunHost()
+DEFAULT_WORKFLOW_ENVIRONMENT = WorkflowEnvironment()
 
 
-def host_for(coordinator: Handle) -> RunHost:
-    return getattr(coordinator._group, "run_host", DEFAULT_HOST)
+def workflow_environment_for(coordinator: Handle) -> WorkflowEnvironment:
+    return getattr(coordinator._group, "run_host", DEFAULT_WORKFLOW_ENVIRONMENT)

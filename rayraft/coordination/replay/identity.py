@@ -34,10 +34,10 @@ _repr.maxother = _repr.maxstring = 40
 
 class CallHash(NamedTuple):
     hash: bytes
-    covered: list[Any]  # the arguments whose content is included in the hash
+    hashed_arguments: list[Any]  # the arguments whose content is included in the hash
 
 
-def call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+def format_call(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
     shown = [*map(_short_repr, args), *[f"{key}={_short_repr(value)}" for key, value in kwargs.items()]]
     return f"{name}({', '.join(shown)})"
 
@@ -81,7 +81,7 @@ def thread_hash(arguments: list[Any], function: Any) -> bytes:
         with suppress(Exception):
             content = value.cell_contents if type(value) is CellType else value
             if type(content) in PLAIN_TYPES or has_own_attributes(type(content)):
-                digests.append(digest_of(content, receiver_state))
+                digests.append(digest_of(content, stable_self_state))
     return digest_of(digests)[:HASH_BYTES]
 
 
@@ -99,7 +99,7 @@ def stable_value(value: Any) -> Any:
     return value
 
 
-def receiver_state(value: Any) -> Any:
+def stable_self_state(value: Any) -> Any:
     """Like `stable_value`, but for a step's ``self``, which is hashed by its data without connections and locks."""
     if (other := stable_value(value)) is not value:
         return other
@@ -117,50 +117,50 @@ def _digest_or_none(value: Any) -> Any:
     return None
 
 
-class Inputs:
+class ImplicitStepInputs:
     """What the steps of one execution depend on besides their arguments: ``self`` and closure variables."""
 
     def __init__(self) -> None:
-        self._roots: dict[int, tuple[Any, str]] = {}  # the objects passed to the run, with their names
-        self._receivers: dict[int, tuple[weakref.ref[Any], str]] = {}
-        self.outer_cells: set[int] = set()
+        self._run_arguments: dict[int, tuple[Any, str]] = {}  # the objects passed to the run, with their names
+        self._self_identities: dict[int, tuple[weakref.ref[Any], str]] = {}
+        self.workflow_closure_cells: set[int] = set()
         self._in_flight: Counter[int] = Counter()  # the number of async steps using each object, by id
-        self._watches: dict[Any, None] = {}  # the watches of inline steps that are running in any thread
+        self._mutation_trackers: dict[Any, None] = {}  # the watches of inline steps that are running in any thread
 
-    def register_roots(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self.outer_cells = {*map(id, getattr(function, "__closure__", None) or ())}
+    def register_run_arguments(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.workflow_closure_cells = {*map(id, getattr(function, "__closure__", None) or ())}
         for name, root in (("self", getattr(function, "__self__", None)), *enumerate(args), *kwargs.items()):
             if type(root) not in PLAIN_TYPES:
                 parts = attributes_of(root) if has_own_attributes(type(root)) else {}
                 for part, value in (("", root), *parts.items()):
-                    self._roots.setdefault(id(value), (value, f"{name}.{part}"))
+                    self._run_arguments.setdefault(id(value), (value, f"{name}.{part}"))
 
-    def receiver(self, owner: Any, caller: FrameType) -> str:
+    def identify_self(self, owner: Any, caller: FrameType) -> str:
         """Identify a step's ``self``: by name if it is a global or a run argument, otherwise by its initial state."""
-        if id(owner) in self._roots:
-            return f"@{self._roots[id(owner)][1]}"
-        if (known := self._receivers.get(id(owner))) is not None and known[0]() is owner:
+        if id(owner) in self._run_arguments:
+            return f"@{self._run_arguments[id(owner)][1]}"
+        if (known := self._self_identities.get(id(owner))) is not None and known[0]() is owner:
             return known[1]
         name = next((name for name in caller.f_code.co_names if caller.f_globals.get(name) is owner), "")
         try:
-            identity = f"@{name or digest_of(owner, receiver_state).hex()}"
+            identity = f"@{name or digest_of(owner, stable_self_state).hex()}"
         except Exception:
             identity = f"@{type(owner).__qualname__}"
         with suppress(TypeError):
-            self._receivers[id(owner)] = weakref.ref(owner), identity
+            self._self_identities[id(owner)] = weakref.ref(owner), identity
         return identity
 
     def captured_by(self, step: Any) -> list[Any]:
         """Return a step's ``self`` and the workflow variables that the step captures."""
         cells = getattr(step.function, "__closure__", None) if step.is_local else None
-        return [step.owner, *(cell for cell in cells or () if id(cell) not in self.outer_cells)]
+        return [step.owner, *(cell for cell in cells or () if id(cell) not in self.workflow_closure_cells)]
 
     def is_shared(self, watch: Any) -> bool:
         """Return whether an async step in flight uses any of the same objects."""
         return not self._in_flight.keys().isdisjoint(watch.nodes)
 
     @contextmanager
-    def sharing(self, watch: Any) -> Generator[None]:
+    def track_shared_objects(self, watch: Any) -> Generator[None]:
         """Track the objects of an async step until its outcome is delivered."""
         nodes = [*watch.nodes] if watch is not None else []
         self._in_flight.update(nodes)
@@ -173,23 +173,23 @@ class Inputs:
                     del self._in_flight[node]
 
     @contextmanager
-    def watching(self, watch: Any) -> Generator[None]:
-        """Link a step's `ArgumentWatch` to those of concurrent steps, which may mutate the same objects."""
-        self._watches[watch] = None
-        for other in [*self._watches]:
+    def link_mutation_tracker(self, watch: Any) -> Generator[None]:
+        """Link a step's `ArgumentMutationTracker` to those of concurrent steps, which may mutate the same objects."""
+        self._mutation_trackers[watch] = None
+        for other in [*self._mutation_trackers]:
             if other is not watch:
-                other.concurrent_nodes.append(watch.nodes)
-                watch.concurrent_nodes.append(other.nodes)
+                other.concurrently_used_objects.append(watch.nodes)
+                watch.concurrently_used_objects.append(other.nodes)
         try:
             yield
         finally:
-            self._watches.pop(watch, None)
+            self._mutation_trackers.pop(watch, None)
 
 
 # --- user objects -----------------------------------------------------------------------------------------------------
 
 
-def is_library(cls: type) -> bool:
+def is_library_class(cls: type) -> bool:
     """Return whether a class comes from the standard library or an installed package."""
     return cls.__module__ != MAIN and cls.__module__ in sys.modules and not _is_user_module(cls.__module__)
 
@@ -203,10 +203,10 @@ def has_own_attributes(cls: type) -> bool:
     """Return whether an instance's state is its attributes, as opposed to a custom pickled form."""
     if cls is SimpleNamespace:
         return True
-    if issubclass(cls, (Enum, type)) or (is_library(cls) and not dataclasses.is_dataclass(cls)):
+    if issubclass(cls, (Enum, type)) or (is_library_class(cls) and not dataclasses.is_dataclass(cls)):
         return False
     return dataclasses.is_dataclass(cls) or all(
-        _PICKLE_METHODS.isdisjoint(vars(b)) for b in cls.__mro__ if not is_library(b)
+        _PICKLE_METHODS.isdisjoint(vars(b)) for b in cls.__mro__ if not is_library_class(b)
     )
 
 
@@ -227,10 +227,10 @@ def attributes_of(value: Any) -> dict[str, Any]:
 # --- histories from earlier versions ----------------------------------------------------------------------------------
 
 
-class FirstCallKeys:
+class LegacyStepKeys:
     """Assigns step keys as earlier versions did, identifying a task or thread by the hash of its first call."""
 
-    _current: ContextVar[FirstCallKeys] = ContextVar("rayraft_first_call_keys")
+    _current: ContextVar[LegacyStepKeys] = ContextVar("rayraft_first_call_keys")
 
     def __init__(self, path: str = "") -> None:
         self._path, self._owner, self._count = path, current_task_or_thread(), 0

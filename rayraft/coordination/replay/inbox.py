@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from rayraft.client.waiting import WaitGenerator, wait_async
 from rayraft.coordination.mailbox import request
-from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
+from rayraft.coordination.replay.history import FLAG_RECEIVED_MESSAGE, HistoryEntry
 from rayraft.errors import CommandTimeout, LockLost
 from rayraft.machine.coordination.runs import MAIL, RUNS
 
@@ -29,21 +29,23 @@ class Inbox:
         self._run = run
         entries = run.history.entries
         self.messages = {key: entry.data for key, entry in entries.items() if key.startswith(MAIL)}
-        self._next = max(map(_message_number, self.messages), default=-1) + 1
-        self._assigned = {key: entry.data.decode() for key, entry in entries.items() if entry.flags & MESSAGE}
-        self._holders = Counter(self._assigned.values())
-        self._unread = [_message_number(key) for key in self.messages if not self._holders[key]]
-        self._withdrawn: set[str] = set()
+        self._next_message_number = max(map(_message_number, self.messages), default=-1) + 1
+        self._message_by_receiver = {
+            key: entry.data.decode() for key, entry in entries.items() if entry.flags & FLAG_RECEIVED_MESSAGE
+        }
+        self._receiver_counts = Counter(self._message_by_receiver.values())
+        self._unread = [_message_number(key) for key in self.messages if not self._receiver_counts[key]]
+        self._cancelled_receivers: set[str] = set()
         self._lock, self._receive_lock = threading.Lock(), asyncio.Lock()
 
     async def receive(self, receiver: HistoryEntry, until: float | None) -> bool:
         """Record the next message for a receiver. Return False if none arrives by the wall-clock time ``until``."""
         if not await self._acquire_receive_lock(until):
             return False
-        host = self._run.host
+        host = self._run.environment
         try:
             while not self._assign_message(receiver):
-                limit = None if until is None else host.wait_for(until)
+                limit = None if until is None else host.seconds_to_wait(until)
                 if not await wait_async(self._fetch(limit)) and until is not None and host.now() >= until:
                     return False
             return True
@@ -53,30 +55,30 @@ class Inbox:
     async def _acquire_receive_lock(self, until: float | None) -> bool:
         if until is None or not self._receive_lock.locked():
             return await self._receive_lock.acquire()
-        while left := self._run.host.wait_for(until):
+        while left := self._run.environment.seconds_to_wait(until):
             with suppress(asyncio.TimeoutError):
                 return await asyncio.wait_for(self._receive_lock.acquire(), left)
         return False
 
     def _assign_message(self, receiver: HistoryEntry) -> bool:
         with self._lock:
-            if receiver.key in self._withdrawn:
+            if receiver.key in self._cancelled_receivers:
                 return True
             if not self._unread:
                 return False
             self._unread.remove(number := min(self._unread))
-            key = self._assigned[receiver.key] = f"{MAIL}{number}"
-            self._holders[key] += 1
-        self._run.record_soon(receiver._replace(data=key.encode(), flags=MESSAGE))
+            key = self._message_by_receiver[receiver.key] = f"{MAIL}{number}"
+            self._receiver_counts[key] += 1
+        self._run.record_in_background(receiver._replace(data=key.encode(), flags=FLAG_RECEIVED_MESSAGE))
         return True
 
     def _fetch(self, limit: float | None) -> WaitGenerator[bool]:
         """Move the next message into the history. Requesting the same number twice is harmless."""
-        run, key = self._run, f"{MAIL}{self._next}"
+        run, key = self._run, f"{MAIL}{self._next_message_number}"
         args = run.ticket, key, "message", b""
         while True:
             if run.is_over:
-                raise run.stopped()
+                raise run.stop_execution()
             with suppress(LockLost, CommandTimeout):  # the response was missed
                 response = yield from request(run.coordinator, "read_in_run", RUNS, limit, *args, is_final=True)
                 break
@@ -85,17 +87,17 @@ class Inbox:
             run.lose()
         elif response is not None:
             with self._lock:
-                self.messages[key], self._next = response[0], self._next + 1
+                self.messages[key], self._next_message_number = response[0], self._next_message_number + 1
                 self._unread.append(_message_number(key))
         return bool(response)
 
     def withdraw(self, receiver: str) -> None:
         """Withdraw a cancelled receiver, so that the next receiver gets its message."""
         with self._lock:
-            self._withdrawn.add(receiver)
-            if (key := self._assigned.pop(receiver, None)) is not None:
-                self._holders[key] -= 1
-                if not self._holders[key]:
+            self._cancelled_receivers.add(receiver)
+            if (key := self._message_by_receiver.pop(receiver, None)) is not None:
+                self._receiver_counts[key] -= 1
+                if not self._receiver_counts[key]:
                     self._unread.append(_message_number(key))
 
     def has_unread(self) -> WaitGenerator[bool]:
@@ -103,14 +105,14 @@ class Inbox:
         return bool(self._unread) or (yield from self._fetch(0.0))
 
     @property
-    def read_keys(self) -> list[str]:
-        return [key for key, holders in self._holders.items() if holders]
+    def read_message_keys(self) -> list[str]:
+        return [key for key, holders in self._receiver_counts.items() if holders]
 
-    def check(self) -> None:
-        assert all(_message_number(key) < self._next for key in self.messages), "1: numbers grow"
-        assert {f"{MAIL}{number}" for number in self._unread} == self.messages.keys() - {*self._assigned.values()}, (
-            "2: unread"
-        )
+    def check_invariants(self) -> None:
+        assert all(_message_number(key) < self._next_message_number for key in self.messages), "1: numbers grow"
+        assert {f"{MAIL}{number}" for number in self._unread} == self.messages.keys() - {
+            *self._message_by_receiver.values()
+        }, "2: unread"
 
 
 def _message_number(key: str) -> int:

@@ -33,9 +33,11 @@ from rayraft.machine.coordination.runs import CANCELLATION
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
 
-MAX_SPINS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
-GAP_SECONDS = 2.0  # how long a workflow that awaits something other than steps may take to reach its next history entry
-_WAITS_FOR_TASKS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
+MAX_BUSY_ITERATIONS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
+HISTORY_GAP_TIMEOUT_SECONDS = (
+    2.0  # how long a workflow that awaits something other than steps may take to reach its next history entry
+)
+_TASK_WAIT_FUNCTIONS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
 
 
 class _Waiter(NamedTuple):
@@ -76,29 +78,29 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._branch, self._run = branch, branch.run
         self._internal_context = contextvars.Context()  # for callbacks that do not belong to the workflow
         self._branches: dict[Any, Branch] = {}  # the branches of unfinished tasks
-        self._main: asyncio.Task[Any] | None = None
+        self._main_task: asyncio.Task[Any] | None = None
         self._precreated_tasks: dict[Any, asyncio.Task[Any]] = {}  # tasks created ahead of their create_task call
-        self._numbers, self._tiebreakers = itertools.count(), itertools.count()
-        self._waiting: dict[str, list[_Waiter]] = {}
-        self._futures: dict[asyncio.Future[Any], str] = {}
-        self._due: list[tuple[int, int, _Waiter]] = []
-        self._arrived: deque[HistoryEntry] = deque()
-        self._when_live_callbacks: deque[Callable[[], None]] = deque()
-        self._when_settled_callbacks: deque[Callable[[], None]] = deque()
-        self._busy = self._is_pumping = self._is_aborted = self._skips_gaps = False
-        self._spins, self._idle_since, self._gap = 0, 0.0, (0, 0.0)
-        self._recheck: asyncio.TimerHandle | None = None
-        self._skew = 0.0
+        self._task_numbers, self._tiebreakers = itertools.count(), itertools.count()
+        self._waiters_by_key: dict[str, list[_Waiter]] = {}
+        self._keys_by_future: dict[asyncio.Future[Any], str] = {}
+        self._deliverable_waiters: list[tuple[int, int, _Waiter]] = []
+        self._newly_committed_entries: deque[HistoryEntry] = deque()
+        self._after_replay_callbacks: deque[Callable[[], None]] = deque()
+        self._after_delivery_callbacks: deque[Callable[[], None]] = deque()
+        self._busy = self._is_delivery_scheduled = self._is_aborted = self._skips_history_gaps = False
+        self._busy_iterations, self._idle_since, self._history_gap = 0, 0.0, (0, 0.0)
+        self._recheck_timer: asyncio.TimerHandle | None = None
+        self._clock_skew = 0.0
         self.running_steps = 0
-        self.cause = ""  # the key of the last delivered entry, if that entry was a timeout
+        self.last_timeout_key = ""  # the key of the last delivered entry, if that entry was a timeout
         super().__init__()
         self.set_exception_handler(self._on_exception)
-        self._position = self._run.decision(branch)[0]
-        self._run.loops[self] = self
+        self._cancellation_key = self._run.next_decision(branch)[0]
+        self._run.event_loops[self] = self
         self._run.history.listeners.append(self._on_change)
 
     def close(self) -> None:
-        if self._run.loops.pop(self, None) is not None:
+        if self._run.event_loops.pop(self, None) is not None:
             with self._run.history.lock:
                 self._run.history.listeners.remove(self._on_change)
         super().close()
@@ -109,7 +111,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                 return super().run_until_complete(future)
             except BaseException as error:
                 if self._run.is_crash(error):  # before asyncio cancels the tasks, which would be recorded
-                    self._run.crashed(error)
+                    self._run.stop_as_crashed(error)
                 raise
 
     @staticmethod
@@ -151,11 +153,11 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         task: asyncio.Task[Any]
         if self.get_task_factory() is None:
             options.pop("eager_start", None)
-            task = _Task(next(self._numbers), coro, loop=self, **options)
+            task = _Task(next(self._task_numbers), coro, loop=self, **options)
         else:
             task = super().create_task(coro, **options)
         self._branches[task] = branch
-        self._main = task if is_main else self._main
+        self._main_task = task if is_main else self._main_task
         task.add_done_callback(self._branches.pop, context=self._internal_context)
         return task
 
@@ -163,7 +165,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         parent, run = self._calling_branch(), self._run
         if parent is None or func is socket.getaddrinfo or not isinstance(executor, ThreadPoolExecutor | None):
             return super().run_in_executor(executor, func, *args)
-        branch, (key, entry) = parent.spawn_child_branch(is_task=False), run.decision(parent)
+        branch, (key, entry) = parent.spawn_child_branch(is_task=False), run.next_decision(parent)
         future = self.create_future()
 
         def in_thread() -> Any:
@@ -176,8 +178,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         def finished(_: Any) -> None:
             if not job.cancelled():
                 job.exception()  # asyncio would log it if the job was abandoned
-            if entry is None and not future.done() and run.stop is None:
-                run.record_soon(HistoryEntry(key, "thread"))
+            if entry is None and not future.done() and run.stop_exception is None:
+                run.record_in_background(HistoryEntry(key, "thread"))
             self._wake()
 
         def deliver() -> None:
@@ -191,16 +193,16 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         job = super().run_in_executor(executor, contextvars.copy_context().run, in_thread)
         job.add_done_callback(finished, context=self._internal_context)
         future.add_done_callback(
-            lambda _: self.when_live(job.cancel), context=self._internal_context
+            lambda _: self.call_after_replay(job.cancel), context=self._internal_context
         )  # a replay may need it
-        self._watch(future, key, _Waiter(deliver, future.done, job.done))
+        self._bind_future_to_entry(future, key, _Waiter(deliver, future.done, job.done))
         return future
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
     def time(self) -> float:
         """Return the skewed loop time. A replay fires timers early, and their callbacks may check the clock."""
-        return super().time() + self._skew
+        return super().time() + self._clock_skew
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
         frame = sys._getframe(1)
@@ -209,37 +211,39 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         if branch is None or caller.f_globals.get("__name__", "").startswith("rayraft."):
             return super().call_at(when, callback, *args, context=context)
         context = context or contextvars.copy_context()
-        key, _ = run.decision(branch)
-        run.history.unclaimed.pop(key + DEADLINE_SUFFIX, None)
+        key, _ = run.next_decision(branch)
+        run.history.unreplayed_keys.pop(key + DEADLINE_SUFFIX, None)
         stored = run.history.entries.get(key + DEADLINE_SUFFIX)  # the timer kept running while the run was suspended
-        run.deadlines[key] = until = run.host.now() + when - self.time() if stored is None else float(stored.data)
+        run.timer_deadlines[key] = until = (
+            run.environment.now() + when - self.time() if stored is None else float(stored.data)
+        )
         timer = _Timer(when, callback, args, self, context)
 
         def deliver() -> None:
-            del run.deadlines[key]
-            self._skew += max(0.0, when - self.time() + 1e-6)
+            del run.timer_deadlines[key]
+            self._clock_skew += max(0.0, when - self.time() + 1e-6)
             if caller_name != "sleep":
-                self.cause = key
+                self.last_timeout_key = key
                 run.failures.record_failure(None, branch, key)
             context.run(callback, *args)
 
         def cancel() -> None:
-            run.deadlines.pop(key, None)
+            run.timer_deadlines.pop(key, None)
             disarm()
 
         caller_name, timer.on_cancel = caller.f_code.co_name, cancel
-        disarm = self._alarm(key, until, _Waiter(deliver, timer.cancelled))
+        disarm = self._set_recorded_timer(key, until, _Waiter(deliver, timer.cancelled))
         return timer
 
     def sleep_until(self, key: str, until: float) -> asyncio.Future[None]:
         """Return a future that completes at a wall-clock time."""
         future = self.create_future()
-        self._futures[future] = key
-        disarm = self._alarm(key, until, _Waiter(partial(future.set_result, None), future.done))
-        future.add_done_callback(lambda _: (disarm(), self._futures.pop(future)), context=self._internal_context)
+        self._keys_by_future[future] = key
+        disarm = self._set_recorded_timer(key, until, _Waiter(partial(future.set_result, None), future.done))
+        future.add_done_callback(lambda _: (disarm(), self._keys_by_future.pop(future)), context=self._internal_context)
         return future
 
-    def _alarm(self, key: str, until: float, waiter: _Waiter) -> Callable[[], None]:
+    def _set_recorded_timer(self, key: str, until: float, waiter: _Waiter) -> Callable[[], None]:
         """Set a timer that records history entry ``key`` at time ``until`` and delivers it to the workflow.
 
         An existing entry is delivered without being recorded again. Return a function that cancels the timer.
@@ -248,21 +252,23 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
         def arm() -> None:
             nonlocal handle
-            if waiter.is_obsolete() or self._run.stop is not None:
+            if waiter.is_obsolete() or self._run.stop_exception is not None:
                 return
-            if (left := self._run.host.wait_for(until)) > 0:  # wait in slices, in case the clock is adjusted
+            if (
+                left := self._run.environment.seconds_to_wait(until)
+            ) > 0:  # wait in slices, in case the clock is adjusted
                 handle = self._real_timer(min(left, 60.0), arm)
             else:
-                self._run.record_soon(HistoryEntry(key, "timer"))
+                self._run.record_in_background(HistoryEntry(key, "timer"))
 
         def disarm() -> None:
-            self._waiting.pop(key, None)
+            self._waiters_by_key.pop(key, None)
             if handle is not None:
                 handle.cancel()
 
         if key not in self._run.history.entries:
-            self.when_live(arm)
-        self._expect(key, waiter)
+            self.call_after_replay(arm)
+        self._add_entry_waiter(key, waiter)
         return disarm
 
     def _real_timer(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
@@ -270,32 +276,32 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     # --- interface for steps ------------------------------------------------------------------------------------------
 
-    def expect(self, key: str) -> asyncio.Future[None]:
+    def future_for_entry(self, key: str) -> asyncio.Future[None]:
         """Return a future that completes when the loop delivers this history entry to the workflow."""
         future = self.create_future()
-        self._watch(future, key, _Waiter(partial(future.set_result, None), future.done))
+        self._bind_future_to_entry(future, key, _Waiter(partial(future.set_result, None), future.done))
         return future
 
-    def _watch(self, future: asyncio.Future[Any], key: str, waiter: _Waiter) -> None:
-        self._futures[future] = key
-        future.add_done_callback(self._futures.pop, context=self._internal_context)
-        self._expect(key, waiter)
+    def _bind_future_to_entry(self, future: asyncio.Future[Any], key: str, waiter: _Waiter) -> None:
+        self._keys_by_future[future] = key
+        future.add_done_callback(self._keys_by_future.pop, context=self._internal_context)
+        self._add_entry_waiter(key, waiter)
 
-    def _expect(self, key: str, waiter: _Waiter) -> None:
+    def _add_entry_waiter(self, key: str, waiter: _Waiter) -> None:
         if (entry := self._run.history.entries.get(key)) is None:
-            self._waiting.setdefault(key, []).append(waiter)
+            self._waiters_by_key.setdefault(key, []).append(waiter)
         else:
-            heapq.heappush(self._due, (entry.seq, next(self._tiebreakers), waiter))
+            heapq.heappush(self._deliverable_waiters, (entry.seq, next(self._tiebreakers), waiter))
         self._wake()
 
-    def when_live(self, start: Callable[[], Any]) -> None:
+    def call_after_replay(self, start: Callable[[], Any]) -> None:
         """Call a function once the history has been replayed."""
-        self._when_live_callbacks.append(start)
+        self._after_replay_callbacks.append(start)
         self._wake()
 
-    def when_settled(self, record: Callable[[], None]) -> None:
+    def call_after_delivery(self, record: Callable[[], None]) -> None:
         """Call a function once the workflow has received all history entries so far, so its entry comes next."""
-        self._when_settled_callbacks.append(record)
+        self._after_delivery_callbacks.append(record)
         self._wake()
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -308,120 +314,130 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return handle
 
     def _wake(self) -> None:
-        if not self._is_pumping and not self.is_closed():
-            self._is_pumping = True
-            super().call_soon(self._pump, context=self._internal_context)
+        if not self._is_delivery_scheduled and not self.is_closed():
+            self._is_delivery_scheduled = True
+            super().call_soon(self._run_delivery, context=self._internal_context)
 
     def _on_change(self, entry: HistoryEntry | None) -> None:
         """Handle a change to the history. May be called from any thread."""
         if entry is not None:
-            self._arrived.append(entry)
+            self._newly_committed_entries.append(entry)
         self.call_soon_threadsafe(self._wake, context=self._internal_context)
 
-    def _pump(self) -> None:
-        self._is_pumping = False
-        self._spins = self._spins + 1 if self._busy else 0
+    def _run_delivery(self) -> None:
+        self._is_delivery_scheduled = False
+        self._busy_iterations = self._busy_iterations + 1 if self._busy else 0
         self._busy = False
-        if 0 < self._spins < MAX_SPINS:
+        if 0 < self._busy_iterations < MAX_BUSY_ITERATIONS:
             self._wake()
             return
-        self._spins = 0
+        self._busy_iterations = 0
         try:
-            if self._run.stop is None:
-                self._advance()
+            if self._run.stop_exception is None:
+                self._deliver_next_entry()
         except StopExecution:
             pass
         except Exception as error:  # asyncio would only log the error, and the workflow would wait forever
-            self._run.crashed(error)
-        if self._run.stop is not None:
+            self._run.stop_as_crashed(error)
+        if self._run.stop_exception is not None:
             self._abort()
 
-    def _advance(self) -> None:
+    def _deliver_next_entry(self) -> None:
         run, history = self._run, self._run.history
         with history.lock:
-            arrived, self._arrived, horizon = self._arrived, deque(), history.horizon
+            arrived, self._newly_committed_entries, horizon = (
+                self._newly_committed_entries,
+                deque(),
+                history.settled_below_seq,
+            )
         for entry in arrived:
-            for waiter in self._waiting.pop(entry.key, ()):
-                heapq.heappush(self._due, (entry.seq, next(self._tiebreakers), waiter))
-        while self._due and self._due[0][2].is_obsolete():
-            heapq.heappop(self._due)
-        seq = self._due[0][0] if self._due else sys.maxsize
-        is_live = seq > history.last_loaded
+            for waiter in self._waiters_by_key.pop(entry.key, ()):
+                heapq.heappush(self._deliverable_waiters, (entry.seq, next(self._tiebreakers), waiter))
+        while self._deliverable_waiters and self._deliverable_waiters[0][2].is_obsolete():
+            heapq.heappop(self._deliverable_waiters)
+        seq = self._deliverable_waiters[0][0] if self._deliverable_waiters else sys.maxsize
+        is_live = seq > history.last_loaded_seq
         if run.cancel_reason and self._deliver_cancellation(seq, is_live=False):
             return
-        if self._has_gap(seq):
+        if self._has_history_gap(seq):
             self._recheck_after(0.005)
             return
         if is_live and run.cancel_reason and self._deliver_cancellation(seq, is_live=True):
             return
-        if self._when_settled_callbacks and not self._due and history.is_settled:
-            self._when_settled_callbacks.popleft()()
+        if self._after_delivery_callbacks and not self._deliverable_waiters and history.is_settled:
+            self._after_delivery_callbacks.popleft()()
             self._wake()
             return
-        while is_live and self._when_live_callbacks and not self._when_settled_callbacks:
-            self._when_live_callbacks.popleft()()
-        if self._due and seq < horizon and self._due[0][2].is_ready():
-            self.cause = ""
+        while is_live and self._after_replay_callbacks and not self._after_delivery_callbacks:
+            self._after_replay_callbacks.popleft()()
+        if self._deliverable_waiters and seq < horizon and self._deliverable_waiters[0][2].is_ready():
+            self.last_timeout_key = ""
             self._wake()
-            heapq.heappop(self._due)[2].deliver()
-        elif not self._due and not self.running_steps:
-            self._idle()
+            heapq.heappop(self._deliverable_waiters)[2].deliver()
+        elif not self._deliverable_waiters and not self.running_steps:
+            self._on_idle()
 
     def _deliver_cancellation(self, seq: int, *, is_live: bool) -> bool:
         """Cancel the main task if the run's cancellation is next in order. Return whether it was cancelled."""
         run, branch = self._run, self._branch
         entry = run.history.entries.get(CANCELLATION + branch.path)
-        if self._main is None or self._main.done() or (entry is None and (not is_live or self._due)):
+        if (
+            self._main_task is None
+            or self._main_task.done()
+            or (entry is None and (not is_live or self._deliverable_waiters))
+        ):
             return False
         if entry is None and (branch.is_cancelled or not run.history.is_settled):
             return False
-        if (entry is None or entry.seq < seq) and run.records_cancellation(branch, self._position, is_live=is_live):
-            self._main.cancel(str(run.cancellation(branch)))
+        if (entry is None or entry.seq < seq) and run.records_cancellation(
+            branch, self._cancellation_key, is_live=is_live
+        ):
+            self._main_task.cancel(str(run.cancellation_error(branch)))
             self._wake()
             return True
         return False
 
-    def _has_gap(self, seq: int) -> bool:
+    def _has_history_gap(self, seq: int) -> bool:
         """Return whether to delay history entry ``seq`` because the replay has not reached an earlier entry."""
         history = self._run.history
-        if self._skips_gaps or not history.unclaimed or not 0 < history.first_unclaimed() < seq:
+        if self._skips_history_gaps or not history.unreplayed_keys or not 0 < history.first_unreplayed_seq() < seq:
             return False
-        if self._gap[0] != len(history.unclaimed):
-            self._gap = len(history.unclaimed), time.monotonic()
-        self._skips_gaps = time.monotonic() - self._gap[1] > GAP_SECONDS
-        return not self._skips_gaps
+        if self._history_gap[0] != len(history.unreplayed_keys):
+            self._history_gap = len(history.unreplayed_keys), time.monotonic()
+        self._skips_history_gaps = time.monotonic() - self._history_gap[1] > HISTORY_GAP_TIMEOUT_SECONDS
+        return not self._skips_history_gaps
 
     def _recheck_after(self, seconds: float) -> None:
-        if self._recheck is not None:
-            self._recheck.cancel()
-        self._recheck = self._real_timer(seconds, self._wake)
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
+        self._recheck_timer = self._real_timer(seconds, self._wake)
 
-    def _idle(self) -> None:
+    def _on_idle(self) -> None:
         run = self._run
-        run.free_slot()
-        if run.is_on_worker and run.pauses:
+        run.release_worker_slot()
+        if run.is_on_worker and run.suspensions:
             self._idle_since = self._idle_since or time.monotonic()
             if (left := run.time_to_suspend(self._idle_since)) > 0:
                 self._recheck_after(left)
-            elif len(run.loops) == 1 and all(map(self._is_suspendable, asyncio.all_tasks(self))):
+            elif len(run.event_loops) == 1 and all(map(self._is_suspendable, asyncio.all_tasks(self))):
                 run.suspend()
 
     def _is_suspendable(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task waits for `rayraft.sleep`, `rayraft.receive` or other tasks."""
         awaited = getattr(task, "_fut_waiter", None)  # without this attribute, the run keeps its thread
-        if awaited in self._futures:
-            return self._futures[awaited] in self._run.pauses
+        if awaited in self._keys_by_future:
+            return self._keys_by_future[awaited] in self._run.suspensions
         inner: Any = task.get_coro()
         while hasattr(getattr(inner, "cr_await", None), "cr_frame"):
             inner = inner.cr_await
         frame = getattr(inner, "cr_frame", None)
         in_asyncio = frame is not None and frame.f_globals.get("__name__") in ("asyncio.tasks", "asyncio.taskgroups")
         is_join = isinstance(awaited, asyncio.Task) or type(awaited).__name__ == "_GatheringFuture"
-        return is_join or (in_asyncio and inner.cr_code.co_name in _WAITS_FOR_TASKS)
+        return is_join or (in_asyncio and inner.cr_code.co_name in _TASK_WAIT_FUNCTIONS)
 
     def _abort(self) -> None:
         """Raise `Stop` in each task that waits for the history, and cancel those that wait for anything else."""
-        if waiting := [future for future in self._futures if not future.done()]:
+        if waiting := [future for future in self._keys_by_future if not future.done()]:
             for future in waiting:
                 future.set_exception(StopExecution(None))
             self._wake()

@@ -14,8 +14,8 @@ from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
 from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
 from rayraft.coordination.replay.classes import Classes, ClassPickler, external
-from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
-from rayraft.coordination.replay.identity import FirstCallKeys
+from rayraft.coordination.replay.hosts import DEFAULT_WORKFLOW_ENVIRONMENT, WorkflowEnvironment
+from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, StepTimeout
@@ -42,11 +42,11 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
 
 async def _await_result(awaitable: Awaitable[Any]) -> Any:
     if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
-        FirstCallKeys.adopt_current_task()
+        LegacyStepKeys.adopt_current_task()
     return await awaitable
 
 
-def attempt_here(function: Callable[..., Any], args: Any, kwargs: Any, this: ThisStep) -> Outcome:
+def attempt_in_this_thread(function: Callable[..., Any], args: Any, kwargs: Any, this: ThisStep) -> Outcome:
     try:
         return Outcome(call_here(function, args, kwargs, this))
     except StopExecution:
@@ -76,7 +76,12 @@ class RemoteCall(NamedTuple):
 
     @classmethod
     def capture(
-        cls, step: StepFunction[Any, Any], args: Any, kwargs: Any, classes: Classes, host: RunHost = DEFAULT_HOST
+        cls,
+        step: StepFunction[Any, Any],
+        args: Any,
+        kwargs: Any,
+        classes: Classes,
+        host: WorkflowEnvironment = DEFAULT_WORKFLOW_ENVIRONMENT,
     ) -> RemoteCall:
         externals: list[Any] = []
         is_remote = host.has_cluster()
@@ -143,7 +148,7 @@ class _CallPickler(ClassPickler):
 
     def reducer_override(self, obj: Any) -> Any:
         is_external = isinstance(obj, (StepResult, Boxed))
-        passed = obj if is_external else workflow_runtime.externalize(obj, self._is_argument)
+        passed = obj if is_external else workflow_runtime.pass_out_of_band(obj, self._is_argument)
         if passed is None:
             return super().reducer_override(obj)
         self._externals.append(passed)
@@ -174,7 +179,7 @@ def perform(
     *,
     classes: Classes | None = None,
     modules: str = "",
-    attempt: Callable[..., Outcome] = attempt_here,
+    attempt: Callable[..., Outcome] = attempt_in_this_thread,
 ) -> tuple[bytes, str]:
     """Run a step. Return its serialized result or error, and the error's traceback.
 
@@ -205,10 +210,10 @@ def perform(
             return pack_error(error, lambda value: own.dumps(value, portable=True)), traceback_of(error) or "\n"
 
 
-async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
+async def launch_step(call: RemoteCall, this: ThisStep) -> Outcome:
     """Run a step in the cluster, or in a thread if there is no cluster."""
     if call.function:
-        return await workflow_runtime.launch(call, this)
+        return await workflow_runtime.launch_step(call, this)
     step = call.step
     args = this, step.function, call.arguments, call.externals, step.spill_dir
     done = run_in_thread(lambda: perform(*args, classes=call.classes))

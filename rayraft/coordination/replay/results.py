@@ -14,12 +14,12 @@ from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, read_spilled
 from rayraft.coordination.primitive import check_timeout
-from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
+from rayraft.coordination.replay.history import FLAG_RECEIVED_MESSAGE, HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, Unreadable
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.execution import Claim, RunExecution
+    from rayraft.coordination.replay.execution import HistorySlot, RunExecution
 
 FOREVER = 1e9  # seconds
 
@@ -35,7 +35,7 @@ class StepResult:
 
     def result(self, timeout: float | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
-        if not workflow_runtime.block(
+        if not workflow_runtime.wait_for_remote_steps(
             self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit
         ):
             raise self._timeout(timeout)
@@ -69,7 +69,7 @@ class StepResult:
 class RecordedResult(StepResult):
     """The future for a call in a run. Its outcome is a history entry, and so is each timeout of a wait on it."""
 
-    def __init__(self, claim: Claim) -> None:
+    def __init__(self, claim: HistorySlot) -> None:
         self.call, self.key, self.run = claim.call, claim.key, claim.branch.run
         self.outcome: Outcome | None = None
         self._is_new = claim.entry is None
@@ -78,7 +78,7 @@ class RecordedResult(StepResult):
         return self.key in self.run.history.entries
 
     def mark_awaited(self) -> None:
-        self.run.unawaited.pop(self, None)
+        self.run.unawaited_futures.pop(self, None)
 
     def _branch(self) -> Branch | None:
         scope = CURRENT_WORKFLOW_SCOPE.get()
@@ -89,7 +89,7 @@ class RecordedResult(StepResult):
         limit, branch = check_timeout(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)
         if branch is None:
-            is_done = workflow_runtime.block(
+            is_done = workflow_runtime.wait_for_remote_steps(
                 self.run.history.commit_future(self.key).wait_done, FOREVER if limit is None else limit
             )
         else:
@@ -100,12 +100,12 @@ class RecordedResult(StepResult):
 
     def __await__(self) -> Generator[Any, None, Any]:
         self.mark_awaited()
-        branch, loop = self._branch(), self.run.loops.get(running_loop())
+        branch, loop = self._branch(), self.run.event_loops.get(running_loop())
         try:
             yield from entry_future(self.run, self.key, ordered=branch is not None).__await__()
         except asyncio.CancelledError as error:
-            if branch is not None and loop is not None and loop.cause:
-                self.run.failures.record_failure(error, branch, loop.cause)
+            if branch is not None and loop is not None and loop.last_timeout_key:
+                self.run.failures.record_failure(error, branch, loop.last_timeout_key)
             raise
         return self.deliver(branch).get()
 
@@ -124,7 +124,7 @@ class RecordedResult(StepResult):
 
     def _entry(self) -> HistoryEntry:
         if not self.is_recorded():
-            raise self.run.stopped()
+            raise self.run.stop_execution()
         return self.run.history.entries[self.key]
 
     def deliver(self, branch: Branch | None) -> Outcome:
@@ -140,22 +140,24 @@ class RecordedResult(StepResult):
 
 def entry_future(run: RunExecution, key: str, *, ordered: bool = True) -> Any:
     """Return an awaitable for an entry. Only the run's own event loop can deliver entries in order."""
-    if run.stop is not None and key not in run.history.entries:
-        raise run.stopped()
-    loop = run.loops.get(running_loop())
-    return loop.expect(key) if loop is not None and ordered else run.history.commit_future(key)
+    if run.stop_exception is not None and key not in run.history.entries:
+        raise run.stop_execution()
+    loop = run.event_loops.get(running_loop())
+    return loop.future_for_entry(key) if loop is not None and ordered else run.history.commit_future(key)
 
 
 def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
     """Return a recorded outcome. If it is unreadable, raise `Stop`, which the workflow cannot mistake for an error."""
-    data = run.inbox.messages[entry.data.decode()] if entry.flags & MESSAGE else entry.data
+    data = run.inbox.messages[entry.data.decode()] if entry.flags & FLAG_RECEIVED_MESSAGE else entry.data
     try:
         with run.classes.active():
             value = (loads or run.classes.loads)(read_spilled(data))
     except Unreadable as error:
         advice = "Fix that and start the run again, or repeat the step with run.retry()"
         why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}. {advice}"
-        raise run.halt(why, [entry.key, *([entry.data.decode()] if entry.flags & MESSAGE else [])]) from error
+        raise run.halt(
+            why, [entry.key, *([entry.data.decode()] if entry.flags & FLAG_RECEIVED_MESSAGE else [])]
+        ) from error
     return Outcome(value) if entry.succeeded else Outcome(error=value)
 
 
@@ -164,7 +166,7 @@ def completion_order(results: Sequence[StepResult], timeout: float | None) -> It
     deadline = None if timeout is None else time.monotonic() + timeout
     recorded = [each for each in results if isinstance(each, RecordedResult)]
     branch = recorded[0]._branch() if recorded and len(recorded) == len(results) else None
-    positions = _in_arrival_order(results) if branch is None else _in_recorded_order(branch, recorded)
+    positions = _in_finish_order(results) if branch is None else _in_recorded_order(branch, recorded)
     next(positions)
     try:
         for left in range(len(results), 0, -1):
@@ -177,7 +179,7 @@ def completion_order(results: Sequence[StepResult], timeout: float | None) -> It
         positions.close()
 
 
-def _in_arrival_order(results: Sequence[StepResult]) -> Generator[int | None, Any, None]:
+def _in_finish_order(results: Sequence[StepResult]) -> Generator[int | None, Any, None]:
     finished: list[int] = []
     wakeup = [WaitableFuture()]
 
@@ -191,7 +193,7 @@ def _in_arrival_order(results: Sequence[StepResult]) -> Generator[int | None, An
     limit, _ = yield None
     for count in range(len(results)):
         wakeup[0] = WaitableFuture()
-        is_done = len(finished) > count or workflow_runtime.block(
+        is_done = len(finished) > count or workflow_runtime.wait_for_remote_steps(
             wakeup[0].wait_done, FOREVER if limit is None else limit
         )
         limit, _ = yield finished[count] if is_done else None
@@ -211,7 +213,7 @@ def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Gen
 
     def is_ready() -> bool:
         with history.lock:
-            return bool(finished) and finished[0][0] < history.horizon
+            return bool(finished) and finished[0][0] < history.settled_below_seq
 
     with history.lock:
         for each in results:

@@ -36,25 +36,27 @@ class WorkflowRuntime:
     def __init__(self) -> None:
         self.runs: set[RunExecution] = set()
         self.has_cluster: Callable[[], bool] = lambda: False  # without a cluster, remote steps run in threads
-        self.launch: Callable[[RemoteCall, ThisStep], Awaitable[Outcome]]  # runs a remote step in the cluster
+        self.launch_step: Callable[[RemoteCall, ThisStep], Awaitable[Outcome]]  # runs a remote step in the cluster
         self.reference_types: tuple[type, ...] = ()  # types that refer to remote values and differ between executions
         # Returns a handle that resolves to ``[value]`` in a task, if the cluster must serialize the value; else None.
-        self.externalize: Callable[[Any, bool], Any] = lambda value, is_argument: None
-        self.block: Callable[[Callable[[float], bool], float], bool] = wait_for  # waits for remote steps
+        self.pass_out_of_band: Callable[[Any, bool], Any] = lambda value, is_argument: None
+        self.wait_for_remote_steps: Callable[[Callable[[float], bool], float], bool] = (
+            wait_for  # waits for remote steps
+        )
         # Creates the worker pool for this process's runtime environment and these modules, and returns its key.
         self.ensure_workers: Callable[..., str] = _no_workers
         self.restore_workers: Callable[[Handle], None] = lambda coordinator: None  # for runs that were started earlier
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
-        self._is_reporting = False
+        self._is_reporting_long_steps = False
 
     @contextmanager
-    def running(self, run: RunExecution) -> Generator[None]:
+    def register_run(self, run: RunExecution) -> Generator[None]:
         """Register a run while its function executes."""
         with self._lock:
             self.runs.add(run)
-            begins, self._is_reporting = not self._is_reporting, True
+            begins, self._is_reporting_long_steps = not self._is_reporting_long_steps, True
         if begins:
             self.submit(self._report_long_steps())
         try:
@@ -66,7 +68,7 @@ class WorkflowRuntime:
         while True:
             await asyncio.sleep(LONG_STEP_SECONDS)
             with self._lock:
-                self._is_reporting = bool(self.runs)
+                self._is_reporting_long_steps = bool(self.runs)
                 runs = [*self.runs]
             if not runs:
                 return

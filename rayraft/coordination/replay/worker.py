@@ -23,11 +23,11 @@ from rayraft.coordination.outcomes import (
     traceback_of,
 )
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import CODELESS, Call
+from rayraft.coordination.replay.code import NO_STORED_CODE, Call
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.failures import causes_of
-from rayraft.coordination.replay.hosts import host_for
-from rayraft.coordination.replay.identity import FirstCallKeys
+from rayraft.coordination.replay.hosts import workflow_environment_for
+from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.loop import replay_loops
 from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -46,12 +46,12 @@ class ContinueAsNew(BaseException):
         self.arguments = arguments
 
 
-def supports_lifecycle(group: Handle) -> bool:
+def supports_run_lifecycle(group: Handle) -> bool:
     """Return whether the group's version of the coordinator supports children, cleanup, timeouts and retention."""
     return "cancel_run" in group._group.commands
 
 
-def join_run(
+def acquire_run(
     group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run"
 ) -> WaitGenerator[Any]:
     """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
@@ -59,24 +59,24 @@ def join_run(
     def make(ticket: str, answer: Any) -> Any:
         return RunExecution(Mailbox.for_handle(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
-    now = host_for(group).now()
+    now = workflow_environment_for(group).now()
     return (yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED))
 
 
-def serve(group: Handle, limit: float | None, ticket: str = "") -> RunExecution | None:
+def take_run_from_shared_pool(group: Handle, limit: float | None, ticket: str = "") -> RunExecution | None:
     """Return the next run from the shared pool, or None if there is none within ``limit`` seconds.
 
     Given another worker's ``ticket``, take over that worker's run.
     """
-    return _taken_by_worker(join_run(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
+    return _taken_by_worker(acquire_run(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
 
 
-def serve_pool(group: Handle, limit: float, pool: str, generation: int) -> RunExecution | None:
+def take_run_from_pool(group: Handle, limit: float, pool: str, generation: int) -> RunExecution | None:
     """Return a worker pool's next run, or None if the pool is closed or has none within ``limit`` seconds."""
-    return _taken_by_worker(join_run(group, pool, limit, generation, command="serve_pool"))
+    return _taken_by_worker(acquire_run(group, pool, limit, generation, command="serve_pool"))
 
 
-def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[RunExecution]:
+def take_queued_runs(group: Handle, count: int, pool: str, generation: int) -> list[RunExecution]:
     """Take up to ``count`` queued runs from a worker pool with a single command."""
 
     def make(ticket: str, answer: Any) -> RunExecution:
@@ -94,24 +94,24 @@ def _taken_by_worker(joining: WaitGenerator[Any]) -> RunExecution | None:
     return run
 
 
-def work(run: RunExecution, call: Call | None = None, classes: Classes | None = None) -> Outcome | None:
+def execute_run(run: RunExecution, call: Call | None = None, classes: Classes | None = None) -> Outcome | None:
     """Execute a run, using its stored code if ``call`` is None. Return None unless it succeeds or fails here.
 
     Raise FlowStopped if the workflow does not match its history. Exceptions from signal handlers propagate.
     """
-    run.free_slot, run.outer_error = RELEASE_WORKER_SLOT.get(), sys.exc_info()[1]
+    run.release_worker_slot, run.exception_being_handled = RELEASE_WORKER_SLOT.get(), sys.exc_info()[1]
     run.await_children = partial(_await_children, run)
     run.classes = classes or run.classes
     try:
-        with workflow_runtime.running(run), run.classes.active():
+        with workflow_runtime.register_run(run), run.classes.active():
             outcome = _execute(run, call)
             run.drain()
-            if run.stop is None:
+            if run.stop_exception is None:
                 with suppress(StopExecution):
                     return _report_outcome(run, outcome)
-            assert run.stop is not None
+            assert run.stop_exception is not None
             with suppress(StopExecution):
-                take_steps(run.stop.after_unwind or (_ for _ in ()))
+                take_steps(run.stop_exception.after_unwind or (_ for _ in ()))
             return None
     finally:
         run.abandon()
@@ -119,28 +119,28 @@ def work(run: RunExecution, call: Call | None = None, classes: Classes | None = 
 
 def _execute(run: RunExecution, call: Call | None) -> Outcome:
     try:
-        function, args, kwargs = _load(run, call)
-        run.root.owner_thread_or_task = current_task_or_thread()
-        run.inputs.register_roots(function, args, kwargs)
+        function, args, kwargs = _load_run_code(run, call)
+        run.root_branch.owner_thread_or_task = current_task_or_thread()
+        run.implicit_inputs.register_run_arguments(function, args, kwargs)
         run.classes.namespace = getattr(function, "__globals__", {})
-        with replay_loops, FirstCallKeys().as_root() if run.history.has_first_call_keys else nullcontext():
-            outcome = Outcome(call_here(function, args, kwargs, run.root))
+        with replay_loops, LegacyStepKeys().as_root() if run.history.has_legacy_keys else nullcontext():
+            outcome = Outcome(call_here(function, args, kwargs, run.root_branch))
     except BaseException as error:
         outcome = Outcome(error=error)
-    before = CURRENT_WORKFLOW_SCOPE.set(run.root)
+    before = CURRENT_WORKFLOW_SCOPE.set(run.root_branch)
     try:
         return _join_steps(run, outcome)
     except BaseException as error:
         if run.is_crash(error):
-            run.crashed(error)
+            run.stop_as_crashed(error)
         return Outcome(error=error)
     finally:
         CURRENT_WORKFLOW_SCOPE.reset(before)
 
 
-def _load(run: RunExecution, call: Call | None) -> Call:
+def _load_run_code(run: RunExecution, call: Call | None) -> Call:
     code = run.load()
-    if call is None and code == CODELESS:
+    if call is None and code == NO_STORED_CODE:
         raise BadCall(
             f"the function of {run.name!r} could not be stored, so only an application that defines it can resume "
             "the run"
@@ -160,21 +160,23 @@ def _load(run: RunExecution, call: Call | None) -> Call:
 def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
     """Wait for the remote steps of a finished workflow. Raise the first error that it never retrieved."""
     if outcome.error is not None and run.is_crash(outcome.error):
-        run.crashed(outcome.error)
-    if run.stop is not None:
+        run.stop_as_crashed(outcome.error)
+    if run.stop_exception is not None:
         return outcome
-    run.root.owner_thread_or_task = current_task_or_thread()
+    run.root_branch.owner_thread_or_task = current_task_or_thread()
     if outcome.error is None or _continuation(outcome.error):
-        for step in [] if run.root.is_cancelled else [*run.unawaited]:
+        for step in [] if run.root_branch.is_cancelled else [*run.unawaited_futures]:
             step.result()
         skipped = (
-            entry for key in run.history.unclaimed if (entry := run.history.entries[key]).is_step and entry.succeeded
+            entry
+            for key in run.history.unreplayed_keys
+            if (entry := run.history.entries[key]).is_step and entry.succeeded
         )
-        if not (run.cancel_reason or run.history.has_first_call_keys) and (first := next(skipped, None)):
+        if not (run.cancel_reason or run.history.has_legacy_keys) and (first := next(skipped, None)):
             raise run.halt_on_mismatch(first, "returns without calling it")
     with suppress(RunCancelled):
-        run.cancel_at(run.root, "end")
-        run.wait(run.root, lambda: not run.has_pending_steps, "end")
+        run.raise_if_cancelled_at(run.root_branch, "end")
+        run.wait(run.root_branch, lambda: not run.has_pending_steps, "end")
     return outcome
 
 
@@ -196,7 +198,7 @@ def _report_outcome(run: RunExecution, outcome: Outcome) -> Outcome | None:
             remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
         return outcome._replace(data=data) if state is True else None
     if outcome.error is not None and not run.cancellations and (continuation := _continuation(outcome.error)):
-        if take_steps(run.send(group.continue_run, continuation.arguments, run.inbox.read_keys)):
+        if take_steps(run.send(group.continue_run, continuation.arguments, run.inbox.read_message_keys)):
             remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
         run.mark_released()
         return None
@@ -205,10 +207,10 @@ def _report_outcome(run: RunExecution, outcome: Outcome) -> Outcome | None:
 
 def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
     plan, stored = run.failures.plan_retry(error, is_cancelled=bool(run.cancellations)), error
-    for spare in plan.spares:
-        run.record_soon(spare)
+    for spare in plan.reusable_steps:
+        run.record_in_background(spare)
     run.drain()
-    run.check()
+    run.raise_if_stopped()
     text = "" if run.cancellations and not isinstance(error, Exception) else traceback_of(error)
     if not isinstance(error, Exception):  # the error must not terminate the applications that request the result
         stored = FlowStopped(f"the function of {run.name!r} exited with {error!r}")
@@ -219,14 +221,14 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
         )
         log.warning(note)
         text = f"{note[: MAX_ERROR // 4]}\n{text[-MAX_ERROR * 3 // 4 + 1 :]}"
-    children = [name for key, name in run.awaited_runs.items() if key in plan.dropped]
-    data = pack_error(stored, partial(run.classes.dumps, portable=True), run.outer_error)
+    children = [name for key, name in run.awaited_runs.items() if key in plan.dropped_keys]
+    data = pack_error(stored, partial(run.classes.dumps, portable=True), run.exception_being_handled)
     args = (
         data,
         text,
-        [*plan.dropped],
+        [*plan.dropped_keys],
         not plan.compensation,
-        *([children] if supports_lifecycle(run.coordinator) else []),
+        *([children] if supports_run_lifecycle(run.coordinator) else []),
     )
     state = take_steps(run.send(run.coordinator.end_run, False, *args))
     run.mark_released()
@@ -236,10 +238,10 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
 def _await_children(run: RunExecution) -> None:
     """Wait for a cancelled run's children to clean up, and execute the cleanup of those that have no worker."""
     group = run.coordinator
-    for child in take_steps(run.call(group.cancelled_children, run.name)):
+    for child in take_steps(run.call_with_retries(group.cancelled_children, run.name)):
         joined = None
         while joined is not False:
-            run.check()
+            run.raise_if_stopped()
             with suppress(LockLost, FlowStopped):
-                if isinstance(joined := take_steps(join_run(group, child, 5.0)), RunExecution):
-                    work(joined)
+                if isinstance(joined := take_steps(acquire_run(group, child, 5.0)), RunExecution):
+                    execute_run(joined)

@@ -24,7 +24,7 @@ from rayraft.coordination.journal import ThisStep
 from rayraft.coordination.outcomes import Outcome
 from rayraft.coordination.replay import code
 from rayraft.coordination.replay.code import Modules
-from rayraft.coordination.replay.remote import Boxed, RemoteCall, attempt_here, perform, timed_out
+from rayraft.coordination.replay.remote import Boxed, RemoteCall, attempt_in_this_thread, perform, timed_out
 from rayraft.errors import FlowStopped
 
 OBJECT_STORE_THRESHOLD: Final = 100 << 10  # a function or array this large is put in the object store once
@@ -83,7 +83,7 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
     externals = [each.reference if type(each) is Boxed else each for each in call.externals]
     function, modules = (
         _put_if_large(call.function, len(call.function)),
-        _put_if_large(code.hosted, len(code.hosted.sources)),
+        _put_if_large(code.active_shipped_modules, len(code.active_shipped_modules.sources)),
     )
     try:
         remote = _task(step.name, max_calls)
@@ -148,19 +148,19 @@ def run_step(
     *externals: Any,
 ) -> tuple[bytes, str]:
     values = [[each] if at in boxed else each for at, each in enumerate(externals)]
-    before, code.hosted = code.hosted, modules
+    before, code.active_shipped_modules = code.active_shipped_modules, modules
     try:
         with modules.overlay().installed() if modules.digest else nullcontext():
             attempt = partial(_attempt, timeout)
             return perform(this, function, arguments, values, spill_dir, modules=modules.digest, attempt=attempt)
     finally:
-        code.hosted = before
+        code.active_shipped_modules = before
 
 
 def _attempt(timeout: float | None, function: Any, args: Any, kwargs: Any, this: ThisStep) -> Outcome:
     """Attempt a step on the task's main thread. An async step leaves it free to release CPUs to nested steps."""
     is_async = inspect.iscoroutinefunction(function)
-    attempt = partial(_attempt_async if is_async else attempt_here, function, args, kwargs, this)
+    attempt = partial(_attempt_async if is_async else attempt_in_this_thread, function, args, kwargs, this)
     if timeout is None:
         return attempt()
 
@@ -190,7 +190,7 @@ def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Out
         running.append(asyncio.current_task())
         return await function(*args, **kwargs)
 
-    done = run_in_thread(partial(attempt_here, call, (), {}, this))
+    done = run_in_thread(partial(attempt_in_this_thread, call, (), {}, this))
     try:
         block(done.wait_done, threading.TIMEOUT_MAX)
     except BaseException:  # a timeout, or the task was canceled

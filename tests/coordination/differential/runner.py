@@ -128,7 +128,7 @@ async def launch(call: remote.RemoteCall, this: Any) -> Any:
 def harness() -> Iterator[Harness]:
     with pytest.MonkeyPatch.context() as patch, solo() as group:
         patch.setattr(workflow_runtime, "has_cluster", lambda: True)
-        patch.setattr(workflow_runtime, "launch", launch, raising=False)
+        patch.setattr(workflow_runtime, "launch_step", launch, raising=False)
         patch.setattr(workflow_runtime, "ensure_workers", lambda *_: "")
         patch.setattr(workflow_runtime, "restore_workers", lambda _: None)
         patch.setattr(execution, "SUSPEND_AFTER_SECONDS", 0.0)
@@ -182,9 +182,9 @@ class Harness:
             restart, deadline = random.Random(seed).randrange(6), time.monotonic() + PATIENCE
             while is_started and coord.run_outcome("main")[0] is None:
                 assert time.monotonic() < deadline, flow.status()
-                if (run := worker.serve(coord, 0.05)) is not None:
+                if (run := worker.take_run_from_shared_pool(coord, 0.05)) is not None:
                     with contextlib.suppress(rayraft.FlowStopped):
-                        worker.work(run)
+                        worker.execute_run(run)
                 send()
                 if (restart := restart - 1) == 0 and coord.run_outcome("main")[0] is None:
                     new_flow().start()

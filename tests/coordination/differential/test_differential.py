@@ -15,7 +15,7 @@ from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination import outcomes
 from rayraft.coordination.journal import Branch
 from rayraft.coordination.replay import calls, children, loop, remote
-from rayraft.coordination.replay.changes import ArgumentWatch
+from rayraft.coordination.replay.changes import ArgumentMutationTracker
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.failures import FailureTracker
@@ -52,7 +52,7 @@ def test_ten_thousand_generated_workflows(first: int) -> None:
 
 
 def arguments_are_captured_late(patch: pytest.MonkeyPatch) -> str:
-    capture, launch = remote.RemoteCall.capture, calls.launch
+    capture, launch = remote.RemoteCall.capture, calls.launch_step
     given: dict[int, Any] = {}
 
     def noting(*about: Any) -> Any:
@@ -64,7 +64,7 @@ def arguments_are_captured_late(patch: pytest.MonkeyPatch) -> str:
         return await launch(call if call.externals else capture(*given[id(call.arguments)][1]), this)
 
     patch.setattr(remote.RemoteCall, "capture", noting)
-    patch.setattr(calls, "launch", late)
+    patch.setattr(calls, "launch_step", late)
     return "batch.append(1)"
 
 
@@ -74,7 +74,7 @@ def classes_exist_twice(patch: pytest.MonkeyPatch) -> str:
 
 
 def changes_are_lost(patch: pytest.MonkeyPatch) -> str:
-    patch.setattr(ArgumentWatch, "changes", lambda self: [])
+    patch.setattr(ArgumentMutationTracker, "changes", lambda self: [])
     return "change("
 
 
@@ -88,7 +88,7 @@ def causes_are_lost(patch: pytest.MonkeyPatch) -> str:
 
 
 def completed_steps_are_repeated_on_retry(patch: pytest.MonkeyPatch) -> str:
-    patch.setattr(FailureTracker, "take_spare", lambda *_: None)
+    patch.setattr(FailureTracker, "take_reusable_step", lambda *_: None)
     patch.setattr(FailureTracker, "repeated_compensation", lambda *_: None)
     return "refund"
 
