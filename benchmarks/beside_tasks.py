@@ -16,8 +16,8 @@ from rayraft import Settings
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
 from rayraft.console import make_table
 from rayraft.lab.bench.sections import Plan
-from rayraft.lab.bench.session import Disks, bench_session
-from rayraft.lab.bench.suite import run
+from rayraft.lab.bench.session import DataDirSettings, bench_session
+from rayraft.lab.bench.suite import run_sections
 from rayraft.ray.process.priority import NICENESS
 
 ROWS = (
@@ -62,9 +62,9 @@ def main(
             "Latency and failover under CPU contention", "", "put p50", "put p99", "downtime p50", "downtime max"
         )
         for name, niceness, busy in ROWS:
-            plan = Plan(settings=Settings(niceness=niceness), disks=Disks(data_dir), kills=kills)
+            plan = Plan(settings=Settings(niceness=niceness), disks=DataDirSettings(data_dir), kills=kills)
             with tasks(int(ray.cluster_resources()["CPU"]) if busy else 0):
-                report = run(plan, ("sequential", "kills"), console)
+                report = run_sections(plan, ("sequential", "kills"), console)
             intact &= not report.broken
             figures = report.figures()
             output.add_row(name, *(figures[each].formatted_median for each in METRICS))

@@ -16,7 +16,7 @@ import typer
 from rayraft import Handle, connect
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
 from rayraft.console import format_duration, format_rate, make_table
-from rayraft.lab.bench.session import Disks, bench_session, temporary_group
+from rayraft.lab.bench.session import DataDirSettings, bench_session, temporary_group
 
 Call = Callable[[Any, int], None]
 
@@ -61,7 +61,7 @@ def main(
     address: OptionalClusterAddressOption = None,
 ) -> None:
     """Print task throughput and latency."""
-    with bench_session(address) as console, temporary_group(Disks(data_dir), nodes=3) as handle:
+    with bench_session(address) as console, temporary_group(DataDirSettings(data_dir), nodes=3) as handle:
         output = make_table(f"{count} tasks with one command each", "", "tasks/s", "p50", "p50 / baseline")
         actor = ray.remote(num_cpus=0)(Bare).remote()
         kinds: tuple[tuple[str, Call, Any], ...] = (

@@ -15,7 +15,7 @@ from rayraft.cli import app
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import SECTION_ALIASES
 from rayraft.lab.bench.html_report import render_page
-from rayraft.lab.bench.report import Report, settings_of
+from rayraft.lab.bench.report import Report, plan_settings_as_json
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.suite import check_sections
 from tests.bench.test_report import SURROUNDINGS, everything
@@ -42,7 +42,7 @@ def test_messages_and_reports_show_the_aliases() -> None:
     assert SECTIONS.keys().isdisjoint(SECTION_ALIASES)
     with pytest.raises(BadConfiguration, match="choose from sequential, breakdown, links"):
         check_sections(["speed"])
-    page = render_page(Report(SURROUNDINGS, settings_of(Plan()), [everything(1.0)]), [])
+    page = render_page(Report(SURROUNDINGS, plan_settings_as_json(Plan()), [everything(1.0)]), [])
     for alias, key in SECTION_ALIASES.items():
         assert f'<h2 id="{key}">{alias}</h2>' in page
         assert f"--only {alias}<" in page

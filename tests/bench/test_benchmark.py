@@ -15,7 +15,7 @@ import pytest
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench import notebook
-from rayraft.lab.bench.loops import in_coroutines, open_loop
+from rayraft.lab.bench.loops import measure_in_coroutines, measure_open_loop
 from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import Plan
@@ -64,7 +64,9 @@ def test_what_cannot_be_measured_is_refused_at_once(what: list[Any], options: di
 
 
 def test_options_are_those_of_the_command_line() -> None:
-    plan = Plan.of("/data", links=False, commands=50, workload="a,PUT", value_sizes=[16, 32], offered="0.5, 1")
+    plan = Plan.from_options(
+        "/data", links=False, commands=50, workload="a,PUT", value_sizes=[16, 32], offered="0.5, 1"
+    )
     assert (plan.sequential, [one.name for one in plan.workloads]) == (50, ["A", "put"])
     assert (plan.value_sizes, plan.offered, plan.settings.links) == ((16, 32), (0.5, 1.0), False)
 
@@ -107,7 +109,7 @@ def test_time_counts_from_when_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr("rayraft.lab.bench.loops.threading", SimpleNamespace(Thread=collector))
     answers: list[None] = []
-    calls = open_loop(lambda dice: lambda: answers.append(None), 100.0, 1.0, 1, Phase(lambda *_: None, 1.0))
+    calls = measure_open_loop(lambda dice: lambda: answers.append(None), 100.0, 1.0, 1, Phase(lambda *_: None, 1.0))
     assert not calls.errors
     assert calls.latency.count == len(answers) > 50
     assert calls.latency.max > 4.9
@@ -118,9 +120,9 @@ def test_a_result_with_calls_that_failed_can_be_saved() -> None:
     async def fail(_: int) -> None:
         raise ValueError("less than nothing")
 
-    calls = in_coroutines(fail, 2, 0.05)
+    calls = measure_in_coroutines(fail, 2, 0.05)
     saved = json.dumps(Results("deposit", [], details={"alone": calls}).as_json())
-    assert json.loads(saved)["alone"]["errors"] == {"ValueError": calls.failed}
+    assert json.loads(saved)["alone"]["errors"] == {"ValueError": calls.error_count}
 
 
 def test_a_notebook_shows_progress_in_one_place(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +130,7 @@ def test_a_notebook_shows_progress_in_one_place(monkeypatch: pytest.MonkeyPatch)
     shown: list[str] = []
     place = SimpleNamespace(update=lambda html: shown.append(html.data))
     monkeypatch.setattr(display, "display", lambda *_, display_id: place)
-    monkeypatch.setattr(notebook, "REFRESH_SECONDS", 0.0)
+    monkeypatch.setattr(notebook, "PROGRESS_REFRESH_SECONDS", 0.0)
     stage = notebook.NotebookProgress()
     stage.print_line("[dim][1/2] single[/]")
     with stage.phase("Puts <fast>", 10) as phase:

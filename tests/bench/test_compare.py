@@ -12,16 +12,16 @@ from rayraft.cli import app
 from rayraft.cli.lab import bench
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.compare import SIGNIFICANCE_LEVEL, compare, min_repeats, p_value
-from rayraft.lab.bench.report import Report, settings_of
+from rayraft.lab.bench.report import Report, plan_settings_as_json
 from rayraft.lab.bench.sections import Plan
 from rayraft.ray.session import NoRayCluster
 from tests.bench.test_report import kills, plain
 
 
 def run_of(path: Path, gaps: list[float], **surroundings: str) -> Path:
-    Report({"commit": path.stem, **surroundings}, settings_of(Plan()), [{"kills": kills(gap)} for gap in gaps]).save(
-        path
-    )
+    Report(
+        {"commit": path.stem, **surroundings}, plan_settings_as_json(Plan()), [{"kills": kills(gap)} for gap in gaps]
+    ).save(path)
     return path
 
 
@@ -102,7 +102,7 @@ def test_a_file_of_something_else(tmp_path: Path) -> None:
 def test_what_no_figure_says_is_told(tmp_path: Path) -> None:
     """A comparison warns of runs that crashed or lost writes, even if no figure has changed."""
     before = run_of(tmp_path / "a.json", [0.1, 0.2])
-    report = Report({}, settings_of(Plan()), [{"kills": kills(0.1, lost=1), "memory": plain("growth", 5.0)}])
+    report = Report({}, plan_settings_as_json(Plan()), [{"kills": kills(0.1, lost=1), "memory": plain("growth", 5.0)}])
     report.ended_early = "in section peers: NoQuorum: nobody leads"
     report.save(tmp_path / "b.json")
     assert compare(before, before).warnings == []

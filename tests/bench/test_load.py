@@ -14,10 +14,10 @@ import pytest
 
 from rayraft.errors import BadConfiguration, ClientClosed, CommandTimeout, Overloaded
 from rayraft.lab.bench.load import ClientStyle, Load, LoadResult
-from rayraft.lab.bench.run import CLOSED_LOOP_SET_SIZE, LoadRun, Writer, run_load, run_with_action
+from rayraft.lab.bench.run import CLOSED_LOOP_KEY_SET_SIZE, LoadRun, Writer, run_load, run_with_action
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.verifier import ABSENT, VERSION, WriteVerifier, version_of
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, WORKLOADS, Operation, key_name
+from rayraft.lab.bench.verifier import ABSENT_KEY_VERSION, VERSION_STRUCT, WriteVerifier, version_in_value
+from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Operation, key_name
 from rayraft.lab.history import Verdict
 
 RECORDS = 50
@@ -119,7 +119,7 @@ def run(
     **options: Any,
 ) -> LoadResult:
     options = {"width": 4, "batch": 10, "operations": 400, **options}
-    witness.load(store, RECORDS)
+    witness.preload_records(store, RECORDS)
     return run_load(store, Load(ALL_WORKLOADS[workload], RECORDS, style, **options), witness)
 
 
@@ -131,7 +131,7 @@ def test_every_workload_in_every_style(store: Store, witness: WriteVerifier, wor
     assert result.operations == len(result.latencies()) == 400
     shares = ALL_WORKLOADS[workload].proportions
     assert {kind for kind, share in shares.items() if share} == set(found.latencies)
-    assert result.commands == 400 - len(result.latencies([Operation.READ]))
+    assert result.command_count == 400 - len(result.latencies([Operation.READ]))
     assert not found.errors
     assert not found.stale_reads
     verification = witness.verify(store)
@@ -143,18 +143,18 @@ def test_every_workload_in_every_style(store: Store, witness: WriteVerifier, wor
 def test_batches(store: Store, witness: WriteVerifier, batch: int) -> None:
     """A batch may have more puts than a writer has keys. Then it puts some keys twice."""
     result = run(store, witness, "put", ClientStyle.PACKED, operations=403, batch=batch)
-    assert result.operations == result.commands == 403
+    assert result.operations == result.command_count == 403
     assert witness.verify(store).intact
 
 
 @pytest.mark.parametrize(("width", "batch"), [(4, 10), (1, RECORDS), (7, 7)])
 def test_many_puts_in_one_command(store: Store, witness: WriteVerifier, width: int, batch: int) -> None:
     """Each command puts as many keys as asked for, all different and of one writer, even if that needs all its keys."""
-    witness.load(store, RECORDS)
+    witness.preload_records(store, RECORDS)
     store.commands.clear()
-    load = Load(PUT, RECORDS, ClientStyle.MANY, width, batch, operations=403)
+    load = Load(PUT_ONLY_WORKLOAD, RECORDS, ClientStyle.MANY, width, batch, operations=403)
     result = run_load(store, load, witness)
-    assert result.operations == result.commands == sum(map(len, store.commands)) == 403
+    assert result.operations == result.command_count == sum(map(len, store.commands)) == 403
     assert {len(keys) for keys in store.commands} <= {
         batch,
         *(share % batch for share in (403 // width, 403 // width + 1)),
@@ -172,9 +172,9 @@ def test_plain_puts_are_made_before_the_clock_runs(
     store: Store, witness: WriteVerifier, style: ClientStyle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events: list[str] = []
-    start, value = LoadRun.start, witness.value
+    start, value = LoadRun.start, witness.make_value
     monkeypatch.setattr(LoadRun, "start", lambda self: (events.append("clock"), start(self)))
-    monkeypatch.setattr(witness, "value", lambda key, version: (events.append("value"), value(key, version))[1])
+    monkeypatch.setattr(witness, "make_value", lambda key, version: (events.append("value"), value(key, version))[1])
     run(store, witness, "put", style)
     assert "value" in events
     assert events.index("clock") == len(events) - 1
@@ -205,7 +205,7 @@ def test_every_key_has_one_writer(store: Store, witness: WriteVerifier) -> None:
         writers.setdefault(key, set()).add(threading.get_ident())
         return real(key)
 
-    witness.load(store, RECORDS)
+    witness.preload_records(store, RECORDS)
     witness.next_value = next_value  # type: ignore[method-assign]
     run_load(store, Load(WORKLOADS["W"], RECORDS, ClientStyle.CLOSED, 4, operations=1000), witness)
     assert len(writers) > 10
@@ -215,7 +215,7 @@ def test_every_key_has_one_writer(store: Store, witness: WriteVerifier) -> None:
 def test_a_load_ends_with_its_time(store: Store, witness: WriteVerifier) -> None:
     ticks: list[tuple[float, int]] = []
     load = Load(WORKLOADS["A"], RECORDS, ClientStyle.CLOSED, 2, seconds=0.3)
-    witness.load(store, RECORDS)
+    witness.preload_records(store, RECORDS)
     result = run_load(store, load, witness, lambda seconds, done: ticks.append((seconds, done)))
     assert result.seconds >= 0.3
     assert ticks
@@ -225,11 +225,11 @@ def test_a_load_ends_with_its_time(store: Store, witness: WriteVerifier) -> None
 
 def test_what_is_done_beside_a_load_begins_once_it_runs_and_ends_it(store: Store, witness: WriteVerifier) -> None:
     """To prepare the puts of a million keys takes seconds, in which there is no load."""
-    witness.load(store, RECORDS)
-    load, begun = Load(PUT, RECORDS, ClientStyle.CLOSED, 2, seconds=60), list[int]()
+    witness.preload_records(store, RECORDS)
+    load, begun = Load(PUT_ONLY_WORKLOAD, RECORDS, ClientStyle.CLOSED, 2, seconds=60), list[int]()
 
     def act() -> str:
-        begun.append(max(map(version_of, store.data.values())))
+        begun.append(max(map(version_in_value, store.data.values())))
         return "done"
 
     result, found = run_with_action(store, load, witness, act, after=0.1)
@@ -248,9 +248,11 @@ def test_what_is_done_beside_a_load_begins_once_it_runs_and_ends_it(store: Store
 def test_a_write_that_vanished_is_found(store: Store, witness: WriteVerifier) -> None:
     run(store, witness)
     key, acknowledged = next(
-        (key, witness.acknowledged(key)) for key in range(RECORDS) if witness.acknowledged(key) >= 2
+        (key, witness.last_acknowledged_version(key))
+        for key in range(RECORDS)
+        if witness.last_acknowledged_version(key) >= 2
     )
-    store.data[key_name(key)] = witness.value(key, acknowledged - 2)
+    store.data[key_name(key)] = witness.make_value(key, acknowledged - 2)
     verification = witness.verify(store)
     assert verification.lost == 2
     assert verification.damaged == 0
@@ -274,7 +276,7 @@ def test_an_acknowledged_write_that_was_not_applied_is_found(
     hot: set[str] = set()
 
     def forgetful(key: str, value: bytes) -> None:
-        if version_of(value) > 1:
+        if version_in_value(value) > 1:
             hot.add(key)
             return
         Store.write(store, key, value)
@@ -283,14 +285,14 @@ def test_an_acknowledged_write_that_was_not_applied_is_found(
     run(store, witness, workload, style, operations=1000)
     verification = witness.verify(store)
     assert hot
-    assert verification.lost == sum(witness.acknowledged(int(key.removeprefix("user"))) - 1 for key in hot)
+    assert verification.lost == sum(witness.last_acknowledged_version(int(key.removeprefix("user"))) - 1 for key in hot)
 
 
 def test_damage_is_no_loss_but_is_found(store: Store, witness: WriteVerifier) -> None:
     run(store, witness)
     value = store.data[key_name(3)]
     store.data[key_name(3)] = value[:-1] + bytes([value[-1] ^ 1])
-    store.data[key_name(4)] = witness.value(4, 10_000)  # nobody wrote that version
+    store.data[key_name(4)] = witness.make_value(4, 10_000)  # nobody wrote that version
     store.data[key_name(5)] = b"short"
     verification = witness.verify(store)
     assert (verification.lost, verification.damaged) == (0, 3)
@@ -315,8 +317,8 @@ def test_puts_whose_turn_did_not_come_are_not_looked_for(
     store: Store, witness: WriteVerifier, style: ClientStyle
 ) -> None:
     """The keys have values of an earlier load, which must not be taken for damage."""
-    WriteVerifier(SIZE + 1).load(store, RECORDS)
-    result = run_load(store, Load(PUT, RECORDS, style, 4, 10, seconds=1e-9), witness)
+    WriteVerifier(SIZE + 1).preload_records(store, RECORDS)
+    result = run_load(store, Load(PUT_ONLY_WORKLOAD, RECORDS, style, 4, 10, seconds=1e-9), witness)
     verification = witness.verify(store)
     assert result.operations == verification.keys == 0
     assert verification.intact
@@ -346,8 +348,8 @@ def test_a_journal_of_some_keys_has_all_of_their_operations(store: Store, witnes
 def test_reads_of_the_past_break_the_history(store: Store, witness: WriteVerifier, style: ClientStyle) -> None:
     """A read must not be older than what was acknowledged, nor than what an earlier read has seen."""
     run(store, witness, "W", style)
-    key = next(key for key in range(RECORDS) if witness.acknowledged(key) >= 1)
-    witness.record_read(key, witness.value(key, witness.acknowledged(key) - 1), clock())
+    key = next(key for key in range(RECORDS) if witness.last_acknowledged_version(key) >= 1)
+    witness.record_read(key, witness.make_value(key, witness.last_acknowledged_version(key) - 1), clock())
     verification = witness.verify(store)
     assert verification.history.verdict is Verdict.VIOLATED
     assert not verification.intact
@@ -360,7 +362,7 @@ def test_an_error_that_leaves_the_outcome_open_does_not_break_the_history(store:
     def verdict() -> Verdict:
         return witness.check_history().verdict
 
-    first, second, third = (witness.value(1, version) for version in range(3))
+    first, second, third = (witness.make_value(1, version) for version in range(3))
     witness.record_write(1, 0, clock())
     witness.record_failed_write(1, 1, clock(), CommandTimeout("no answer"))
     witness.record_read(1, first, clock())
@@ -376,7 +378,7 @@ def test_an_error_that_leaves_the_outcome_open_does_not_break_the_history(store:
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 def test_reads_of_the_past_are_counted(store: Store, witness: WriteVerifier, style: ClientStyle) -> None:
     run(store, witness, "W", style)
-    store.get.function = lambda key: witness.value(int(key.removeprefix("user")), 0)
+    store.get.function = lambda key: witness.make_value(int(key.removeprefix("user")), 0)
     load = Load(WORKLOADS["C"], RECORDS, style, 4, operations=200)
     stale = run_load(store, load, witness).recorder.stale_reads
     assert 0 < stale <= 200
@@ -399,7 +401,7 @@ def test_a_write_without_an_answer_is_neither_acknowledged_nor_lost(
 
     store.put.function = unsure
     result = run(store, witness, workload, style)
-    assert result.commands + result.recorder.errors["CommandTimeout"] == 400
+    assert result.command_count + result.recorder.errors["CommandTimeout"] == 400
     assert result.recorder.errors["CommandTimeout"] > 200
     assert witness.verify(store).intact
 
@@ -413,7 +415,7 @@ def test_a_closed_client_ends_the_load(store: Store, witness: WriteVerifier, sty
 
         remote = __call__
 
-    witness.load(store, RECORDS)
+    witness.preload_records(store, RECORDS)
     store.put = Closed()  # type: ignore[assignment]
     load = Load(ALL_WORKLOADS[workload], RECORDS, style, 4, seconds=60)
     result = run_load(store, load, witness)
@@ -423,8 +425,8 @@ def test_a_closed_client_ends_the_load(store: Store, witness: WriteVerifier, sty
 
 @pytest.mark.parametrize("end", ["over", "deadline"])
 def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witness: WriteVerifier, end: str) -> None:
-    witness.load(store, RECORDS)
-    run = LoadRun(store, Load(PUT, RECORDS, ClientStyle.CLOSED, 1, seconds=60), witness)
+    witness.preload_records(store, RECORDS)
+    run = LoadRun(store, Load(PUT_ONLY_WORKLOAD, RECORDS, ClientStyle.CLOSED, 1, seconds=60), witness)
     writer, count = Writer(run, 0), 0
 
     def put(key: str, value: bytes) -> None:
@@ -437,7 +439,7 @@ def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witn
     store.put.function = put
     run.start()
     writer.write()
-    assert count == len(writer.collect_results().times) == 5 < CLOSED_LOOP_SET_SIZE
+    assert count == len(writer.collect_results().completion_times) == 5 < CLOSED_LOOP_KEY_SET_SIZE
     assert witness.verify(store).intact
 
 
@@ -447,14 +449,18 @@ def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witn
 def test_a_value_tells_what_it_is(witness: WriteVerifier) -> None:
     assert [witness.next_value(5)[0] for _ in range(3)] == [0, 1, 2]
     version, value = witness.next_value(5)
-    assert version_of(value) == version == 3
-    witness.issue([6, 5], 7)
-    assert VERSION.pack(7) == witness.value(6, 7)[: VERSION.size]
-    assert (witness.issued(5), witness.issued(6), witness.issued(7)) == (7, 7, ABSENT)
+    assert version_in_value(value) == version == 3
+    witness.record_issued([6, 5], 7)
+    assert VERSION_STRUCT.pack(7) == witness.make_value(6, 7)[: VERSION_STRUCT.size]
+    assert (witness.last_issued_version(5), witness.last_issued_version(6), witness.last_issued_version(7)) == (
+        7,
+        7,
+        ABSENT_KEY_VERSION,
+    )
     assert witness.next_value(6)[0] == 8
     assert len(value) == SIZE
-    assert value == witness.value(5, 3) != witness.value(5, 2)
-    assert version_of(None) == version_of(b"") == ABSENT
+    assert value == witness.make_value(5, 3) != witness.make_value(5, 2)
+    assert version_in_value(None) == version_in_value(b"") == ABSENT_KEY_VERSION
 
 
 @pytest.mark.parametrize(
@@ -467,7 +473,10 @@ def test_a_value_tells_what_it_is(witness: WriteVerifier) -> None:
         ({"operations": 1, "style": ClientStyle.CLOSED, "width": 51}, "51 writers"),
         ({"operations": 1, "style": ClientStyle.PACKED, "width": 4}, "batches need plain puts"),
         ({"operations": 1, "style": ClientStyle.MANY, "width": 4}, "batches need plain puts"),
-        ({"workload": PUT, "operations": 1, "style": ClientStyle.MANY, "width": 4, "batch": 13}, "needs 52 records"),
+        (
+            {"workload": PUT_ONLY_WORKLOAD, "operations": 1, "style": ClientStyle.MANY, "width": 4, "batch": 13},
+            "needs 52 records",
+        ),
     ],
 )
 def test_impossible_loads_are_refused(options: dict[str, Any], problem: str) -> None:

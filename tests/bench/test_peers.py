@@ -16,8 +16,8 @@ from rich.console import Console
 
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.metrics import Latency
-from rayraft.lab.bench.peer_processes import Members, NotInstalled
-from rayraft.lab.bench.peers import LoadShape, build_client, etcd_leader, run_etcd_load
+from rayraft.lab.bench.peer_processes import NotInstalled, PeerCluster
+from rayraft.lab.bench.peers import LoadShape, build_etcd_client, etcd_leader, run_etcd_load
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import Plan
@@ -30,7 +30,7 @@ from tests.bench.test_sections import text
 @pytest.fixture
 def client() -> Path:
     try:
-        return build_client()
+        return build_etcd_client()
     except NotInstalled as why:
         pytest.skip(str(why))
 
@@ -84,9 +84,9 @@ def test_etcd_is_asked_where_its_leader_is() -> None:
 
 def test_as_many_callers_as_calls_under_way_are_not_taken_for_each_other() -> None:
     shapes = {name: shapes["rayraft"] for name, shapes in scenarios(Plan(callers=1000, outstanding=1000)).items()}
-    assert shapes["callers"].awaited
-    assert not shapes["1000 singly"].awaited
-    assert not shapes["best singly"].awaited
+    assert shapes["callers"].use_coroutines
+    assert not shapes["1000 singly"].use_coroutines
+    assert not shapes["best singly"].use_coroutines
     assert str(shapes["callers"]) == str(shapes["1000 singly"])
 
 
@@ -101,7 +101,7 @@ def test_a_peer_that_answers_nothing_is_shown_with_its_errors() -> None:
     assert {"batches_of_120.etcd.rate"} <= {figure.name for figure in found.figures()}
     assert not [figure.name for figure in found.figures() if "ours" in figure.name or "best_of" in figure.name]
     assert "17,160" in text(found.table())
-    assert all(aim.measure(Report({}, {}, [{"peers": found}])) is None for aim in TARGETS)
+    assert all(aim.measured_value(Report({}, {}, [{"peers": found}])) is None for aim in TARGETS)
 
 
 def test_what_is_missing_is_named_with_how_to_install_it() -> None:
@@ -125,7 +125,7 @@ def test_the_peers_have_three_members_and_so_has_rayraft(monkeypatch: pytest.Mon
 @pytest.mark.cluster
 def test_members_run_here_where_there_are_no_other_machines(ray_cluster: None, tmp_path: Path) -> None:
     echo = "import sys; [print(line, end='', flush=True) for line in sys.stdin]"
-    with contextlib.closing(Members([], tmp_path / "members")) as found:
+    with contextlib.closing(PeerCluster([], tmp_path / "members")) as found:
         assert len({address for two in found.addresses(2) for address in two}) == 6
         found.start([[sys.executable, "-c", echo]] * 3)
         for number, member in enumerate(found.actors):

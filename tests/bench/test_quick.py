@@ -12,19 +12,19 @@ from rich.console import Console
 
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Plan
-from rayraft.lab.bench.session import Disks
-from rayraft.lab.bench.suite import run
+from rayraft.lab.bench.session import DataDirSettings
+from rayraft.lab.bench.suite import run_sections
 from rayraft.lab.bench.targets import QUICK_SECTIONS, TARGETS, quick_plan, targets_table
 
 
 def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> Report:
     sizes = Plan(records=64, seconds=0.2, sequential=20, callers=4, batch=20, outstanding=64, kills=1, processes=(1, 2))
     plan = quick_plan(
-        replace(sizes, snapshot_keys=64, recovery_commands=100, memory_commands=80, disks=Disks(tmp_path))
+        replace(sizes, snapshot_keys=64, recovery_commands=100, memory_commands=80, disks=DataDirSettings(tmp_path))
     )
     plan = replace(plan, value_sizes=(1 << 10,), group_sizes=(1, 3), offered=(0.5, 1.1), runs=5)
     console = Console(file=file or io.StringIO(), width=120)
-    report = run(plan, sections, console)
+    report = run_sections(plan, sections, console)
     console.print(targets_table(report))
     assert "Performance targets" in console.file.getvalue()  # type: ignore[attr-defined]
     assert list(report.sections) == list(sections)
@@ -36,7 +36,7 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
 @pytest.mark.cluster
 def test_quick_can_be_run(ray_cluster: None, tmp_path: Path) -> None:
     report = measure(tmp_path, "single")
-    measured = {aim.label: aim.measure(report) for aim in TARGETS}
+    measured = {aim.label: aim.measured_value(report) for aim in TARGETS}
     assert measured["pipelined puts from one thread / pipe"] is not None
     assert measured["sequential put, p50 / relay"] is None
 

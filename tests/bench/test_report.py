@@ -19,7 +19,7 @@ from rayraft.lab.bench.html_report import comparison_results, highlights, render
 from rayraft.lab.bench.metrics import Latency, Metric, Unit
 from rayraft.lab.bench.notebook import NotebookReport
 from rayraft.lab.bench.peers import LoadShape
-from rayraft.lab.bench.report import Report, settings_of
+from rayraft.lab.bench.report import Report, plan_settings_as_json
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.sections.breakdown import SpanBreakdown, breakdown_results, span_breakdowns
@@ -46,7 +46,7 @@ from rayraft.lab.bench.sections.sharding import (
 )
 from rayraft.lab.bench.sections.throughput import Throughput, group_size_results, workload_results
 from rayraft.lab.bench.sections.workflows import workflow_results
-from rayraft.lab.bench.targets import TARGET_NOTE, TARGETS, targets_table
+from rayraft.lab.bench.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
@@ -62,7 +62,7 @@ SURROUNDINGS = {
 
 
 def latency(seconds: float) -> Latency:
-    return Latency.of(seconds * (1 + step / 50) for step in range(100))
+    return Latency.from_samples(seconds * (1 + step / 50) for step in range(100))
 
 
 def throughput(rate: float, size: int = 256) -> Throughput:
@@ -123,7 +123,9 @@ def everything(speed: float) -> dict[str, Results]:
         "processes": process_results(
             256, [CombinedResult(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]
         ),
-        "sizes": Results("Sizes", [Row("1 MiB", throughput(300.0).put_cells("1048576"))], [baselines.PIPE_NOTE]),
+        "sizes": Results(
+            "Sizes", [Row("1 MiB", throughput(300.0).put_cells("1048576"))], [baselines.PIPE_BASELINE_FOOTNOTE]
+        ),
         "nodes": group_size_results({3: throughput(90_000), 5: throughput(60_000)}),
         "shards": scaling_results(256, grown),
         "reshard": resharding_results(4, 1_000_000, 30.0, (3e3, 2e3), (one, one), 0, good),
@@ -149,7 +151,7 @@ def everything(speed: float) -> dict[str, Results]:
 
 @pytest.fixture
 def report() -> Report:
-    return Report(SURROUNDINGS, settings_of(Plan()), [everything(speed) for speed in (1.0, 1.1, 0.9)])
+    return Report(SURROUNDINGS, plan_settings_as_json(Plan()), [everything(speed) for speed in (1.0, 1.1, 0.9)])
 
 
 class Page(HTMLParser):
@@ -251,7 +253,7 @@ def test_a_notebook_shows_tables_and_pictures(report: Report, installed: bool, m
 @pytest.mark.parametrize("section", list(SECTIONS))
 def test_a_run_of_one_section_has_a_page_too(section: str, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    alone = Report(SURROUNDINGS, settings_of(Plan()), [{section: everything(1.0)[section]}])
+    alone = Report(SURROUNDINGS, plan_settings_as_json(Plan()), [{section: everything(1.0)[section]}])
     assert f'<h2 id="{section}">' in write_report(alone, tmp_path).read_text()
 
 
@@ -307,7 +309,10 @@ def test_replay_is_the_slope(report: Report) -> None:
 
 def test_aims_are_judged(report: Report) -> None:
     report.repeats = [everything(1.0)]
-    judged = {aim.label: (aim.measure(report), aim.comparator(aim.measure(report) or 0, aim.bound)) for aim in TARGETS}
+    judged = {
+        aim.label: (aim.measured_value(report), aim.comparator(aim.measured_value(report) or 0, aim.bound))
+        for aim in TARGETS
+    }
     assert judged["batches of 120 puts / etcd"] == (pytest.approx(3.0), False)
     assert judged["peak batched puts / etcd peak"] == (pytest.approx(3.0), False)
     assert judged["pipelined puts from one thread / pipe"] == (pytest.approx(0.8), True)
@@ -315,7 +320,7 @@ def test_aims_are_judged(report: Report) -> None:
     assert judged["batched linearizable reads / batched puts"] == (pytest.approx(5.0), True)
     assert judged["write bandwidth, 5 and 7 nodes / 3 nodes"] == (pytest.approx(6 * 5 / (9 * 3)), True)
     assert None not in [measured for measured, _ in judged.values()]
-    assert "not measured" in text(targets_table(Report(SURROUNDINGS, settings_of(Plan()))))
+    assert "not measured" in text(targets_table(Report(SURROUNDINGS, plan_settings_as_json(Plan()))))
 
 
 def judgement(report: Report, what: str) -> str:
@@ -343,7 +348,7 @@ def judgement(report: Report, what: str) -> str:
 )
 def test_an_aim_is_judged_only_at_its_settings(report: Report, what: str, plan: Plan, missing: str) -> None:
     assert judgement(report, what) in ("[green]yes[/]", "[bold red]no[/]")
-    report.settings = settings_of(plan)
+    report.settings = plan_settings_as_json(plan)
     assert f"not evaluated: requires {missing}" in judgement(report, what)
 
 
@@ -353,7 +358,7 @@ def test_an_aim_on_several_machines_is_not_judged(report: Report) -> None:
 
 
 def test_peers_have_three_nodes_that_sync_whatever_the_others_have(report: Report) -> None:
-    report.settings = settings_of(Plan(nodes=5, settings=Settings(fsync=False)))
+    report.settings = plan_settings_as_json(Plan(nodes=5, settings=Settings(fsync=False)))
     assert judgement(report, "peak batched puts / etcd peak") == "[bold red]no[/]"
 
 
@@ -381,10 +386,10 @@ def test_the_words_of_the_floors_are_explained_where_they_are_printed(report: Re
     for table in tables:
         shown = " ".join(text(table).split())
         terms = {
-            "baseline": baselines.BASELINE_NOTE,
-            "relay": baselines.RELAY_NOTE,
-            "pipe": baselines.PIPE_NOTE,
-            "target": TARGET_NOTE,
+            "baseline": baselines.BASELINE_FOOTNOTE,
+            "relay": baselines.RELAY_BASELINE_FOOTNOTE,
+            "pipe": baselines.PIPE_BASELINE_FOOTNOTE,
+            "target": TARGETS_FOOTNOTE,
         }
         for word, explanation in terms.items():
             assert (explanation in shown) == (word in re.findall(r"\w+", shown)), shown

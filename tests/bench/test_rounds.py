@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayraft.errors import CommandTimeout
-from rayraft.lab.bench.load import Recorder
+from rayraft.lab.bench.load import LatencyRecorder
 from rayraft.lab.bench.prepared_puts import PreparedPuts, PutGenerator
-from rayraft.lab.bench.verifier import ABSENT, WriteVerifier, version_of
+from rayraft.lab.bench.verifier import ABSENT_KEY_VERSION, WriteVerifier, version_in_value
 from rayraft.lab.bench.ycsb import key_name
 
 KEYS = range(3, 60, 3)
@@ -23,12 +23,12 @@ def never() -> bool:
 
 
 def keys_of(puts: PreparedPuts) -> list[int]:
-    return [*puts.key_set.keys[: len(puts.names)]]
+    return [*puts.key_set.keys[: len(puts.key_names)]]
 
 
-def ended(puts: PreparedPuts, answers: int, *failed: int, at: float = 0.0) -> Recorder:
+def ended(puts: PreparedPuts, answers: int, *failed: int, at: float = 0.0) -> LatencyRecorder:
     """Note that so many of the puts were answered, and which of these with an error."""
-    recorder, puts.failed = Recorder(), {index: CommandTimeout("no answer") for index in failed}
+    recorder, puts.errors_by_index = LatencyRecorder(), {index: CommandTimeout("no answer") for index in failed}
     puts.set_timestamps([at] * answers, [at + 1.0] * answers)
     puts.record(recorder)
     return recorder
@@ -37,11 +37,11 @@ def ended(puts: PreparedPuts, answers: int, *failed: int, at: float = 0.0) -> Re
 def test_values_are_those_of_the_witness() -> None:
     witness = WriteVerifier(64)
     for puts in islice(PutGenerator(witness, KEYS, 5, seed=1).puts(None, never), 20):
-        assert puts.names == [key_name(key) for key in keys_of(puts)]
-        assert puts.values == [witness.value(key, puts.version) for key in keys_of(puts)]
-        assert {version_of(value) for value in puts.values} == {puts.version}
+        assert puts.key_names == [key_name(key) for key in keys_of(puts)]
+        assert puts.values == [witness.make_value(key, puts.version) for key in keys_of(puts)]
+        assert {version_in_value(value) for value in puts.values} == {puts.version}
         ended(puts, 5)
-        assert {witness.issued(key) for key in keys_of(puts)} == {puts.version}
+        assert {witness.last_issued_version(key) for key in keys_of(puts)} == {puts.version}
 
 
 @given(st.integers(1, 25), st.integers(0, 200))
@@ -86,24 +86,31 @@ def test_what_is_not_taken_before_the_end_was_never_issued(turns: int) -> None:
         ended(puts, 5)
         taken += keys_of(puts)
     assert len(taken) == 5 * turns
-    assert {key for key in KEYS if witness.issued(key) != ABSENT} == set(taken)
+    assert {key for key in KEYS if witness.last_issued_version(key) != ABSENT_KEY_VERSION} == set(taken)
 
 
 def test_what_was_acknowledged_is_known_of_every_key_of_the_set() -> None:
     witness = WriteVerifier(16, every=2)
     rounds = PutGenerator(witness, KEYS, 6, seed=8).puts(None, never)
     first, second, third = islice(rounds, 3)
-    assert len(ended(first, 6).times) == 6
-    assert [witness.acknowledged(key) for key in keys_of(first)] == [0] * 6
+    assert len(ended(first, 6).completion_times) == 6
+    assert [witness.last_acknowledged_version(key) for key in keys_of(first)] == [0] * 6
     recorder = ended(second, 4, 2)
-    assert (len(recorder.times), recorder.errors) == (3, {"CommandTimeout": 1})
-    assert [witness.acknowledged(key) for key in keys_of(second)] == [0, 0, ABSENT, 0, ABSENT, ABSENT]
+    assert (len(recorder.completion_times), recorder.errors) == (3, {"CommandTimeout": 1})
+    assert [witness.last_acknowledged_version(key) for key in keys_of(second)] == [
+        0,
+        0,
+        ABSENT_KEY_VERSION,
+        0,
+        ABSENT_KEY_VERSION,
+        ABSENT_KEY_VERSION,
+    ]
     again = next(rounds)
     assert keys_of(again) == keys_of(first)
     ended(third, 6)  # asked for after it was sent, and answered late
-    assert [witness.acknowledged(key) for key in keys_of(third)] == [0] * 6
+    assert [witness.last_acknowledged_version(key) for key in keys_of(third)] == [0] * 6
     ended(again, 5, at=2.0)
-    assert [witness.acknowledged(key) for key in keys_of(again)] == [1] * 5 + [0]
+    assert [witness.last_acknowledged_version(key) for key in keys_of(again)] == [1] * 5 + [0]
     writes = [(int(note.key[4:]), note.input) for note in witness.operations if note.returned is not None]
     expected = [(key, 0) for key in keys_of(first)]
     expected += [(key, 0) for place, key in enumerate(keys_of(second)[:4]) if place != 2]
@@ -116,5 +123,5 @@ def test_of_a_set_that_was_not_answered_nothing_is_acknowledged() -> None:
     (puts,) = PutGenerator(witness, KEYS, 19, seed=9).puts(19, never)
     ended(puts, 0)
     ended(puts, 1, 0)
-    assert {witness.acknowledged(key) for key in KEYS} == {ABSENT}
+    assert {witness.last_acknowledged_version(key) for key in KEYS} == {ABSENT_KEY_VERSION}
     assert [(note.key, note.returned) for note in witness.operations] == [(key_name(keys_of(puts)[0]), None)]

@@ -19,16 +19,16 @@ from rayraft.lab.bench import progress, suite
 from rayraft.lab.bench.metrics import Latency
 from rayraft.lab.bench.plan import GroupUnderTest
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report import Report, settings_of
+from rayraft.lab.bench.report import Report, plan_settings_as_json
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import SECTIONS, Plan, failures
 from rayraft.lab.bench.sections.failures import FailoverTimes, longest_pauses, recovery, snapshot_results
 from rayraft.lab.bench.sections.latency import LoadPoint, open_loop_results
 from rayraft.lab.bench.sections.memory import Sample, memory_results
 from rayraft.lab.bench.sections.processes import CombinedResult, Part
-from rayraft.lab.bench.suite import run
+from rayraft.lab.bench.suite import run_sections
 from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import PUT, WORKLOADS
+from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 
 GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
 FAILOVER = GAPS.results(Verification(keys=10))
@@ -73,7 +73,7 @@ def test_a_report_is_intact_only_without_losses() -> None:
 def test_a_report_as_json(tmp_path: Path) -> None:
     report = Report(
         {"cores": 2},
-        settings_of(Plan(workloads=(WORKLOADS["B"], PUT))),
+        plan_settings_as_json(Plan(workloads=(WORKLOADS["B"], PUT_ONLY_WORKLOAD))),
         [{"kills": FAILOVER}, {"kills": FailoverTimes([0.4], [1.0], 500).results(Verification())}],
     )
     report.save(tmp_path / "new" / "bench.json")
@@ -128,7 +128,7 @@ def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.Monke
     monkeypatch.setitem(SECTIONS, "memory", fails)
     report = Report.of(Plan())
     with pytest.raises(type(error)):
-        run(Plan(), ["kills", "memory"], Console(file=io.StringIO()), report=report)
+        run_sections(Plan(), ["kills", "memory"], Console(file=io.StringIO()), report=report)
     assert report.sections == {"kills": FAILOVER}
     assert report.ended_early.startswith(f"in section memory: {type(error).__name__}")
     assert report.as_json()["figures"]["kills.without_service.p50"]["median"] == pytest.approx(0.2)
@@ -141,7 +141,7 @@ def test_a_run_says_if_its_processors_were_taken_away(
     assert 0 <= suite.cpu_ticks()[0] < suite.cpu_ticks()[1]
     monkeypatch.setattr(suite, "cpu_ticks", iter([(7_000, 9_000), (7_000 + stolen, 10_000)]).__next__)
     printed = io.StringIO()
-    report = run(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
+    report = run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
     assert report.as_json()["surroundings"]["steal"] == pytest.approx(stolen / 1000)
     assert printed.getvalue().count("CPU steal") == warns
     assert any("machine was 30%" in warning for warning in report.warnings()) == warns
@@ -150,18 +150,18 @@ def test_a_run_says_if_its_processors_were_taken_away(
 def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     report = Report.of(Plan())
     monkeypatch.setattr("rayraft.lab.bench.metrics.Path", lambda _: tmp_path / "hidden")
-    run(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
+    run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
     assert report.sections == {"kills": FAILOVER}
     assert not report.steal_warning
 
 
 def test_a_plan_names_the_section_that_has_too_few_records() -> None:
-    Plan(records=64).check(SECTIONS)
+    Plan(records=64).validate(SECTIONS)
     with pytest.raises(BadConfiguration, match="section callers: 64 writers need at least 64 records, not 50"):
-        Plan(records=50).check(["packed", "callers"])
+        Plan(records=50).validate(["packed", "callers"])
     with pytest.raises(BadConfiguration, match="section packed: 8 writers"):
-        Plan(records=1).check(["packed"])
-    Plan(records=1).check(["peers"])  # which has as many of its own as it needs
+        Plan(records=1).validate(["packed"])
+    Plan(records=1).validate(["peers"])  # which has as many of its own as it needs
     assert Plan(records=5).put_many_size == 1
 
 
@@ -182,7 +182,7 @@ def test_the_slope_of_replay_is_of_points_that_lie_apart(monkeypatch: pytest.Mon
         witness: Any = SimpleNamespace(verify=lambda *_: Verification(lost=1))
         yield GroupUnderTest(SimpleNamespace(cluster=None), witness, 40_000, 0, stage)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Plan, "group", group)
+    monkeypatch.setattr(Plan, "preloaded_group", group)
     monkeypatch.setattr(GroupUnderTest, "run", lambda target, title, load: made.append(load.operations))
     monkeypatch.setattr(
         failures, "_measure_recovery", lambda cluster: (1.0, sum(map(int, filter(None, made))) / 200_000)

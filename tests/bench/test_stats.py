@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from rayraft.console import format_duration, format_rate, format_size
 from rayraft.lab.bench.metrics import Latency
-from rayraft.lab.bench.stats import longest_gap, percentile, rates
+from rayraft.lab.bench.stats import longest_gap, percentile, rates_per_bucket
 
 times = st.lists(st.floats(0, 100), max_size=50)
 
@@ -23,19 +23,24 @@ def test_percentiles_are_of_the_nearest_rank() -> None:
 
 
 def test_latencies_may_come_in_any_order() -> None:
-    found = Latency.of([0.3, 0.1, 0.2])
+    found = Latency.from_samples([0.3, 0.1, 0.2])
     assert (found.count, found.p50, found.max) == (3, 0.2, 0.3)
     assert found.mean == pytest.approx(0.2)
     assert found.distribution[0] == (0.1, 0.0)
-    never = Latency.of([])
+    never = Latency.from_samples([])
     assert never.count == 0
     assert math.isnan(never.p99)
 
 
 def test_rates_have_the_empty_steps_between() -> None:
-    assert rates([101.6, 100.0, 100.2, 101.7], 100.0, 0.5) == [(0.0, 4.0), (0.5, 0.0), (1.0, 0.0), (1.5, 4.0)]
-    assert rates([99.9], 100.0, 0.5) == [(-0.5, 2.0)]
-    assert rates([], 0.0, 1.0) == []
+    assert rates_per_bucket([101.6, 100.0, 100.2, 101.7], 100.0, 0.5) == [
+        (0.0, 4.0),
+        (0.5, 0.0),
+        (1.0, 0.0),
+        (1.5, 4.0),
+    ]
+    assert rates_per_bucket([99.9], 100.0, 0.5) == [(-0.5, 2.0)]
+    assert rates_per_bucket([], 0.0, 1.0) == []
 
 
 def test_the_ends_bound_a_gap() -> None:

@@ -14,13 +14,19 @@ from rich.console import Console
 
 from rayraft.errors import RayraftError
 from rayraft.lab.bench import dbos_peer
-from rayraft.lab.bench.dbos_peer import BINARIES, Engine, dbos, postgres, postgres_binaries
+from rayraft.lab.bench.dbos_peer import (
+    POSTGRES_BINARY_NAMES,
+    WorkflowEngine,
+    postgres_binaries,
+    start_dbos,
+    start_postgres,
+)
 from rayraft.lab.bench.peer_processes import NotInstalled
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.sections.workflows import throughput, workflow_results, workflows
-from rayraft.lab.bench.session import Disks
+from rayraft.lab.bench.session import DataDirSettings
 from tests.bench.test_sections import named, text
 
 
@@ -39,7 +45,7 @@ def directory() -> Iterator[Path]:
 
 def measure(directory: Path) -> Results:
     results = workflows(
-        Plan(sequential=20, runs=5, disks=Disks(directory)), ProgressDisplay(Console(file=io.StringIO()))
+        Plan(sequential=20, runs=5, disks=DataDirSettings(directory)), ProgressDisplay(Console(file=io.StringIO()))
     )
     assert not list(directory.iterdir())
     return results
@@ -70,7 +76,7 @@ def test_postgres_is_durable_and_local_and_is_stopped(directory: Path) -> None:
     import psycopg
 
     wanted = {"fsync": "on", "synchronous_commit": "on", "listen_addresses": "127.0.0.1", "unix_socket_directories": ""}
-    with postgres(directory) as (url, _):
+    with start_postgres(directory) as (url, _):
         pid = int((directory / "postgres" / "postmaster.pid").read_text().split()[0])
         with psycopg.connect(url, dbname="postgres") as connection:
             assert {name: next(connection.execute(f"SHOW {name}"))[0] for name in wanted} == wanted
@@ -84,16 +90,16 @@ def test_dbos_ignores_the_users_configuration(directory: Path, monkeypatch: pyte
     """Either variable would make it fail."""
     monkeypatch.setenv("DBOS__CLOUD", "true")
     monkeypatch.setenv("PGOPTIONS", "-c no_such_setting=1")
-    with dbos(directory) as engine:
-        assert engine.runs(3)[1] == [0, 1, 2]
+    with start_dbos(directory) as engine:
+        assert engine.time_runs(3)[1] == [0, 1, 2]
 
 
 def test_the_newest_complete_postgres_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(dbos_peer, "DEBIAN_POSTGRES", tmp_path)
+    monkeypatch.setattr(dbos_peer, "DEBIAN_POSTGRES_DIR", tmp_path)
     with pytest.raises(NotInstalled, match="Debian: postgresql"):
         postgres_binaries()
-    for version, names in {"9.6": BINARIES, "15": BINARIES, "17": ["pg_isready"]}.items():
+    for version, names in {"9.6": POSTGRES_BINARY_NAMES, "15": POSTGRES_BINARY_NAMES, "17": ["pg_isready"]}.items():
         (tmp_path / version / "bin").mkdir(parents=True)
         for name in names:
             (tmp_path / version / "bin" / name).touch()
@@ -107,7 +113,7 @@ def test_a_ratio_is_the_median_of_the_per_round_ratios() -> None:
 
 
 def test_a_wrong_result_ends_the_measurement() -> None:
-    engine = Engine("", lambda count: [], lambda count: (0.5, [0, 1]))
+    engine = WorkflowEngine("", lambda count: [], lambda count: (0.5, [0, 1]))
     assert throughput("DBOS", engine, 2) == 4
     with pytest.raises(RayraftError, match="DBOS returned wrong results"):
         throughput("DBOS", engine, 3)

@@ -19,8 +19,8 @@ from rayraft.lab.bench.ycsb import (
     Distribution,
     Operation,
     Workload,
+    generate_operations,
     key_name,
-    operations,
 )
 
 PUBLISHED = {
@@ -38,7 +38,7 @@ def take(
     count: int, workload: Workload | str, records: int, seed: int = 0, **options: Any
 ) -> list[tuple[Operation, int]]:
     chosen = WORKLOADS[workload] if isinstance(workload, str) else workload
-    return [*islice(operations(chosen, records, seed, **options), count)]
+    return [*islice(generate_operations(chosen, records, seed, **options), count)]
 
 
 def sigmas(observed: int, share: float, draws: int = DRAWS) -> float:

@@ -21,7 +21,7 @@ import importlib, pkgutil, rayraft
 for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):
     if not module.name.endswith("__main__"):
         importlib.import_module(module.name)
-from rayraft.lab.bench.metrics import environment
+from rayraft.lab.bench.metrics import describe_environment
 assert surroundings()["cores"]
 """
 

@@ -29,11 +29,11 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.compare import compare, min_repeats
 from rayraft.lab.bench.html_report import write_report
-from rayraft.lab.bench.plan import OPTIONS
+from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.session import bench_session
-from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
+from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run_sections
 from rayraft.lab.bench.targets import QUICK_SECTIONS, quick_plan, targets_table
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
@@ -76,7 +76,7 @@ def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
         signature = inspect.signature(function, eval_str=True)
         own = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
         hints = get_type_hints(Plan)
-        for name, each in OPTIONS.items():
+        for name, each in PLAN_FIELDS_BY_OPTION.items():
             if name in defaults or not defaults:
                 own.append(
                     _plan_option_parameter(name, hints[each.name], defaults.get(name, each.default), each.metadata)
@@ -188,9 +188,9 @@ def measure(
 ) -> None:
     if context.invoked_subcommand is not None:
         return
-    plan = Plan.of(data_dir, keep, fsync, links and channels, **options)
+    plan = Plan.from_options(data_dir, keep, fsync, links and channels, **options)
     names = check_sections([*(name.strip() for name in only.split(",")), *["memory"] * memory])
-    plan.check(names)
+    plan.validate(names)
     _check_output_paths(json_file, html)  # before starting Ray or creating machines
     if machines is not None:
         if address is not None:
@@ -204,7 +204,7 @@ def measure(
     report = Report.of(plan)
     try:
         with bench_session(address) as console:
-            run(plan, names, console, repeats, report)
+            run_sections(plan, names, console, repeats, report)
             targets = targets_table(report, only_measured=True)
             if targets.row_count:
                 console.print(targets)
@@ -313,10 +313,10 @@ def quick_run(
     and whether the target is met.
     """
     sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
-    plan = quick_plan(Plan.of(data_dir, **{**sizes, **options}))
+    plan = quick_plan(Plan.from_options(data_dir, **{**sizes, **options}))
     names = check_sections(name.strip() for name in only.split(","))
-    plan.check(names)
+    plan.validate(names)
     with bench_session(address) as console:
-        report = run(plan, names, console)
+        report = run_sections(plan, names, console)
         console.print(targets_table(report))
     _exit_if_data_lost(report)

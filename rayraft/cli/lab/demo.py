@@ -11,7 +11,7 @@ import typer
 from rayraft.cli.common import HELP_PANEL_GETTING_STARTED, NodeCountOption, command, flag
 from rayraft.lab.bench.demo import run_demo
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.session import Disks, bench_session
+from rayraft.lab.bench.session import DataDirSettings, bench_session
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS
 
 # Options shared by the commands that start their own groups.
@@ -73,7 +73,7 @@ def demo(
     repeats this with writes only. Reads back every record and prints throughput, latency, downtime and lost writes for
     both workloads.
     """
-    chosen, disks = (ALL_WORKLOADS[workload.value],), Disks(data_dir, keep)
+    chosen, disks = (ALL_WORKLOADS[workload.value],), DataDirSettings(data_dir, keep)
     plan = Plan(
         seconds=seconds, nodes=nodes, records=records, value_size=value_size, seed=seed, workloads=chosen, disks=disks
     )

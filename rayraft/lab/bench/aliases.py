@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 SECTION_ALIASES: Final = {"breakdown": "anatomy", "sharding": "shards"}  # alias: key
-_LABELS: Final = {key: alias for alias, key in SECTION_ALIASES.items()}
+_ALIAS_BY_SECTION_KEY: Final = {key: alias for alias, key in SECTION_ALIASES.items()}
 
 
 def section_key(name: str) -> str:
@@ -15,4 +15,4 @@ def section_key(name: str) -> str:
 
 def section_label(key: str) -> str:
     """Return a section's display name."""
-    return _LABELS.get(key, key)
+    return _ALIAS_BY_SECTION_KEY.get(key, key)

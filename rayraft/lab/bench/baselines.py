@@ -29,14 +29,16 @@ from rayraft.ray.wire import join, split
 from rayraft.storage.rocks_open import options
 
 # Definitions printed below the tables that use these terms.
-BASELINE_NOTE = "baseline: the same I/O without rayraft, using plain Ray calls and synced writes"
-CALL_NOTE = "call: a Ray round trip from the driver to a no-op actor"
-RELAY_NOTE = "relay: a Ray round trip from the driver through one no-op actor to a second"
-PIPE_NOTE = "pipe: the Ray calls of a replicated write, with a synced RocksDB write on each node, but without Raft"
+BASELINE_FOOTNOTE = "baseline: the same I/O without rayraft, using plain Ray calls and synced writes"
+CALL_BASELINE_FOOTNOTE = "call: a Ray round trip from the driver to a no-op actor"
+RELAY_BASELINE_FOOTNOTE = "relay: a Ray round trip from the driver through one no-op actor to a second"
+PIPE_BASELINE_FOOTNOTE = (
+    "pipe: the Ray calls of a replicated write, with a synced RocksDB write on each node, but without Raft"
+)
 
 
 @contextlib.contextmanager
-def _actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
+def _start_baseline_actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
     """Start an actor. Ray spreads these actors across machines, like the nodes of a group."""
     actor = ray.remote(num_cpus=0, scheduling_strategy="SPREAD", max_concurrency=threads)(cls).remote(*arguments)
     try:
@@ -45,7 +47,7 @@ def _actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
         ray.kill(actor)
 
 
-class Echo:
+class EchoActor:
     """A Ray actor that does no work: it replies at once or forwards the call. It runs at a node's CPU priority."""
 
     def __init__(self, follower: Any = None) -> None:
@@ -63,22 +65,22 @@ class Echo:
 
 
 @contextlib.contextmanager
-def relay() -> Iterator[Callable[[bytes], Any]]:
+def relay_baseline() -> Iterator[Callable[[bytes], Any]]:
     """Yield a function that sends a payload through one actor to a second and waits for the reply."""
-    with _actor(Echo) as follower, _actor(Echo, follower) as leader:
+    with _start_baseline_actor(EchoActor) as follower, _start_baseline_actor(EchoActor, follower) as leader:
         yield lambda payload: ray.get(leader.forward.remote(payload))
 
 
 @contextlib.contextmanager
-def call() -> Iterator[Callable[[bytes], Any]]:
+def actor_call_baseline() -> Iterator[Callable[[bytes], Any]]:
     """Yield a function that sends a payload to an actor and waits for the reply."""
-    with _actor(Echo) as actor:
+    with _start_baseline_actor(EchoActor) as actor:
         yield lambda payload: ray.get(actor.echo.remote(payload))
 
 
 def large_reply_throughput(size: int, in_flight: int, seconds: float) -> float:
     """Return the calls per second of an actor that replies with ``size`` bytes: the baseline for large queries."""
-    with _actor(Echo, threads=in_flight) as actor:
+    with _start_baseline_actor(EchoActor, threads=in_flight) as actor:
         ray.get(actor.echo.remote(b""))  # wait for the actor to start
         return pipelined_throughput(lambda: actor.answer.remote(size), ray.get, in_flight, seconds)
 
@@ -99,21 +101,21 @@ def synced_writer(directory: Path) -> Iterator[Callable[[bytes], None]]:
 # --- the pipe ---------------------------------------------------------------------------------------------------------
 
 
-class Store:
+class DurableWriteActor:
     """A Ray actor that writes payloads to RocksDB like a node, but without Raft, to measure the I/O cost alone."""
 
     def __init__(self, directory: str, fsync: bool = True, threads: int = 1, followers: Sequence[Any] = ()) -> None:
         set_niceness(NICENESS)
         self._fsync, self._followers = fsync, followers
-        self._threads, self._free = threads, threading.Semaphore(threads)
+        self._max_concurrency, self._free_call_slots = threads, threading.Semaphore(threads)
         os.makedirs(directory, exist_ok=True)
         self._db = Rdict(os.path.join(directory, "rocksdb"), options(create=True))
-        self._count = 0
+        self._write_count = 0
 
     def store(self, *parts: bytes) -> bytes:
-        self._count += 1  # racy, but overwriting another thread's payload costs the same
-        with self._free:
-            self._db.put(self._count.to_bytes(8, "big"), join(parts))
+        self._write_count += 1  # racy, but overwriting another thread's payload costs the same
+        with self._free_call_slots:
+            self._db.put(self._write_count.to_bytes(8, "big"), join(parts))
             if self._fsync:
                 self._db.flush_wal(True)  # as in a node, this releases the GIL
         return b""
@@ -127,12 +129,14 @@ class Store:
         return b""
 
     def close(self) -> None:
-        for _ in range(self._threads):  # Wait for writes beyond the majority, since a database in use cannot be closed.
-            self._free.acquire()
+        for _ in range(
+            self._max_concurrency
+        ):  # Wait for writes beyond the majority, since a database in use cannot be closed.
+            self._free_call_slots.acquire()
         self._db.close()
 
 
-class Pipe(NamedTuple):
+class ReplicatedWriteBaseline(NamedTuple):
     leader: Any
 
     def put(self, payload: bytes) -> None:
@@ -145,7 +149,9 @@ class Pipe(NamedTuple):
 
 
 @contextlib.contextmanager
-def pipe(directory: Path, nodes: int, threads: int, *, fsync: bool = True) -> Iterator[Pipe]:
+def replicated_write_baseline(
+    directory: Path, nodes: int, threads: int, *, fsync: bool = True
+) -> Iterator[ReplicatedWriteBaseline]:
     """Start the actors for the baseline that replicates writes without Raft, one actor per node.
 
     Each actor accepts ``threads`` concurrent calls, matching the number of calls in flight.
@@ -154,12 +160,12 @@ def pipe(directory: Path, nodes: int, threads: int, *, fsync: bool = True) -> It
 
         def start(node: int, *followers: Any) -> Any:
             arguments = (str(directory / f"pipe-{node}"), fsync, threads, followers)
-            return stack.enter_context(_actor(Store, *arguments, threads=threads))
+            return stack.enter_context(_start_baseline_actor(DurableWriteActor, *arguments, threads=threads))
 
         followers = [start(node) for node in range(2, nodes + 1)]
         leader = start(1, *followers)
         try:
-            yield Pipe(leader)
+            yield ReplicatedWriteBaseline(leader)
         finally:
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.get([actor.close.remote() for actor in (leader, *followers)])  # before the directory is removed

@@ -42,6 +42,6 @@ def benchmark(
     Raises:
         BadConfiguration: A section or option is unknown, or an option's value is invalid.
     """
-    from rayraft.lab.bench.notebook import measure
+    from rayraft.lab.bench.notebook import run_benchmark
 
-    return measure(what, arguments, repeats, address, {"seconds": seconds, **options})
+    return run_benchmark(what, arguments, repeats, address, {"seconds": seconds, **options})

@@ -31,9 +31,9 @@ from rayraft.lab.bench.metrics import Series
 from rayraft.lab.bench.results import as_html, as_text
 
 SIGNIFICANCE_LEVEL: Final = 0.05
-TOO_FEW_REPEATS: Final = "too few repeats to tell"
+TOO_FEW_REPEATS_VERDICT: Final = "too few repeats to tell"
 MAX_PERMUTATIONS: Final = 200_000  # beyond this, assignments are sampled at random
-Source: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
+SavedRunSource: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
 # A fair comparison needs these to match. The commit and the command line may differ.
 ENVIRONMENT_KEYS: Final = (
     "ray",
@@ -59,7 +59,7 @@ class SavedRun:
     path: str = ""
 
     @classmethod
-    def read(cls, source: Source, name: str) -> SavedRun:
+    def read(cls, source: SavedRunSource, name: str) -> SavedRun:
         """Load a result or a `rayraft bench --json` file. Raises BadConfiguration for anything else."""
         name = name if isinstance(source, Mapping) else str(source)
         try:
@@ -88,7 +88,7 @@ class Change:
     @property
     def verdict(self) -> str:
         if min_p_value(len(self.before.values), len(self.after.values)) >= SIGNIFICANCE_LEVEL:
-            return TOO_FEW_REPEATS
+            return TOO_FEW_REPEATS_VERDICT
         if self.p >= SIGNIFICANCE_LEVEL or self.after.median == self.before.median:
             return "within the noise"
         return "better" if (self.after.median > self.before.median) is self.before.more_is_better else "worse"
@@ -157,7 +157,7 @@ class Comparison:
         return f"{before}{as_html(self.table())}<p>{html.escape(self.footnote())}</p>"
 
     def footnote(self) -> str:
-        tested = [change for change in self.changes if change.verdict != TOO_FEW_REPEATS]
+        tested = [change for change in self.changes if change.verdict != TOO_FEW_REPEATS_VERDICT]
         if not tested:
             return f"Too few repeats to tell a change from noise. Run both with --repeats {min_repeats()} or more."
         return (
@@ -170,7 +170,7 @@ class Comparison:
         )
 
 
-def compare(before: Source, after: Source) -> Comparison:
+def compare(before: SavedRunSource, after: SavedRunSource) -> Comparison:
     """Compare two results or `rayraft bench --json` files. Raises BadConfiguration if they share no metric."""
     one, other = SavedRun.read(before, "before"), SavedRun.read(after, "after")
     shared = [name for name in one.figures if name in other.figures]

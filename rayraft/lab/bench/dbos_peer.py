@@ -18,29 +18,29 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.metrics import niceness
-from rayraft.lab.bench.peer_processes import LOOPBACK, START_SECONDS, Member, NotInstalled, wait_until_up
+from rayraft.lab.bench.metrics import node_niceness
+from rayraft.lab.bench.peer_processes import LOOPBACK, START_TIMEOUT_SECONDS, NotInstalled, PeerProcess, wait_until_up
 from rayraft.lab.bench.peers import LOAD_GENERATOR_DIR
 
-DEBIAN_POSTGRES: Final = Path("/usr/lib/postgresql")  # Debian keeps the server's binaries off the PATH
-BINARIES: Final = ("initdb", "postgres", "pg_isready")
-ROLE: Final = "bench"
+DEBIAN_POSTGRES_DIR: Final = Path("/usr/lib/postgresql")  # Debian keeps the server's binaries off the PATH
+POSTGRES_BINARY_NAMES: Final = ("initdb", "postgres", "pg_isready")
+POSTGRES_USER: Final = "bench"
 
 
-class Engine(NamedTuple):
+class WorkflowEngine(NamedTuple):
     """A running workflow engine, with functions that time a given number of steps or workflow runs."""
 
     version: str
-    steps: Callable[[int], list[float]]  # timestamps before a workflow's first step and after each step
-    runs: Callable[[int], tuple[float, list[int]]]  # the elapsed seconds, and the result of each started run
+    time_steps: Callable[[int], list[float]]  # timestamps before a workflow's first step and after each step
+    time_runs: Callable[[int], tuple[float, list[int]]]  # the elapsed seconds, and the result of each started run
 
 
 @contextlib.contextmanager
-def dbos(directory: Path) -> Iterator[Engine]:
+def start_dbos(directory: Path) -> Iterator[WorkflowEngine]:
     """Start Postgres and a DBOS application in ``directory``, which must be empty. Raises NotInstalled."""
     if importlib.util.find_spec("dbos") is None:
         raise NotInstalled("DBOS is not installed (pip install 'rayraft[peers]'; it also needs Debian's postgresql)")
-    application, log = Member(), directory / "dbos" / "stderr.log"
+    application, log = PeerProcess(), directory / "dbos" / "stderr.log"
 
     def ask(**question: Any) -> Any:
         try:
@@ -50,30 +50,30 @@ def dbos(directory: Path) -> Iterator[Engine]:
 
     with contextlib.ExitStack() as stack:
         application.start(
-            [sys.executable, str(LOAD_GENERATOR_DIR / "dbos_load.py")], log, as_client=True, env=_environment()
+            [sys.executable, str(LOAD_GENERATOR_DIR / "dbos_load.py")], log, as_client=True, env=_isolated_environment()
         )
         stack.callback(application.end, log.parent)
-        url, server = stack.enter_context(postgres(directory))
+        url, server = stack.enter_context(start_postgres(directory))
         ask(url=url)
-        yield Engine(
+        yield WorkflowEngine(
             f"DBOS {version('dbos')} on {server}",
             lambda count: ask(load="steps", count=count),
             lambda count: tuple(ask(load="runs", count=count)),
         )
 
 
-def _environment() -> dict[str, str]:
+def _isolated_environment() -> dict[str, str]:
     """Return the environment without the variables that could point DBOS or libpq at another server."""
     return {name: value for name, value in os.environ.items() if not name.startswith(("DBOS", "PG", "OTEL_"))}
 
 
 def postgres_binaries() -> Path:
     """Return the Postgres binary directory: from the PATH, or else Debian's newest. Raises NotInstalled."""
-    candidates = sorted(DEBIAN_POSTGRES.glob("[0-9]*/bin"), key=lambda path: float(path.parent.name), reverse=True)
+    candidates = sorted(DEBIAN_POSTGRES_DIR.glob("[0-9]*/bin"), key=lambda path: float(path.parent.name), reverse=True)
     if on_path := shutil.which("postgres"):
         candidates.insert(0, Path(on_path).resolve().parent)
     for directory in candidates:
-        if all((directory / name).is_file() for name in BINARIES):
+        if all((directory / name).is_file() for name in POSTGRES_BINARY_NAMES):
             return directory
     raise NotInstalled("Postgres is not installed (Debian: postgresql)")
 
@@ -92,30 +92,33 @@ def _drop_privileges(*paths: Path) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def postgres(directory: Path) -> Iterator[tuple[str, str]]:
+def start_postgres(directory: Path) -> Iterator[tuple[str, str]]:
     """Start a new Postgres with default durability. Yield its URL and version. Raises NotInstalled."""
     binaries, directory = postgres_binaries(), directory.resolve()
     # With trust authentication, every local user could run programs as the server's user.
     data, password_file, password = directory / "postgres", directory / "password", secrets.token_hex(16)
     password_file.write_text(password)
     with open(directory / "postgres.log", "w") as log:
-        options = {"env": _environment(), "cwd": "/", **_drop_privileges(password_file, directory)}
-        run = partial(subprocess.run, capture_output=True, text=True, timeout=START_SECONDS, **options)
-        login = (f"--username={ROLE}", f"--pwfile={password_file}", "--auth=scram-sha-256")
+        options = {"env": _isolated_environment(), "cwd": "/", **_drop_privileges(password_file, directory)}
+        run = partial(subprocess.run, capture_output=True, text=True, timeout=START_TIMEOUT_SECONDS, **options)
+        login = (f"--username={POSTGRES_USER}", f"--pwfile={password_file}", "--auth=scram-sha-256")
         created = run([binaries / "initdb", "-D", data, *login, "--encoding=UTF8", "--no-locale"])
         if created.returncode:
             hint = "; its user must be able to reach --data-dir" if "user" in options else ""
             raise NotInstalled(f"Postgres cannot create a database ({created.stderr.strip()[-500:]}){hint}")
-        [address] = Member().free_addresses(LOOPBACK, 1)
-        listen, priority = ["-h", LOOPBACK, "-p", address.rpartition(":")[2]], niceness()
+        [address] = PeerProcess().free_addresses(LOOPBACK, 1)
+        listen, priority = ["-h", LOOPBACK, "-p", address.rpartition(":")[2]], node_niceness()
         command = [str(binaries / "postgres"), "-D", str(data), *listen, "-c", "unix_socket_directories="]
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
     try:
         with contextlib.suppress(OSError):  # set from here: the server's user may not raise its own priority
             os.setpriority(os.PRIO_PROCESS, server.pid, priority)
-        wait_until_up("Postgres", lambda: run([binaries / "pg_isready", *listen, "-U", ROLE]).returncode == 0)
+        wait_until_up("Postgres", lambda: run([binaries / "pg_isready", *listen, "-U", POSTGRES_USER]).returncode == 0)
         about = run([binaries / "postgres", "--version"]).stdout.split()[2]
-        yield f"postgresql://{ROLE}:{password}@{address}/dbos?sslmode=disable&gssencmode=disable", f"Postgres {about}"
+        yield (
+            f"postgresql://{POSTGRES_USER}:{password}@{address}/dbos?sslmode=disable&gssencmode=disable",
+            f"Postgres {about}",
+        )
     finally:
         server.send_signal(signal.SIGQUIT)  # immediate shutdown; SIGKILL would leak backends and shared memory
         server.wait()

@@ -16,27 +16,27 @@ from rich.table import Table
 from rayraft.console import format_duration, format_rate, make_table
 from rayraft.errors import CommandTimeout, StateDiverged
 from rayraft.lab.bench.faults import LeaderKill, kill_leader, wait_until_caught_up
-from rayraft.lab.bench.load import WRITES, ClientStyle, Load, LoadResult
-from rayraft.lab.bench.metrics import Latency, environment
+from rayraft.lab.bench.load import WRITE_OPERATIONS, ClientStyle, Load, LoadResult
+from rayraft.lab.bench.metrics import Latency, describe_environment
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.plots import draw_timeline
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.run import TICK_SECONDS, run_with_action
-from rayraft.lab.bench.stats import longest_gap, rates
+from rayraft.lab.bench.run import PROGRESS_INTERVAL_SECONDS, run_with_action
+from rayraft.lab.bench.stats import longest_gap, rates_per_bucket
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import WORKLOADS, Operation, Workload
 from rayraft.lab.history import Report, Verdict
 
-CAPTION: Final = (
+SUMMARY_CAPTION: Final = (
     "stale read: a read that returned a value older than an acknowledged write\n"
     "linearizable: all results match one real-time order of the operations"
 )
 DOWNTIME_WINDOW_SECONDS: Final = 10.0  # downtime is measured within this window after the kill
-OUTSTANDING: Final = 256
+CALLS_IN_FLIGHT: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class WorkloadOutcome:
     """The results of one demo workload, during which the leader was killed. Times are in seconds."""
 
     workload: str
@@ -62,7 +62,7 @@ class Outcome:
         return self.verification.intact and not self.stale_reads and self.hashes_agree
 
 
-def run_demo(plan: Plan, out: Path, console: Console) -> list[Outcome]:
+def run_demo(plan: Plan, out: Path, console: Console) -> list[WorkloadOutcome]:
     """Run the plan's workload, then the write-only workload for half as long, and print the progress.
 
     Also write plots and ``demo.json`` to the directory ``out``.
@@ -74,26 +74,26 @@ def run_demo(plan: Plan, out: Path, console: Console) -> list[Outcome]:
         "write is acknowledged once a majority of the nodes has it on disk. Clients send requests to the leader, "
         "whose process is killed halfway through the load.\n"
     )
-    with plan.group(stage, plan.records, every=1) as target:
+    with plan.preloaded_group(stage, plan.records, every=1) as target:
         reports, leader = target.handle.cluster.status(), target.handle.cluster.leader()
         pids = {node: report.pid for node, report in reports.items() if not isinstance(report, Exception)}
         processes = ", ".join(f"node {node} is process {pid}" for node, pid in sorted(pids.items()))
         stage.print_line(f"[green]✓[/] {processes}; node {leader} is the leader")
-        stage.print_line(f"[green]✓[/] {plan.records:,} records of {plan.put_bytes:,} bytes loaded")
+        stage.print_line(f"[green]✓[/] {plan.records:,} records of {plan.put_value_bytes:,} bytes loaded")
         durations = dict.fromkeys(plan.workloads, plan.seconds)
         durations.setdefault(WORKLOADS["W"], plan.seconds / 2)
-        outcomes = [_run_one(target, workload, seconds, out) for workload, seconds in durations.items()]
-    saved = {"surroundings": environment(), "outcomes": [asdict(one) for one in outcomes]}
+        outcomes = [_run_workload(target, workload, seconds, out) for workload, seconds in durations.items()]
+    saved = {"surroundings": describe_environment(), "outcomes": [asdict(one) for one in outcomes]}
     (out / "demo.json").write_text(json.dumps(saved, indent=2, default=str) + "\n")
     _print_summary(stage, outcomes)
     return outcomes
 
 
-def _run_one(target: GroupUnderTest, workload: Workload, seconds: float, out: Path) -> Outcome:
-    load = Load(workload, target.records, ClientStyle.PIPELINED, OUTSTANDING, seconds=seconds, seed=target.seed)
-    cluster, stage = target.handle.cluster, target.stage
+def _run_workload(target: GroupUnderTest, workload: Workload, seconds: float, out: Path) -> WorkloadOutcome:
+    load = Load(workload, target.records, ClientStyle.PIPELINED, CALLS_IN_FLIGHT, seconds=seconds, seed=target.seed)
+    cluster, stage = target.handle.cluster, target.progress_display
     wait_until_caught_up(cluster)
-    stage.print_line(f"\n[bold]{_title(workload)}[/] for {seconds:g} s")
+    stage.print_line(f"\n[bold]{_workload_title(workload)}[/] for {seconds:g} s")
 
     def announce(after: float, event: str) -> None:
         stage.print_line(f"  [green]✓[/] {format_duration(after)} later: {event}" if after else f"  [red]✗[/] {event}")
@@ -104,23 +104,26 @@ def _run_one(target: GroupUnderTest, workload: Workload, seconds: float, out: Pa
             on_tick=phase.advance, to_the_end=True,
         )  # fmt: skip
     verification = target.verify()
-    stage.print_line(f"  history linearizable: {_verdict(verification.history)}")
+    stage.print_line(f"  history linearizable: {_format_linearizability_verdict(verification.history)}")
     with stage.phase("Comparing replica states"):
         wait_until_caught_up(cluster)
         with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests below reveal any mismatch
             cluster.wait_until_equal()
         digests = cluster.digests()
-    end, times = min(kill.at + DOWNTIME_WINDOW_SECONDS, result.started_at + result.seconds), result.recorder.times
-    latencies = {"read": result.latencies([Operation.READ]), "write": result.latencies(WRITES)}
-    return Outcome(
+    end, times = (
+        min(kill.killed_at + DOWNTIME_WINDOW_SECONDS, result.started_at + result.seconds),
+        result.recorder.completion_times,
+    )
+    latencies = {"read": result.latencies([Operation.READ]), "write": result.latencies(WRITE_OPERATIONS)}
+    return WorkloadOutcome(
         workload=workload.name,
         operations=result.operations,
-        commands=result.commands,
+        commands=result.command_count,
         seconds=result.seconds,
         rate=result.rate,
-        latency={name: Latency.of(samples) for name, samples in latencies.items() if samples},
-        without_service=longest_gap(times, kill.at, max(kill.at, end))[0],
-        killed_node=kill.node,
+        latency={name: Latency.from_samples(samples) for name, samples in latencies.items() if samples},
+        without_service=longest_gap(times, kill.killed_at, max(kill.killed_at, end))[0],
+        killed_node=kill.killed_node,
         new_leader=kill.new_leader,
         led_after=kill.elected_after,
         back_after=kill.recovered_after,
@@ -129,14 +132,20 @@ def _run_one(target: GroupUnderTest, workload: Workload, seconds: float, out: Pa
         verification=verification,
         digests=digests,
         hashes_agree=len(digests) == len(cluster.nodes) and len(set(digests.values())) == 1,
-        picture=_draw(stage, result, kill, f"{_title(workload)}, on {len(cluster.nodes)} nodes", out),
+        picture=_save_timeline_plot(
+            stage, result, kill, f"{_workload_title(workload)}, on {len(cluster.nodes)} nodes", out
+        ),
     )
 
 
-def _draw(stage: ProgressDisplay, result: LoadResult, kill: LeaderKill, title: str, out: Path) -> str | None:
+def _save_timeline_plot(
+    stage: ProgressDisplay, result: LoadResult, kill: LeaderKill, title: str, out: Path
+) -> str | None:
     path = out / f"throughput-{result.load.workload.name}.png"
-    points = rates(result.recorder.times, result.started_at, TICK_SECONDS)[:-1]  # the last interval is incomplete
-    events = [(kill.at + after - result.started_at, event) for after, event in kill.events]
+    points = rates_per_bucket(result.recorder.completion_times, result.started_at, PROGRESS_INTERVAL_SECONDS)[
+        :-1
+    ]  # the last interval is incomplete
+    events = [(kill.killed_at + after - result.started_at, event) for after, event in kill.events]
     try:
         path.write_bytes(draw_timeline(points, events, title, "Time since start (s)"))
     except ImportError as error:
@@ -145,7 +154,7 @@ def _draw(stage: ProgressDisplay, result: LoadResult, kill: LeaderKill, title: s
     return str(path)
 
 
-def _title(workload: Workload) -> str:
+def _workload_title(workload: Workload) -> str:
     shares = ", ".join(f"{share:.0%} {kind.value}" for kind, share in workload.proportions.items() if share)
     name = "Write-only workload W" if workload.name == "W" else f"YCSB {workload.name}"
     return f"{name}: {shares}"
@@ -154,9 +163,9 @@ def _title(workload: Workload) -> str:
 # --- summary ----------------------------------------------------------------------------------------------------------
 
 
-def _print_summary(stage: ProgressDisplay, outcomes: list[Outcome]) -> None:
+def _print_summary(stage: ProgressDisplay, outcomes: list[WorkloadOutcome]) -> None:
     stage.console.print()
-    stage.console.print(_table(outcomes))
+    stage.console.print(_summary_table(outcomes))
     for outcome in outcomes:
         for example in outcome.verification.examples:
             stage.print_line(f"[red]{outcome.workload}: {example}[/]")
@@ -172,17 +181,17 @@ def _print_summary(stage: ProgressDisplay, outcomes: list[Outcome]) -> None:
         )
 
 
-def _table(outcomes: list[Outcome]) -> Table:
+def _summary_table(outcomes: list[WorkloadOutcome]) -> Table:
     output = make_table("", "", *(f"YCSB {one.workload}" if one.workload != "W" else "writes only" for one in outcomes))
-    for name, cell in _ROWS.items():
+    for name, cell in _SUMMARY_ROW_FORMATTERS.items():
         cells = [cell(outcome) for outcome in outcomes]
         if any(cells):
             output.add_row(name, *cells)
-    output.caption = CAPTION
+    output.caption = SUMMARY_CAPTION
     return output
 
 
-def _percentiles(latency: Latency | None) -> str:
+def _format_percentiles(latency: Latency | None) -> str:
     if latency is None:
         return "-"
     return " / ".join(f"{each * 1e3:,.{int(each < 0.1)}f}" for each in (latency.p50, latency.p95, latency.p99))
@@ -192,28 +201,28 @@ def _error_count(wrong: int) -> str:
     return f"[bold red]{wrong:,}[/]" if wrong else "[green]0[/]"
 
 
-def _verdict(history: Report) -> str:
+def _format_linearizability_verdict(history: Report) -> str:
     style = {Verdict.LINEARIZABLE: "green", Verdict.VIOLATED: "bold red"}.get(history.verdict, "yellow")
     return f"[{style}]{history}[/]"
 
 
-def _node_and_delay(node: int | None, seconds: float | None) -> str:
+def _format_node_and_delay(node: int | None, seconds: float | None) -> str:
     return "-" if node is None or seconds is None else f"node {node}, after {format_duration(seconds)}"
 
 
-_ROWS: Final[dict[str, Callable[[Outcome], str]]] = {
+_SUMMARY_ROW_FORMATTERS: Final[dict[str, Callable[[WorkloadOutcome], str]]] = {
     "operations": lambda one: f"{one.operations:,} in {format_duration(one.seconds)}",
     "throughput": lambda one: format_rate(one.rate),
     "commands committed": lambda one: f"{one.commands:,}",
-    "read p50 / p95 / p99 (ms)": lambda one: _percentiles(one.latency.get("read")),
-    "write p50 / p95 / p99 (ms)": lambda one: _percentiles(one.latency.get("write")),
+    "read p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("read")),
+    "write p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("write")),
     "failover downtime": lambda one: format_duration(one.without_service),
-    "new leader": lambda one: _node_and_delay(one.new_leader, one.led_after),
-    "killed node recovered": lambda one: _node_and_delay(one.killed_node, one.back_after),
+    "new leader": lambda one: _format_node_and_delay(one.new_leader, one.led_after),
+    "killed node recovered": lambda one: _format_node_and_delay(one.killed_node, one.back_after),
     "failed operations": lambda one: ", ".join(f"{count:,} {error}" for error, count in one.errors.items()),
     "keys verified": lambda one: f"{one.verification.keys:,}",
     "acknowledged commands lost": lambda one: _error_count(one.verification.lost + one.verification.damaged),
     "stale reads": lambda one: _error_count(one.stale_reads),
-    "history linearizable": lambda one: _verdict(one.verification.history),
+    "history linearizable": lambda one: _format_linearizability_verdict(one.verification.history),
     "replica state digests": lambda one: "[green]all equal[/]" if one.hashes_agree else "[bold red]DIFFERENT[/]",
 }

@@ -21,16 +21,24 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.recursion import compact_memo
 from rayraft.replica.forked import fork
 
-SHAPES: dict[str, Callable[[], Any]] = {
+STATE_FACTORIES: dict[str, Callable[[], Any]] = {
     "short strings": lambda: {f"key-{number}": f"{number:020}" for number in range(600_000)},
     "300-byte strings": lambda: {f"key-{number}": f"{number:0300}" for number in range(250_000)},
     "small objects": lambda: [SimpleNamespace(name=f"user-{number}", tags=[number]) for number in range(250_000)],
     "1 MB blobs": lambda: [os.urandom(1 << 20) for _ in range(100)],
 }
-PASSES = ("fork: snapshot", "fork: digest", "pause: snapshot", "pause: compact", "pause: digest", "install", "upgrade")
+MEASURED_OPERATIONS = (
+    "fork: snapshot",
+    "fork: digest",
+    "pause: snapshot",
+    "pause: compact",
+    "pause: digest",
+    "install",
+    "upgrade",
+)
 
 
-class Sized:
+class MeasuredObject:
     def __init__(self) -> None:
         self.data: Any = None
 
@@ -39,31 +47,31 @@ class Sized:
         self.data = None
 
 
-def _kilobytes(file: str, name: str) -> int:
+def _read_proc_kilobytes(file: str, name: str) -> int:
     lines = Path("/proc/self", file).read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith(name))
 
 
-def _growth(work: Callable[[], object]) -> int:
+def _peak_rss_growth(work: Callable[[], object]) -> int:
     """Return the peak growth of resident memory during ``work``, in kilobytes."""
     Path("/proc/self/clear_refs").write_text("5")
-    before = _kilobytes("status", "VmRSS")
+    before = _read_proc_kilobytes("status", "VmRSS")
     work()
-    return _kilobytes("status", "VmHWM") - before
+    return _read_proc_kilobytes("status", "VmHWM") - before
 
 
-def _in_fork(work: Callable[[], object]) -> int:
+def _peak_memory_in_forked_child(work: Callable[[], object]) -> int:
     def measured() -> bytes:
-        return b"%d" % (_growth(work) + _kilobytes("smaps_rollup", "Private_Dirty"))
+        return b"%d" % (_peak_rss_growth(work) + _read_proc_kilobytes("smaps_rollup", "Private_Dirty"))
 
     return int(fork(measured).wait(600))
 
 
 def peak_memory_factor(shape: str, pass_name: str) -> float:
-    machine, packed = ObjectMachine(Sized), pack_class(Sized)
-    before = _kilobytes("status", "VmRSS")
-    machine._object.data = SHAPES[shape]()
-    size = _kilobytes("status", "VmRSS") - before
+    machine, packed = ObjectMachine(MeasuredObject), pack_class(MeasuredObject)
+    before = _read_proc_kilobytes("status", "VmRSS")
+    machine._object.data = STATE_FACTORIES[shape]()
+    size = _read_proc_kilobytes("status", "VmRSS") - before
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "state"
 
@@ -78,18 +86,20 @@ def peak_memory_factor(shape: str, pass_name: str) -> float:
                 machine.restore(stream)
 
         if pass_name == "install":
-            _in_fork(save)
+            _peak_memory_in_forked_child(save)
         others = {"install": install, "upgrade": lambda: machine.dry_run_upgrade(machine.pickled_state(), packed)}
         work: Callable[[], object] = machine.digest if pass_name.endswith("digest") else others.get(pass_name, save)
-        return 1 + (_in_fork if pass_name.startswith("fork") else _growth)(work) / size
+        return 1 + (_peak_memory_in_forked_child if pass_name.startswith("fork") else _peak_rss_growth)(work) / size
 
 
 if __name__ == "__main__":
-    print("|", " | ".join(["pass", *SHAPES]), "|")
+    print("|", " | ".join(["pass", *STATE_FACTORIES]), "|")
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
-        for name in PASSES:
+        for name in MEASURED_OPERATIONS:
             print(
                 "|",
-                " | ".join([name, *(f"{pool.apply(peak_memory_factor, (shape, name)):.2f}" for shape in SHAPES)]),
+                " | ".join(
+                    [name, *(f"{pool.apply(peak_memory_factor, (shape, name)):.2f}" for shape in STATE_FACTORIES)]
+                ),
                 "|",
             )

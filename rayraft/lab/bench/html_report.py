@@ -16,14 +16,14 @@ from typing import Final
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.metrics import Series, throughput_ratio
-from rayraft.lab.bench.plots import Plot, plots
+from rayraft.lab.bench.plots import Plot, plot_report
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.results import Results, Row, as_html
 from rayraft.lab.bench.targets import targets_table
 
 MAX_HIGHLIGHTS: Final = 4  # not counting the line that describes the setup
 # Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
-HIGHLIGHTS: Final[Sequence[Sequence[str]]] = (
+HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
     ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
      "Median put latency is {anatomy.alone.p50}."),
     ("Put throughput is {single.rate} ops/s pipelined from one thread and {packed.rate} ops/s in batches.",
@@ -66,7 +66,7 @@ COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
 def write_report(report: Report, directory: Path) -> Path:
     """Write ``report.html``, ``report.json`` and one PNG per plot. Return the path of the HTML file."""
     report.save(directory / "report.json")  # Save the JSON first: it holds all results, and plotting may fail.
-    drawn = list(plots(report))
+    drawn = list(plot_report(report))
     for picture in drawn:
         (directory / f"{picture.name}.png").write_bytes(picture.png)
     page = directory / "report.html"
@@ -77,10 +77,12 @@ def write_report(report: Report, directory: Path) -> Path:
 def render_fragment(report: Report) -> str:
     """Return the tables and plots as an HTML fragment for a notebook."""
     try:
-        drawn, missing = list(plots(report)), ""
+        drawn, missing = list(plot_report(report)), ""
     except ImportError as error:
         drawn, missing = [], f"<p>{escape(str(error))}</p>"
-    return "".join([*_warnings(report), *(_section(report, name, drawn) for name in report.sections), missing])
+    return "".join(
+        [*_render_warnings(report), *(_render_section(report, name, drawn) for name in report.sections), missing]
+    )
 
 
 def render_page(report: Report, drawn: list[Plot]) -> str:
@@ -90,7 +92,7 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         versions += [(name, version) for name, version in peers.details["versions"].items() if name != "rayraft"]
         versions += [(name, f"not measured: {why}") for name, why in peers.details["left_out"].items()]
     about = "".join(f"<li>{escape(line)}</li>" for line in [report.about, *highlights(figures)])
-    parts = [*_warnings(report), f"<ul>{about}</ul>"]
+    parts = [*_render_warnings(report), f"<ul>{about}</ul>"]
     targets = targets_table(report, only_measured=True)
     parts += [as_html(table) for table in (comparison_results(figures).table(), targets) if table.row_count]
     for name in report.sections:
@@ -98,7 +100,7 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         parts.append(
             f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2><pre><code>{escape(command)}</code></pre>'
         )
-        parts += [_section(report, name, drawn), _copyable_metrics(report, name, command)]
+        parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
     settings = "".join(f"<tr><td>{escape(a)}</td><td>{escape(b)}</td></tr>" for a, b in [*report.heading(), *versions])
     return Template((files(__package__) / "report.html").read_text()).substitute(
         commit=escape(str(report.surroundings["commit"])),
@@ -118,7 +120,7 @@ def highlights(figures: Mapping[str, Series]) -> list[str]:
             return ""
         return re.sub(r"{(.*?)}", lambda value: figures[value[1]].formatted_median.removesuffix("/s"), text)
 
-    value = (next(filter(None, map(filled, variants)), "") for variants in HIGHLIGHTS)
+    value = (next(filter(None, map(filled, variants)), "") for variants in HIGHLIGHT_TEMPLATES)
     return [*filter(None, value)][:MAX_HIGHLIGHTS]
 
 
@@ -130,7 +132,11 @@ def comparison_results(figures: Mapping[str, Series]) -> Results:
             name: throughput_ratio("", figures[figure].median) for name, figure in others.items() if figure in figures
         }
         rows += [Row(what, cells)] * bool(cells)
-    floors = {"relay": baselines.RELAY_NOTE, "call": baselines.CALL_NOTE, "pipe": baselines.PIPE_NOTE}
+    floors = {
+        "relay": baselines.RELAY_BASELINE_FOOTNOTE,
+        "call": baselines.CALL_BASELINE_FOOTNOTE,
+        "pipe": baselines.PIPE_BASELINE_FOOTNOTE,
+    }
     notes = [text for name, text in floors.items() if any(name in row.cells for row in rows)]
     return Results(
         "rayraft relative to peers and baselines",
@@ -145,12 +151,12 @@ def _section_command(report: Report, section: str) -> str:
     return shlex.join([*(word for word in words if word != "--memory"), "--only", section_label(section)])
 
 
-def _warnings(report: Report) -> Iterator[str]:
+def _render_warnings(report: Report) -> Iterator[str]:
     for line in report.warnings():
         yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
 
 
-def _section(report: Report, name: str, drawn: Iterable[Plot]) -> str:
+def _render_section(report: Report, name: str, drawn: Iterable[Plot]) -> str:
     images = "".join(
         f'<img alt="{escape(picture.caption)}" title="{escape(picture.caption)}" style="max-width: 100%" '
         f'src="data:image/png;base64,{base64.b64encode(picture.png).decode()}">'

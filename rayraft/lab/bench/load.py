@@ -11,11 +11,11 @@ from operator import sub
 from typing import Final
 
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.ycsb import PUT, Operation, Workload
+from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, Operation, Workload
 
 # Tuples, because a set lookup would call the enum's hash function.
-READS: Final = (Operation.READ, Operation.READ_MODIFY_WRITE)
-WRITES: Final = (Operation.UPDATE, Operation.INSERT, Operation.READ_MODIFY_WRITE)
+READ_OPERATIONS: Final = (Operation.READ, Operation.READ_MODIFY_WRITE)
+WRITE_OPERATIONS: Final = (Operation.UPDATE, Operation.INSERT, Operation.READ_MODIFY_WRITE)
 
 
 class ClientStyle(enum.Enum):
@@ -52,48 +52,48 @@ class Load:
                 raise BadConfiguration(f"{name} must be above 0, not {figure}")
         if self.seconds is None and self.operations is None:
             raise BadConfiguration("a load needs a limit: set seconds or operations")
-        if self.records < self.all_writers:
+        if self.records < self.total_writer_count:
             raise BadConfiguration(
-                f"{self.all_writers} writers need at least one record each, but there are only {self.records}"
+                f"{self.total_writer_count} writers need at least one record each, but there are only {self.records}"
             )
-        if self.style in BATCHED_STYLES and not self.is_plain_puts:
+        if self.style in BATCHED_STYLES and not self.is_uniform_put_only:
             raise BadConfiguration(f"batches need plain puts, not workload {self.workload.name}")
-        if self.style is ClientStyle.MANY and self.records < (needed := self.batch * self.all_writers):
+        if self.style is ClientStyle.MANY and self.records < (needed := self.batch * self.total_writer_count):
             raise BadConfiguration(
                 f"a command can put each key only once, so this load needs {needed} records, not {self.records}"
             )
 
     @property
-    def is_plain_puts(self) -> bool:
+    def is_uniform_put_only(self) -> bool:
         """Whether the load only writes, to uniformly chosen keys, so its values can be prepared in advance."""
-        return self.workload == PUT
+        return self.workload == PUT_ONLY_WORKLOAD
 
     @property
-    def writers(self) -> int:
+    def writer_count(self) -> int:
         return 1 if self.style is ClientStyle.PIPELINED else self.width
 
     @property
-    def all_writers(self) -> int:
-        return self.among or self.writers
+    def total_writer_count(self) -> int:
+        return self.among or self.writer_count
 
 
 @dataclass(slots=True)
-class Recorder:
+class LatencyRecorder:
     """One thread's measurements. No other thread writes to it."""
 
     latencies: defaultdict[Operation, array[float]] = field(default_factory=lambda: defaultdict(lambda: array("d")))
-    times: array[float] = field(default_factory=lambda: array("d"))  # when each operation succeeded
+    completion_times: array[float] = field(default_factory=lambda: array("d"))  # when each operation succeeded
     errors: Counter[str] = field(default_factory=Counter)
     stale_reads: int = 0
 
-    def succeeded(self, operation: Operation, begins: Sequence[float], ends: Sequence[float]) -> None:
+    def record_successes(self, operation: Operation, begins: Sequence[float], ends: Sequence[float]) -> None:
         self.latencies[operation].extend(map(sub, ends, begins))
-        self.times.extend(ends)
+        self.completion_times.extend(ends)
 
-    def add(self, other: Recorder) -> None:
+    def merge(self, other: LatencyRecorder) -> None:
         for operation, latencies in other.latencies.items():
             self.latencies[operation].extend(latencies)
-        self.times.extend(other.times)
+        self.completion_times.extend(other.completion_times)
         self.errors += other.errors
         self.stale_reads += other.stale_reads
 
@@ -103,16 +103,16 @@ class LoadResult:
     load: Load
     started_at: float  # start time
     seconds: float
-    recorder: Recorder
+    recorder: LatencyRecorder
 
     @property
     def operations(self) -> int:
-        return len(self.recorder.times)
+        return len(self.recorder.completion_times)
 
     @property
-    def commands(self) -> int:
+    def command_count(self) -> int:
         """Return the number of acknowledged write commands. Reads are not counted."""
-        return len(self.latencies(WRITES))
+        return len(self.latencies(WRITE_OPERATIONS))
 
     @property
     def rate(self) -> float:

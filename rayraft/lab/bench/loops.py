@@ -18,10 +18,10 @@ from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.stats import clock
 
 T = TypeVar("T")
-Call: TypeAlias = Callable[[], Any]
+MeasuredCall: TypeAlias = Callable[[], Any]
 WARM_UP_CALLS: Final = 20  # unmeasured calls of each kind
 MAX_OVERRUN_FACTOR: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
-LATE: Final = "not sent in time"  # error key for those remaining calls
+NOT_SENT_IN_TIME_ERROR: Final = "not sent in time"  # error key for those remaining calls
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,15 +33,17 @@ class CallStats:
     errors: dict[str, int]  # not a Counter, which `asdict` turns into something that JSON cannot encode
 
     @classmethod
-    def of(cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int]) -> CallStats:
-        return cls(len(latencies) / seconds, Latency.of(latencies), dict(errors))
+    def from_latencies(cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int]) -> CallStats:
+        return cls(len(latencies) / seconds, Latency.from_samples(latencies), dict(errors))
 
     @property
-    def failed(self) -> int:
+    def error_count(self) -> int:
         return sum(self.errors.values())
 
 
-def interleave(calls: Sequence[Call], count: int, blocks: int, phase: Phase | None = None) -> list[Latency]:
+def measure_interleaved(
+    calls: Sequence[MeasuredCall], count: int, blocks: int, phase: Phase | None = None
+) -> list[Latency]:
     """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally."""
     measured: list[list[float]] = [[] for _ in calls]
     for call in calls:  # actors that are still starting would skew the first samples
@@ -56,24 +58,24 @@ def interleave(calls: Sequence[Call], count: int, blocks: int, phase: Phase | No
                 latencies.append(clock() - begin)
         if phase is not None:
             phase.advance(len(measured[0]), sum(map(len, measured)))
-    return [Latency.of(latencies) for latencies in measured]
+    return [Latency.from_samples(latencies) for latencies in measured]
 
 
-def in_threads(calls: Sequence[Call], seconds: float) -> CallStats:
+def measure_in_threads(calls: Sequence[MeasuredCall], seconds: float) -> CallStats:
     """Repeat each call in its own thread for ``seconds``. Errors propagate."""
     begin, latencies = clock(), list[float]()
 
-    def repeat(call: Call) -> None:
+    def repeat(call: MeasuredCall) -> None:
         while (sent := clock()) - begin < seconds:
             call()
             latencies.append(clock() - sent)
 
     with ThreadPoolExecutor(len(calls)) as pool:
         list(pool.map(repeat, calls))
-    return CallStats.of(latencies, clock() - begin, {})
+    return CallStats.from_latencies(latencies, clock() - begin, {})
 
 
-def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: float) -> CallStats:
+def measure_in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: float) -> CallStats:
     """Run closed-loop coroutines for ``seconds``. ``send`` receives the caller's index.
 
     The event loop runs in its own thread, because a notebook already has a running loop.
@@ -92,7 +94,7 @@ def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: 
     async def together() -> CallStats:
         begin = clock()
         await asyncio.gather(*(repeat(number, begin + seconds) for number in range(callers)))
-        return CallStats.of(latencies, clock() - begin, errors)
+        return CallStats.from_latencies(latencies, clock() - begin, errors)
 
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, together()).result()
@@ -126,14 +128,16 @@ def pipelined_throughput(send: Callable[[], T], wait: Callable[[T], Any], width:
     return count / (clock() - begin)
 
 
-def open_loop(send: Callable[[random.Random], Call], rate: float, seconds: float, seed: int, phase: Phase) -> CallStats:
+def measure_open_loop(
+    send: Callable[[random.Random], MeasuredCall], rate: float, seconds: float, seed: int, phase: Phase
+) -> CallStats:
     """Send calls in an open loop with Poisson arrivals, without waiting for earlier replies.
 
     ``send`` returns a function that waits for the reply, which another thread calls. Latency is measured from the
     scheduled send time, so it includes queueing delay and any lag in the client.
     """
     latencies, errors, rng = list[float](), Counter[str](), random.Random(seed)
-    sent: SimpleQueue[tuple[float, Call] | None] = SimpleQueue()
+    sent: SimpleQueue[tuple[float, MeasuredCall] | None] = SimpleQueue()
 
     def collect() -> None:
         for due, wait in iter(sent.get, None):
@@ -154,7 +158,7 @@ def open_loop(send: Callable[[random.Random], Call], rate: float, seconds: float
             time.sleep(due - now)
             phase.advance(now - begin, len(latencies))
         elif now > deadline:
-            errors[LATE] = round((end - due) * rate)
+            errors[NOT_SENT_IN_TIME_ERROR] = round((end - due) * rate)
             break
         try:
             sent.put((due, send(rng)))
@@ -162,4 +166,4 @@ def open_loop(send: Callable[[random.Random], Call], rate: float, seconds: float
             errors[type(error).__name__] += 1
     sent.put(None)
     collector.join()
-    return CallStats.of(latencies, clock() - begin, +errors)
+    return CallStats.from_latencies(latencies, clock() - begin, +errors)

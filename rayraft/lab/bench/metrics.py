@@ -22,7 +22,7 @@ from rayraft.console import format_duration, format_rate, format_size
 from rayraft.lab.bench.stats import percentile
 from rayraft.ray.process.priority import NICENESS
 
-WORKER_NICENESS: Final = "RAY_worker_niceness"
+WORKER_NICENESS_ENV_VAR: Final = "RAY_worker_niceness"
 RAY_DEFAULT_NICENESS: Final = 15
 # The percentiles stored for each latency distribution.
 QUANTILES: Final = (0, 1, 5, *range(10, 100, 10), 95, 98, 99, 99.5, 99.9, 99.99, 100)
@@ -37,10 +37,10 @@ class Unit(str, enum.Enum):
     COUNT = ""
 
     def display(self, value: float) -> str:
-        return "-" if value != value else FORMATS[self](value)
+        return "-" if value != value else UNIT_FORMATTERS[self](value)
 
 
-FORMATS: Final[dict[Unit, Callable[[float], str]]] = {
+UNIT_FORMATTERS: Final[dict[Unit, Callable[[float], str]]] = {
     Unit.PER_SECOND: format_rate,
     Unit.SECONDS: format_duration,
     Unit.BYTES: format_size,
@@ -63,15 +63,15 @@ class Metric:
         return self.unit.display(self.value)
 
 
-def rate(name: str, per_second: float) -> Metric:
+def rate_metric(name: str, per_second: float) -> Metric:
     return Metric(name, per_second, Unit.PER_SECOND, True)
 
 
-def seconds(name: str, duration: float) -> Metric:
+def duration_metric(name: str, duration: float) -> Metric:
     return Metric(name, duration, Unit.SECONDS, False)
 
 
-def size(name: str, in_bytes: float) -> Metric:
+def size_metric(name: str, in_bytes: float) -> Metric:
     return Metric(name, in_bytes, Unit.BYTES, False)
 
 
@@ -85,11 +85,11 @@ def throughput_ratio(name: str, times: float) -> Metric:
     return Metric(name, times, Unit.RATIO, True)
 
 
-def fraction(value: float) -> Metric:
+def fraction_metric(value: float) -> Metric:
     return Metric("", value, Unit.FRACTION, False)
 
 
-def quantity(number: float) -> Metric:
+def count_metric(number: float) -> Metric:
     return Metric("", number, Unit.COUNT, False)
 
 
@@ -130,7 +130,7 @@ class Latency:
     distribution: tuple[tuple[float, float], ...] = ()  # (seconds, percentile) pairs
 
     @classmethod
-    def of(cls, latencies: Iterable[float]) -> Latency:
+    def from_samples(cls, latencies: Iterable[float]) -> Latency:
         ordered = sorted(latencies)
         mean = fmean(ordered) if ordered else float("nan")
         curve = tuple((percentile(ordered, p), float(p)) for p in QUANTILES) if ordered else ()
@@ -146,10 +146,10 @@ class Latency:
         curve = tuple((median(at for at, _ in points), points[0][1]) for points in quantiles)
         return cls(sum(one.count for one in samples), mean, p50, p95, p99, max(one.max for one in samples), curve)
 
-    def cells(self, name: str = "") -> dict[str, Metric | str]:
+    def table_cells(self, name: str = "") -> dict[str, Metric | str]:
         """Return p50, p95, p99 and max as table cells. ``name`` is the prefix of their metric names."""
         named = {"p50": f"{name}.p50" if name else "", "p95": "", "p99": f"{name}.p99" if name else "", "max": ""}
-        return {column: seconds(figure, getattr(self, column)) for column, figure in named.items()}
+        return {column: duration_metric(figure, getattr(self, column)) for column, figure in named.items()}
 
     def ratios_to(self, other: Latency, name: str) -> dict[str, Metric | str]:
         """Return the p50 and p99 ratios to a baseline. Only the p50 ratio is used to compare runs."""
@@ -160,11 +160,11 @@ class Latency:
 
     def p50_p99_cells(self, name: str = "", heading: str = "") -> dict[str, Metric | str]:
         """Return only the p50 and p99 cells, with ``heading`` as a prefix of the column names."""
-        cells = self.cells(name)
+        cells = self.table_cells(name)
         return {f"{heading}{column}": cells[column] for column in ("p50", "p99")}
 
 
-def environment() -> dict[str, Any]:
+def describe_environment() -> dict[str, Any]:
     """Return the software versions and hardware details that affect the results."""
     return {
         "rayraft": version("rayraft"),
@@ -172,13 +172,13 @@ def environment() -> dict[str, Any]:
         "rocksdict": version("rocksdict"),
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.release()}",
-        "processor": _processor(),
+        "processor": _cpu_model(),
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count(),
         "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         "load_average": round(os.getloadavg()[0], 2),
-        "niceness": niceness(),
-        WORKER_NICENESS: os.environ.get(WORKER_NICENESS, f"{RAY_DEFAULT_NICENESS} (Ray's default)"),
-        "commit": commit(),
+        "niceness": node_niceness(),
+        WORKER_NICENESS_ENV_VAR: os.environ.get(WORKER_NICENESS_ENV_VAR, f"{RAY_DEFAULT_NICENESS} (Ray's default)"),
+        "commit": git_commit(),
         "command": shlex.join([os.path.basename(sys.argv[0]), *sys.argv[1:]]),
     }
 
@@ -192,7 +192,7 @@ def cpu_ticks() -> tuple[int, int]:
     return ticks[-1], sum(ticks)
 
 
-def machines() -> list[str]:
+def describe_machines() -> list[str]:
     """Describe the machines in the Ray cluster, omitting their names."""
     if not ray.is_initialized():
         return []
@@ -201,14 +201,14 @@ def machines() -> list[str]:
 
 
 @functools.cache
-def niceness() -> int:
+def node_niceness() -> int:
     """Return the niceness (CPU priority) of node processes. Everything compared with them runs at the same one."""
     tried = subprocess.run(["nice", "-n", str(NICENESS - os.nice(0)), "nice"], capture_output=True, text=True)
     taken = tried.stdout.strip() == str(NICENESS)
-    return NICENESS if taken else int(os.environ.get(WORKER_NICENESS, RAY_DEFAULT_NICENESS))
+    return NICENESS if taken else int(os.environ.get(WORKER_NICENESS_ENV_VAR, RAY_DEFAULT_NICENESS))
 
 
-def commit() -> str:
+def git_commit() -> str:
     """Return the current commit, with a + for uncommitted changes, or "unknown" outside a repository."""
     git = ["git", "-C", str(Path(__file__).parent)]
     try:
@@ -219,7 +219,7 @@ def commit() -> str:
     return head.stdout.strip() + "+" * bool(changed.stdout.strip()) if head.returncode == 0 else "unknown"
 
 
-def _processor() -> str:
+def _cpu_model() -> str:
     try:
         with open("/proc/cpuinfo") as file:
             return next(line.partition(":")[2].strip() for line in file if line.startswith("model name"))

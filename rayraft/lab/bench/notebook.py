@@ -17,16 +17,16 @@ from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
 from rayraft.lab.bench.sections.user_methods import method_section
 from rayraft.lab.bench.session import bench_session
-from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
+from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run_sections
 
-REFRESH_SECONDS: Final = 0.2
+PROGRESS_REFRESH_SECONDS: Final = 0.2
 
 
-def measure(
+def run_benchmark(
     what: Sequence[Any], arguments: Any, repeats: int, address: str | None, options: Mapping[str, Any]
 ) -> Report:
     """Implement `rayraft.benchmark`."""
-    plan = Plan.of(**options)
+    plan = Plan.from_options(**options)
     if not isinstance(repeats, int) or repeats < 1:
         raise BadConfiguration(f"repeats must be 1 or more, not {repeats!r}")
     chosen: dict[str, Measure] = {}
@@ -43,14 +43,14 @@ def measure(
                 "benchmark takes section names, such as 'peers', and methods of a handle, such as bank.deposit, not "
                 f"{each!r}"
             )
-    plan.check(name for name in chosen if name in SECTIONS)
+    plan.validate(name for name in chosen if name in SECTIONS)
     report, stage = (
         NotebookReport.of(plan),
         NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True)),
     )
     with bench_session(address, stage):
         try:
-            run(plan, chosen, Console(quiet=True), repeats, report, stage)
+            run_sections(plan, chosen, Console(quiet=True), repeats, report, stage)
         except KeyboardInterrupt:
             if not report.repeats:
                 raise  # otherwise return the partial report, which is marked as incomplete
@@ -84,6 +84,6 @@ class NotebookProgress(ProgressDisplay):
 
         show(None)
         try:
-            yield Phase(show, REFRESH_SECONDS)
+            yield Phase(show, PROGRESS_REFRESH_SECONDS)
         finally:
             self._output.update(self._html(""))

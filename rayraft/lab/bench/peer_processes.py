@@ -20,12 +20,12 @@ from typing import Any, Final, TypeVar
 import ray
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.metrics import niceness
+from rayraft.lab.bench.metrics import node_niceness
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
-MEMBERS: Final = 3
+PEER_CLUSTER_SIZE: Final = 3
 LOOPBACK: Final = "127.0.0.1"
-START_SECONDS: Final = 60.0
+START_TIMEOUT_SECONDS: Final = 60.0
 T = TypeVar("T")
 
 
@@ -35,16 +35,16 @@ class NotInstalled(RayraftError):
 
 def wait_until_up(name: str, attempt: Callable[[], T]) -> T:
     """Retry ``attempt`` until it returns a truthy value, and return it. Raises NotInstalled on timeout."""
-    deadline = time.monotonic() + START_SECONDS
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         with contextlib.suppress(RayraftError, ValueError, OSError):
             if result := attempt():
                 return result
         time.sleep(0.1)
-    raise NotInstalled(f"{name} did not start within {START_SECONDS:.0f} s")
+    raise NotInstalled(f"{name} did not start within {START_TIMEOUT_SECONDS:.0f} s")
 
 
-class Member:
+class PeerProcess:
     """Starts and stops one server process of a compared system, such as etcd, on the local machine."""
 
     _process: Any = None
@@ -65,7 +65,7 @@ class Member:
         The member runs at node priority, or at this process's priority if ``as_client`` is set.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
-        words = command if as_client else ["nice", "-n", str(niceness() - os.nice(0)), *command]
+        words = command if as_client else ["nice", "-n", str(node_niceness() - os.nice(0)), *command]
         with open(log, "w") as file:
             pipe = subprocess.PIPE
             self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=file, text=True, env=env)
@@ -84,7 +84,7 @@ class Member:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-class Members:
+class PeerCluster:
     """The three server processes of a compared system, such as etcd.
 
     Ray actors run them on ``hosts``, or all on this machine if there are too few hosts. ``directory`` must hold nothing
@@ -94,13 +94,13 @@ class Members:
     def __init__(self, hosts: Sequence[str], directory: Path) -> None:
         self._directory = directory
         machines = machines_of(ray.nodes(), MACHINE_LABEL)
-        apart = [machine for machine in machines if machine.host in hosts][:MEMBERS]
+        apart = [machine for machine in machines if machine.host in hosts][:PEER_CLUSTER_SIZE]
         here = next(machine for machine in machines if machine.host == os.uname().nodename)
-        self._on_separate_machines = len(apart) == MEMBERS
+        self._on_separate_machines = len(apart) == PEER_CLUSTER_SIZE
         self._addresses = [machine.address for machine in apart]
         self.actors = [
-            ray.remote(num_cpus=0)(Member).options(**machine.place.options()).remote()
-            for machine in (apart if self._on_separate_machines else [here] * MEMBERS)
+            ray.remote(num_cpus=0)(PeerProcess).options(**machine.place.options()).remote()
+            for machine in (apart if self._on_separate_machines else [here] * PEER_CLUSTER_SIZE)
         ]
 
     def addresses(self, count: int) -> list[list[str]]:
@@ -109,12 +109,12 @@ class Members:
             asked = zip(self.actors, self._addresses, strict=True)
             addresses: list[list[str]] = ray.get([actor.free_addresses.remote(at, count) for actor, at in asked])
             return addresses
-        free = ray.get(self.actors[0].free_addresses.remote(LOOPBACK, count * MEMBERS))
+        free = ray.get(self.actors[0].free_addresses.remote(LOOPBACK, count * PEER_CLUSTER_SIZE))
         return [free[start : start + count] for start in range(0, len(free), count)]
 
     def start(self, commands: Sequence[list[str]]) -> list[str]:
         """Start each member with its command; return the command lines."""
-        logs = [self._directory / f"member-{number}.log" for number in range(MEMBERS)]
+        logs = [self._directory / f"member-{number}.log" for number in range(PEER_CLUSTER_SIZE)]
         asked = zip(self.actors, commands, logs, strict=True)
         lines: list[str] = ray.get([actor.start.remote(command, log) for actor, command, log in asked])
         return lines

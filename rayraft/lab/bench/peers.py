@@ -33,13 +33,13 @@ from rich.markup import escape
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.peer_processes import MEMBERS, Members, NotInstalled, wait_until_up
+from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled, PeerCluster, wait_until_up
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.session import Disks, node_reports
+from rayraft.lab.bench.session import DataDirSettings, node_reports
 
 LOAD_GENERATOR_DIR: Final = Path(__file__).parent / "loads"
-GO_LIBRARIES: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
-BUILD_SECONDS: Final = 900.0
+DEBIAN_GO_SOURCE_DIR: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
+GO_BUILD_TIMEOUT_SECONDS: Final = 900.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,32 +47,34 @@ class LoadShape:
     """The concurrency of a load: ``clients`` calls in flight, each with ``batch`` puts or one read."""
 
     clients: int
-    batch: int = 1
-    awaited: bool = False  # use coroutines; only affects rayraft
+    puts_per_call: int = 1
+    use_coroutines: bool = False  # use coroutines; only affects rayraft
     reads: bool = False  # linearizable reads instead of puts
 
     def __str__(self) -> str:
-        return f"{self.clients:,} x {self.batch:,}"
+        return f"{self.clients:,} x {self.puts_per_call:,}"
 
 
-class Peer(NamedTuple):
+class PeerSystem(NamedTuple):
     """A running system that rayraft is compared with, such as etcd."""
 
     name: str
     version: str
-    commands: list[str]  # command lines of all started processes
-    put: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
+    command_lines: list[str]  # command lines of all started processes
+    run_load: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
 
 
 def _parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
     """Parse a load generator's output. Every put in a transaction is counted, with the transaction's latency."""
-    return CallStats.of(printed["latencies"] * shape.batch, printed["seconds"], {"failed": printed["errors"]})
+    return CallStats.from_latencies(
+        printed["latencies"] * shape.puts_per_call, printed["seconds"], {"failed": printed["errors"]}
+    )
 
 
 @contextlib.contextmanager
 def start_peers(
-    handle: Handle, disks: Disks, stage: ProgressDisplay, *names: str
-) -> Iterator[tuple[list[Peer], dict[str, str]]]:
+    handle: Handle, disks: DataDirSettings, stage: ProgressDisplay, *names: str
+) -> Iterator[tuple[list[PeerSystem], dict[str, str]]]:
     """Start the systems to compare with on the same machines as rayraft's nodes.
 
     Yield the systems that started, and the reason why each of the others was skipped.
@@ -80,9 +82,11 @@ def start_peers(
     hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
     with disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
-            start = {"etcd": etcd, "PySyncObj": pysyncobj}[name]
+            start = {"etcd": start_etcd, "PySyncObj": start_pysyncobj}[name]
             try:
-                peers.append(stack.enter_context(stage.starting(f"Starting {name}", start(directory / name, hosts))))
+                peers.append(
+                    stack.enter_context(stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts)))
+                )
             except NotInstalled as why:
                 left_out[name] = str(why)
                 stage.print_line(escape(f"Skipping {name}: {why}"))
@@ -110,12 +114,16 @@ def run_etcd_load(
     options = {
         "endpoints": etcd_leader(endpoints),  # going through a follower is up to a third slower
         "clients": shape.clients,
-        "batch": shape.batch,
+        "batch": shape.puts_per_call,
         "value-size": value_size,
         "records": records,
         "seconds": seconds,
     }
-    command = [str(build_client()), *(f"-{name}={value}" for name, value in options.items()), *["-reads"] * shape.reads]
+    command = [
+        str(build_etcd_client()),
+        *(f"-{name}={value}" for name, value in options.items()),
+        *["-reads"] * shape.reads,
+    ]
     if (line := shlex.join(command)) not in commands:
         commands.append(line)
     ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
@@ -125,18 +133,18 @@ def run_etcd_load(
 
 
 @contextlib.contextmanager
-def etcd(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
+def start_etcd(directory: Path, hosts: Sequence[str]) -> Iterator[PeerSystem]:
     """Start a three-member etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
     if not shutil.which("etcd"):
         raise NotInstalled("etcd is not installed (Debian: etcd-server)")
-    build_client()
-    with contextlib.closing(Members(hosts, directory)) as members:
+    build_etcd_client()
+    with contextlib.closing(PeerCluster(hosts, directory)) as members:
         urls = [[f"http://{address}" for address in two] for two in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
         commands = members.start(_etcd_commands(directory, peers, clients))
         wait_until_up("etcd", lambda: run_etcd_load(clients, [], LoadShape(1), 16, 1, 0.01).rate)
         about = subprocess.run(["etcd", "--version"], capture_output=True, text=True, timeout=30).stdout
-        yield Peer("etcd", about.partition("\n")[0], commands, partial(run_etcd_load, clients, commands))
+        yield PeerSystem("etcd", about.partition("\n")[0], commands, partial(run_etcd_load, clients, commands))
 
 
 def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> list[list[str]]:
@@ -150,11 +158,11 @@ def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> lis
             *("--initial-cluster", together, "--initial-cluster-state", "new"),
             *("--quota-backend-bytes", str(8 << 30)),  # the default of 2 GiB is too small for the key history
         ]
-        for number in range(MEMBERS)
+        for number in range(PEER_CLUSTER_SIZE)
     ]
 
 
-def build_client() -> Path:
+def build_etcd_client() -> Path:
     """Return the path of the compiled client, rebuilding it offline if its source changed.
 
     Raises NotInstalled.
@@ -164,12 +172,17 @@ def build_client() -> Path:
     binary = cache / f"etcd_load-{sha256(source.read_bytes()).hexdigest()[:16]}"
     if binary.exists():
         return binary
-    if not shutil.which("go") or not (GO_LIBRARIES / "src/go.etcd.io/etcd/clientv3").is_dir():
+    if not shutil.which("go") or not (DEBIAN_GO_SOURCE_DIR / "src/go.etcd.io/etcd/clientv3").is_dir():
         raise NotInstalled("etcd's Go client cannot be built (Debian: golang-go and golang-etcd-server-dev)")
     cache.mkdir(parents=True, exist_ok=True)
-    environment = {**os.environ, "GO111MODULE": "off", "GOPATH": str(GO_LIBRARIES), "GOCACHE": str(cache / "go")}
+    environment = {
+        **os.environ,
+        "GO111MODULE": "off",
+        "GOPATH": str(DEBIAN_GO_SOURCE_DIR),
+        "GOCACHE": str(cache / "go"),
+    }
     command = ["go", "build", "-o", str(binary), str(source)]
-    built = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=BUILD_SECONDS)
+    built = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=GO_BUILD_TIMEOUT_SECONDS)
     if built.returncode:
         raise NotInstalled(f"etcd's Go client cannot be built: {built.stderr.strip()[-500:]}")
     return binary
@@ -179,7 +192,7 @@ def build_client() -> Path:
 
 
 @contextlib.contextmanager
-def pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
+def start_pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[PeerSystem]:
     """Start a three-member PySyncObj cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
     if importlib.util.find_spec("pysyncobj") is None:
         raise NotInstalled("PySyncObj is not installed (pip install rayraft[peers])")
@@ -194,13 +207,13 @@ def pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
         load = {"outstanding": shape.clients, "seconds": seconds, "value_size": value_size, "records": records}
         return _parse_stats(ray.get(leader().ask.remote(load)), shape)
 
-    with contextlib.closing(Members(hosts, directory)) as members:
+    with contextlib.closing(PeerCluster(hosts, directory)) as members:
         program = [sys.executable, str(LOAD_GENERATOR_DIR / "pysyncobj_load.py")]
         addresses = [address for (address,) in members.addresses(1)]
-        journals = [str(directory / f"pysyncobj-{number}") for number in range(MEMBERS)]
+        journals = [str(directory / f"pysyncobj-{number}") for number in range(PEER_CLUSTER_SIZE)]
         commands = members.start([[*program, *own, *addresses] for own in zip(journals, addresses, strict=True)])
         wait_until_up("PySyncObj", leader)
-        yield Peer("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal without fsync", commands, put)
+        yield PeerSystem("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal without fsync", commands, put)
 
 
 # --- ZooKeeper --------------------------------------------------------------------------------------------------------
@@ -209,7 +222,7 @@ ZOOKEEPER_JAR: Final = Path(
     "/usr/share/java/zookeeper.jar"
 )  # from Debian's package; its manifest lists its dependencies
 ZOOKEEPER_MAIN_CLASS: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-TICK_MS: Final = 2000  # from ZooKeeper's sample configuration, like the two limits below
+ZOOKEEPER_TICK_MS: Final = 2000  # from ZooKeeper's sample configuration, like the two limits below
 
 
 @contextlib.contextmanager
@@ -219,10 +232,17 @@ def kazoo_lock(directory: Path) -> Iterator[tuple[Callable[[], None], str]]:
         raise NotInstalled("kazoo is not installed (pip install rayraft[peers])")
     if not ZOOKEEPER_JAR.is_file() or not shutil.which("java"):
         raise NotInstalled("ZooKeeper is not installed (Debian: zookeeper)")
-    with contextlib.closing(Members((), directory)) as members:
+    with contextlib.closing(PeerCluster((), directory)) as members:
         ports = [[address.rpartition(":")[2] for address in three] for three in members.addresses(3)]
-        members.start([_configure(directory / f"zookeeper-{number}", number, ports) for number in range(MEMBERS)])
-        client = wait_until_up("ZooKeeper", lambda: _kazoo(",".join(f"127.0.0.1:{port}" for port, _, _ in ports)))
+        members.start(
+            [
+                _configure_zookeeper_server(directory / f"zookeeper-{number}", number, ports)
+                for number in range(PEER_CLUSTER_SIZE)
+            ]
+        )
+        client = wait_until_up(
+            "ZooKeeper", lambda: _connect_kazoo(",".join(f"127.0.0.1:{port}" for port, _, _ in ports))
+        )
         try:
             lock = client.Lock("/rayraft-bench")
 
@@ -237,7 +257,7 @@ def kazoo_lock(directory: Path) -> Iterator[tuple[Callable[[], None], str]]:
             client.close()
 
 
-def _kazoo(hosts: str) -> Any:
+def _connect_kazoo(hosts: str) -> Any:
     from kazoo.client import KazooClient
     from kazoo.handlers.threading import KazooTimeoutError
 
@@ -252,13 +272,13 @@ def _kazoo(hosts: str) -> Any:
     return client
 
 
-def _configure(directory: Path, number: int, ports: list[list[str]]) -> list[str]:
+def _configure_zookeeper_server(directory: Path, number: int, ports: list[list[str]]) -> list[str]:
     """Write one server's configuration files and return its command."""
     directory.mkdir(parents=True)
     (directory / "myid").write_text(f"{number + 1}\n")
     servers = "".join(f"server.{at}=127.0.0.1:{peer}:{election}\n" for at, (_, peer, election) in enumerate(ports, 1))
     (directory / "zoo.cfg").write_text(
         f"dataDir={directory}\nclientPortAddress=127.0.0.1\nclientPort={ports[number][0]}\n"
-        f"tickTime={TICK_MS}\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n4lw.commands.whitelist=envi\n{servers}"
+        f"tickTime={ZOOKEEPER_TICK_MS}\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n4lw.commands.whitelist=envi\n{servers}"
     )
     return ["java", "-cp", str(ZOOKEEPER_JAR), ZOOKEEPER_MAIN_CLASS, str(directory / "zoo.cfg")]

@@ -16,13 +16,13 @@ from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.load import ClientStyle, Load, LoadResult
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.session import Disks, temporary_group
+from rayraft.lab.bench.session import DataDirSettings, temporary_group
 from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, WORKLOADS, Workload
+from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import GROUP_SIZES, Settings, bad_size_error
 
-PUT_BYTES: Final = 256
+DEFAULT_PUT_VALUE_BYTES: Final = 256
 MAX_STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
 
 
@@ -34,15 +34,15 @@ class GroupUnderTest:
     verifier: WriteVerifier
     records: int
     seed: int
-    stage: ProgressDisplay
+    progress_display: ProgressDisplay
 
-    def put_load(self, style: ClientStyle, width: int, batch: int = 1000, **options: Any) -> Load:
+    def put_only_load(self, style: ClientStyle, width: int, batch: int = 1000, **options: Any) -> Load:
         """Return a put-only load."""
-        return Load(PUT, self.records, style, width, batch, **{"seed": self.seed, **options})
+        return Load(PUT_ONLY_WORKLOAD, self.records, style, width, batch, **{"seed": self.seed, **options})
 
     def run(self, title: str, load: Load) -> LoadResult:
         """Run the load against the group and display the progress."""
-        with self.stage.phase(title, load.seconds or load.operations) as phase:
+        with self.progress_display.phase(title, load.seconds or load.operations) as phase:
 
             def show(elapsed: float, done: int) -> None:
                 phase.advance(elapsed if load.seconds else done, done)
@@ -50,7 +50,7 @@ class GroupUnderTest:
             return run_load(self.handle, load, self.verifier, show)
 
     def verify(self) -> Verification:
-        with self.stage.phase("Verifying all keys", self.records) as phase:
+        with self.progress_display.phase("Verifying all keys", self.records) as phase:
             return self.verifier.verify(self.handle, phase.advance)
 
 
@@ -58,18 +58,18 @@ class SharedGroup:
     """Keeps a section's group running for the next section with the same settings, to save startup time."""
 
     def __init__(self) -> None:
-        self._stack = contextlib.ExitStack()
-        self._kind: object = None
+        self._exit_stack = contextlib.ExitStack()
+        self._settings_key: object = None
 
-    def get(self, kind: object, new: AbstractContextManager[GroupUnderTest]) -> GroupUnderTest:
-        if self._kind != kind:
+    def get_or_start(self, kind: object, new: AbstractContextManager[GroupUnderTest]) -> GroupUnderTest:
+        if self._settings_key != kind:
             self.close()
-            self._target, self._kind = self._stack.enter_context(new), kind
-        return self._target
+            self._group, self._settings_key = self._exit_stack.enter_context(new), kind
+        return self._group
 
     def close(self) -> None:
-        self._kind = None
-        self._stack.close()
+        self._settings_key = None
+        self._exit_stack.close()
 
 
 def option(default: Any, help: str, *, least: float | None = None, name: str = "", section: str = "") -> Any:
@@ -140,12 +140,12 @@ class Plan:
     recovery_parts: tuple[float, ...] = (0.05, 0.25, 0.5, 1.0)
     peer_batch: int = 120  # puts per etcd transaction; etcd's default limit is 128
     turns: int = 3  # minimum number of alternating rounds; one system's rounds add up to `seconds`
-    disks: Disks = field(default_factory=Disks)
+    disks: DataDirSettings = field(default_factory=DataDirSettings)
     settings: Settings = field(default_factory=Settings)
     shared: SharedGroup | None = None  # if set, sections share a group where possible
 
     @classmethod
-    def of(
+    def from_options(
         cls,
         data_dir: str | Path | None = None,
         keep: bool = False,
@@ -155,18 +155,22 @@ class Plan:
     ) -> Plan:
         """Build a plan from `rayraft bench` options. Raises BadConfiguration if one is unknown or invalid."""
         chosen = {
-            one.name: _parse_option(name, options.pop(name), one) for name, one in OPTIONS.items() if name in options
+            one.name: _parse_option(name, options.pop(name), one)
+            for name, one in PLAN_FIELDS_BY_OPTION.items()
+            if name in options
         }
         if options:
-            raise BadConfiguration(f"unknown option {', '.join(options)}: choose from {', '.join(sorted(OPTIONS))}")
-        disks = Disks(Path(data_dir) if data_dir else None, keep)
+            raise BadConfiguration(
+                f"unknown option {', '.join(options)}: choose from {', '.join(sorted(PLAN_FIELDS_BY_OPTION))}"
+            )
+        disks = DataDirSettings(Path(data_dir) if data_dir else None, keep)
         return cls(**chosen, disks=disks).with_settings(fsync=fsync, links=links)
 
     @property
-    def put_bytes(self) -> int:
-        return self.value_size or PUT_BYTES
+    def put_value_bytes(self) -> int:
+        return self.value_size or DEFAULT_PUT_VALUE_BYTES
 
-    def check(self, sections: Iterable[str]) -> None:
+    def validate(self, sections: Iterable[str]) -> None:
         """Raise BadConfiguration if a section cannot run here, or would have more writers than records."""
         writers = dict.fromkeys(("callers", "coroutines", "anatomy"), self.callers)
         writers["peers"] = max(self.callers, self.in_flight)
@@ -174,7 +178,7 @@ class Plan:
             if section in ("idle", "memory", "writes") and sys.platform != "linux":
                 raise BadConfiguration(f"section {section} needs Linux, not {sys.platform}: choose other sections")
             needed = writers.get(section, self.in_flight)
-            available = self.peer_records if section == "peers" else self.put_records
+            available = self.peer_record_count if section == "peers" else self.record_count
             if available < needed:
                 raise BadConfiguration(
                     f"section {section_label(section)}: {needed} writers need at least {needed} records, not "
@@ -184,52 +188,59 @@ class Plan:
     @property
     def put_many_size(self) -> int:
         """The number of puts per `put_many` command: `batch`, capped at the number of keys per writer."""
-        return max(1, min(self.batch, self.put_records // self.in_flight))
+        return max(1, min(self.batch, self.record_count // self.in_flight))
 
     @property
-    def peer_records(self) -> int:
+    def peer_record_count(self) -> int:
         """The number of records for the comparison with etcd, large enough that no transaction repeats a key."""
-        return max(self.put_records, self.in_flight * self.peer_batch)
+        return max(self.record_count, self.in_flight * self.peer_batch)
 
     @property
-    def put_records(self) -> int:
+    def record_count(self) -> int:
         """The number of records to preload: capped by `MAX_STORED_BYTES`, but enough to give every writer keys."""
-        return min(self.records, max(4 * self.in_flight, MAX_STORED_BYTES // self.put_bytes))
+        return min(self.records, max(4 * self.in_flight, MAX_STORED_BYTES // self.put_value_bytes))
 
     def with_settings(self, **changes: Any) -> Plan:
         return replace(self, settings=replace(self.settings, **changes))
 
-    def release(self) -> None:
+    def shut_down_shared_group(self) -> None:
         """Shut down the group that benchmark sections reuse, because it consumes resources even when idle."""
         if self.shared is not None:
             self.shared.close()
 
-    def start(self, stage: ProgressDisplay, cls: type = KeyValue, **options: Any) -> AbstractContextManager[Any]:
+    def start_group(self, stage: ProgressDisplay, cls: type = KeyValue, **options: Any) -> AbstractContextManager[Any]:
         """Start a group (or a sharded object, with ``shards``) with `rayraft.start` options; yield its handle."""
-        self.release()
+        self.shut_down_shared_group()
         title = f"Starting {options['shards']} shards" if "shards" in options else f"Starting {self.nodes} nodes"
-        return stage.starting(
+        return stage.enter_with_progress(
             title, temporary_group(self.disks, cls, nodes=self.nodes, settings=self.settings, **options)
         )
 
     @contextlib.contextmanager
-    def group(
+    def preloaded_group(
         self, stage: ProgressDisplay, records: int = 0, every: int = HISTORY_SAMPLE_INTERVAL, **options: Any
     ) -> Iterator[GroupUnderTest]:
         """Start and preload a key-value store. One in ``every`` keys is checked for linearizability."""
-        records, verifier = records or self.put_records, WriteVerifier(self.put_bytes, self.seed, every)
-        with self.start(stage, **options) as handle:
-            with stage.phase(f"Loading {records:,} records of {self.put_bytes:,} bytes", records) as phase:
-                verifier.load(handle.options(in_parts=True) if "shards" in options else handle, records, phase.advance)
+        records, verifier = records or self.record_count, WriteVerifier(self.put_value_bytes, self.seed, every)
+        with self.start_group(stage, **options) as handle:
+            with stage.phase(f"Loading {records:,} records of {self.put_value_bytes:,} bytes", records) as phase:
+                verifier.preload_records(
+                    handle.options(in_parts=True) if "shards" in options else handle, records, phase.advance
+                )
             yield GroupUnderTest(handle, verifier, records, self.seed, stage)
 
     def shared_group(self, stage: ProgressDisplay, records: int = 0) -> AbstractContextManager[GroupUnderTest]:
         """Return a preloaded key-value store, reusing the previous section's store if its settings match."""
-        new, kind = self.group(stage, records), (self.nodes, self.put_bytes, records or self.put_records, self.settings)
-        return new if self.shared is None else contextlib.nullcontext(self.shared.get(kind, new))
+        new, kind = (
+            self.preloaded_group(stage, records),
+            (self.nodes, self.put_value_bytes, records or self.record_count, self.settings),
+        )
+        return new if self.shared is None else contextlib.nullcontext(self.shared.get_or_start(kind, new))
 
 
-OPTIONS: Final = {one.metadata["name"] or one.name: one for one in fields(Plan) if one.metadata}  # by user-facing name
+PLAN_FIELDS_BY_OPTION: Final = {
+    one.metadata["name"] or one.name: one for one in fields(Plan) if one.metadata
+}  # by user-facing name
 
 
 def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:

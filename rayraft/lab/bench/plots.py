@@ -41,9 +41,9 @@ PANEL_TITLES: Final = {
 }
 WIDTH, ROW_HEIGHT, LABEL_WIDTH = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
 LEGEND_COLUMNS: Final = 4
-LOG_SCALE_RATIO: Final = 30  # use a log scale when the largest value exceeds the smallest by this factor
+MIN_RATIO_FOR_LOG_SCALE: Final = 30  # use a log scale when the largest value exceeds the smallest by this factor
 SPAN_COLORS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
-MIN_LABELED_FRACTION: Final = 0.07  # fraction of the total; a narrower span is too small for its label
+MIN_SPAN_FRACTION_FOR_LABEL: Final = 0.07  # fraction of the total; a narrower span is too small for its label
 
 
 class Plot(NamedTuple):
@@ -52,7 +52,7 @@ class Plot(NamedTuple):
     png: bytes
 
 
-def plots(report: Report) -> Iterator[Plot]:
+def plot_report(report: Report) -> Iterator[Plot]:
     """Plot the results of each section, plus a timeline for the sections that recorded one."""
     for name, last in report.sections.items():
         results = report.results(name)
@@ -60,7 +60,7 @@ def plots(report: Report) -> Iterator[Plot]:
             yield Plot(
                 name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results)
             )
-        elif drawn := draw(results):
+        elif drawn := draw_section_results(results):
             yield Plot(name, results.title, drawn)
         if len(timeline := last.details.get("timeline", ())) > 1:
             near = [(time, rate) for time, rate in timeline if -0.5 <= time <= 2.0]
@@ -88,7 +88,7 @@ def new_figure(width: float, height: float, title: str = "") -> Drawing:
     return drawing
 
 
-def png(drawing: Drawing) -> bytes:
+def figure_to_png(drawing: Drawing) -> bytes:
     file = io.BytesIO()
     drawing.savefig(file, format="png", dpi=120)
     return file.getvalue()
@@ -107,13 +107,13 @@ def _format_axis(axis: Any, unit: Unit) -> None:
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
     is_log, (low, high) = axis.get_scale() == "log", axis.get_view_interval()
-    steps = (1, 2, 5) if is_log and high < LOG_SCALE_RATIO * low else (1,)
+    steps = (1, 2, 5) if is_log and high < MIN_RATIO_FOR_LOG_SCALE * low else (1,)
     axis.set_major_locator(LogLocator(subs=steps, numticks=7) if is_log else MaxNLocator(5))
     axis.set_minor_formatter(NullFormatter())
     axis.set_major_formatter(lambda value, _: unit.display(value) if value else "0")
 
 
-def _legend(axes: Axes) -> None:
+def _add_legend(axes: Axes) -> None:
     """Place the legend above the axes, where it covers no data and adds no width."""
     axes.legend(
         frameon=False, fontsize=8, loc="lower right", bbox_to_anchor=(1.02, 0.98), ncols=LEGEND_COLUMNS, columnspacing=1
@@ -123,7 +123,7 @@ def _legend(axes: Axes) -> None:
 # --- throughput over time ---------------------------------------------------------------------------------------------
 
 
-def draw_rates(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> None:
+def draw_throughput(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> None:
     """Draw (time, throughput) points as a step plot."""
     times, heights = zip(*rates, strict=True)
     axes.fill_between(times, heights, step="post", color=THROUGHPUT_COLOR, alpha=0.15, linewidth=0)
@@ -140,19 +140,19 @@ def draw_timeline(
     drawing = new_figure(10.0, 4.2, title)
     axes: Axes = drawing.subplots()
     style_axes(axes)
-    draw_rates(axes, rates, "Throughput (ops/s)")
+    draw_throughput(axes, rates, "Throughput (ops/s)")
     for (time, event), color in zip(events, cycle(EVENT_COLORS), strict=False):
         axes.axvline(time, color=color, linewidth=1, linestyle=(0, (4, 2)), label=f"{event}, {time:.2f} s")
     axes.set_xlabel(x_label, color=TEXT_COLOR)
     if events:
-        _legend(axes)
-    return png(drawing)
+        _add_legend(axes)
+    return figure_to_png(drawing)
 
 
 # --- section results --------------------------------------------------------------------------------------------------
 
 
-def draw(results: Results) -> bytes | None:
+def draw_section_results(results: Results) -> bytes | None:
     """Return a PNG with one bar panel per unit, or a line plot over ``x``. Return None if there is no data."""
     if results.x:
         return _draw_lines(results, results.x)
@@ -169,7 +169,7 @@ def draw(results: Results) -> bytes | None:
     every = drawing.subplots(len(panels), 1, squeeze=False, height_ratios=heights)
     for (axes,), panel in zip(every, panels, strict=True):
         _draw_bars(axes, *panel)
-    return png(drawing)
+    return figure_to_png(drawing)
 
 
 def _rows_with_unit(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]] | None:
@@ -200,7 +200,7 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
             axes.bar_label(bars, [*map(unit.display, shown.values())], fontsize=7, color=TEXT_COLOR, padding=2)
     if not seen:
         return
-    if max(seen) > LOG_SCALE_RATIO * min(seen):
+    if max(seen) > MIN_RATIO_FOR_LOG_SCALE * min(seen):
         axes.set_xscale("log")
         axes.set_xlim(min(seen) / 2, max(seen) * 6)
     else:
@@ -215,7 +215,7 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
         PANEL_TITLES[unit], loc="left", fontsize=9, color=TEXT_COLOR, pad=6 + 14 * legend_rows
     )  # above the legend
     if len(columns) > 1:
-        _legend(axes)
+        _add_legend(axes)
 
 
 def _draw_lines(results: Results, x: str) -> bytes:
@@ -232,8 +232,8 @@ def _draw_lines(results: Results, x: str) -> bytes:
     axes.xaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}")
     axes.set_ylabel(PANEL_TITLES[Unit.SECONDS], color=TEXT_COLOR)
     axes.set_xlabel("Achieved throughput (ops/s)", color=TEXT_COLOR)
-    _legend(axes)
-    return png(drawing)
+    _add_legend(axes)
+    return figure_to_png(drawing)
 
 
 # --- latency breakdown ------------------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ def draw_breakdown(anatomy: Results) -> bytes:
             for name, seconds in spans.items():
                 color, label = SPAN_COLORS.get(name, GRID_COLOR), name if lane == 0 else ""
                 axes.barh(lane, seconds, 0.62, begin, color=color, alpha=0.6, edgecolor="white", label=label)
-                if seconds > MIN_LABELED_FRACTION * durations["total"]:
+                if seconds > MIN_SPAN_FRACTION_FOR_LABEL * durations["total"]:
                     axes.text(begin + seconds / 2, lane, name, ha="center", va="center", fontsize=8, color=TEXT_COLOR)
                 begin += seconds
         axes.set_yticks(range(len(lanes)), [*lanes])
@@ -274,4 +274,4 @@ def draw_breakdown(anatomy: Results) -> bytes:
         style_axes(axes, grid="x")
         _format_axis(axes.xaxis, Unit.SECONDS)
     drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)
-    return png(drawing)
+    return figure_to_png(drawing)

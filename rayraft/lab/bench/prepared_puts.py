@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import cycle, islice
 
-from rayraft.lab.bench.load import Recorder
-from rayraft.lab.bench.verifier import SUFFIX_VARIANTS, VERSION, WriteVerifier
+from rayraft.lab.bench.load import LatencyRecorder
+from rayraft.lab.bench.verifier import VALUE_SUFFIX_VARIANTS, VERSION_STRUCT, WriteVerifier
 from rayraft.lab.bench.ycsb import Operation, key_name
 from rayraft.lab.history import Kind
 from rayraft.lab.history import Operation as Note
@@ -20,14 +20,15 @@ class KeySet:
 
     def __init__(self, verifier: WriteVerifier, keys: Sequence[int]) -> None:
         self.verifier, self.keys, self.names = verifier, keys, [key_name(key) for key in keys]
-        self.suffixes = [
-            [verifier.value(key, version)[VERSION.size :] for key in keys] for version in range(SUFFIX_VARIANTS)
+        self.value_suffixes = [
+            [verifier.make_value(key, version)[VERSION_STRUCT.size :] for key in keys]
+            for version in range(VALUE_SUFFIX_VARIANTS)
         ]
-        self.sampled_indexes = [at for at, key in enumerate(keys) if key % verifier.every == 0]
+        self.history_sample_indexes = [at for at, key in enumerate(keys) if key % verifier.history_sample_interval == 0]
 
-    def puts(self, version: int, count: int) -> PreparedPuts:
+    def prepare_puts(self, version: int, count: int) -> PreparedPuts:
         """Return puts for the first ``count`` keys."""
-        begin, ends = VERSION.pack(version), self.suffixes[version % SUFFIX_VARIANTS]
+        begin, ends = VERSION_STRUCT.pack(version), self.value_suffixes[version % VALUE_SUFFIX_VARIANTS]
         if count < len(ends):
             return PreparedPuts(self, version, self.names[:count], [begin + end for end in ends[:count]])
         return PreparedPuts(self, version, self.names, [begin + end for end in ends])
@@ -39,22 +40,22 @@ class PreparedPuts:
 
     key_set: KeySet
     version: int
-    names: Sequence[str]
+    key_names: Sequence[str]
     values: Sequence[bytes]
-    failed: dict[int, Exception] = field(default_factory=dict)  # by index
-    begins: Sequence[float] = ()
-    ends: Sequence[float] = ()
+    errors_by_index: dict[int, Exception] = field(default_factory=dict)  # by index
+    send_times: Sequence[float] = ()
+    reply_times: Sequence[float] = ()
 
     def set_timestamps(self, begins: Sequence[float], ends: Sequence[float]) -> None:
         """Store the timestamps of the sent puts. Free the values, since this object lives until the load ends."""
-        self.begins, self.ends, self.values = array("d", begins), array("d", ends), ()
+        self.send_times, self.reply_times, self.values = array("d", begins), array("d", ends), ()
 
-    def record(self, recorder: Recorder) -> None:
+    def record(self, recorder: LatencyRecorder) -> None:
         """Report the puts to the verifier and ``recorder``. A set's puts must be recorded in version order."""
-        begins, ends, failed, names = self.begins, self.ends, self.failed, self.names
+        begins, ends, failed, names = self.send_times, self.reply_times, self.errors_by_index, self.key_names
         keys, verifier, version = self.key_set.keys[: len(ends)], self.key_set.verifier, self.version
-        verifier.issue(keys, version)
-        sampled = [at for at in self.key_set.sampled_indexes if at < len(ends) and at not in failed]
+        verifier.record_issued(keys, version)
+        sampled = [at for at in self.key_set.history_sample_indexes if at < len(ends) and at not in failed]
         verifier.operations += [
             Note("load", Kind.WRITE, names[at], version, None, begins[at], ends[at]) for at in sampled
         ]
@@ -66,7 +67,7 @@ class PreparedPuts:
             keys = [keys[at] for at in succeeded]
             begins, ends = ([times[at] for at in succeeded] for times in (begins, ends))
         verifier.acknowledge(keys, version)
-        recorder.succeeded(Operation.UPDATE, begins, ends)
+        recorder.record_successes(Operation.UPDATE, begins, ends)
 
 
 class PutGenerator:
@@ -83,8 +84,8 @@ class PutGenerator:
         if len(shuffled) < size:
             shuffled = list(islice(cycle(shuffled), size))
         whole = range(0, len(shuffled) - size + 1, size)
-        self._sets = [KeySet(verifier, shuffled[start : start + size]) for start in whole]
-        self._version = 1 + max(map(verifier.issued, keys))
+        self._key_sets = [KeySet(verifier, shuffled[start : start + size]) for start in whole]
+        self._version = 1 + max(map(verifier.last_issued_version, keys))
 
     def puts(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[PreparedPuts]:
         """Yield prepared puts, one key set at a time, until ``is_over()`` is true or ``total`` puts are reached.
@@ -92,10 +93,10 @@ class PutGenerator:
         The last key set may be only partly written.
         """
         while True:
-            for keys in self._sets:
+            for keys in self._key_sets:
                 count = len(keys.names) if total is None else min(total, len(keys.names))
                 if not count or is_over():
                     return
-                yield keys.puts(self._version, count)
+                yield keys.prepare_puts(self._version, count)
                 total = None if total is None else total - count
             self._version += 1

@@ -25,8 +25,8 @@ class Phase:
     """A long-running task whose progress is displayed every ``every`` seconds."""
 
     def __init__(self, show: ProgressCallback, every: float) -> None:
-        self._show, self._interval, self._next_update = show, every, time.monotonic() + every
-        self._samples: deque[tuple[float, float]] = deque([(time.monotonic(), 0)])
+        self._progress_callback, self._interval, self._next_update = show, every, time.monotonic() + every
+        self._progress_samples: deque[tuple[float, float]] = deque([(time.monotonic(), 0)])
 
     def advance(self, done: float, operations: float | None = None) -> None:
         """Set the progress to ``done``. The throughput shown counts ``operations``, which defaults to ``done``."""
@@ -34,11 +34,11 @@ class Phase:
         if now < self._next_update:
             return
         self._next_update = now + self._interval
-        while len(self._samples) > 1 and self._samples[0][0] < now - RATE_WINDOW_SECONDS:
-            self._samples.popleft()
-        then, before = self._samples[0]
-        self._samples.append((now, count))
-        self._show(done, format_rate((count - before) / (now - then)) if now > then else "")
+        while len(self._progress_samples) > 1 and self._progress_samples[0][0] < now - RATE_WINDOW_SECONDS:
+            self._progress_samples.popleft()
+        then, before = self._progress_samples[0]
+        self._progress_samples.append((now, count))
+        self._progress_callback(done, format_rate((count - before) / (now - then)) if now > then else "")
 
 
 class ProgressDisplay:
@@ -59,7 +59,7 @@ class ProgressDisplay:
                 phase.advance(done)
 
     @contextlib.contextmanager
-    def starting(self, title: str, context: contextlib.AbstractContextManager[T]) -> Iterator[T]:
+    def enter_with_progress(self, title: str, context: contextlib.AbstractContextManager[T]) -> Iterator[T]:
         """Enter ``context``, displaying its setup as a phase."""
         with contextlib.ExitStack() as stack:
             with self.phase(title):
@@ -70,7 +70,7 @@ class ProgressDisplay:
     def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
         if not self.console.is_terminal:
             self.print_line(f"{title} …")
-            yield Phase(self._line(total), LINE_INTERVAL_SECONDS)
+            yield Phase(self._progress_line_printer(total), LINE_INTERVAL_SECONDS)
             return
         rate = TextColumn("{task.fields[rate]}", justify="right")
         columns = (SpinnerColumn(), TextColumn("{task.description}"), BarColumn(30), rate, TimeRemainingColumn())
@@ -80,7 +80,7 @@ class ProgressDisplay:
             task = progress.add_task(title, total=total, rate="")
             yield Phase(lambda done, rate: progress.update(task, completed=done, rate=rate), BAR_INTERVAL_SECONDS)
 
-    def _line(self, total: float | None) -> ProgressCallback:
+    def _progress_line_printer(self, total: float | None) -> ProgressCallback:
         begin = time.monotonic()
 
         def show(done: float, rate: str) -> None:

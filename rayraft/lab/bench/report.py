@@ -16,13 +16,13 @@ from rich.table import Table
 from rayraft.console import format_size, make_table
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.compare import Comparison, compare
-from rayraft.lab.bench.metrics import Series, environment
-from rayraft.lab.bench.plan import PUT_BYTES, Plan
+from rayraft.lab.bench.metrics import Series, describe_environment
+from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, Plan
 from rayraft.lab.bench.results import Results, as_text
 from rayraft.ray.ground import file_system
 
-FORMAT: Final = 2  # JSON format version
-STEAL_WARNING_THRESHOLD: Final = 0.05  # fraction of total CPU time
+JSON_FORMAT_VERSION: Final = 2  # JSON format version
+CPU_STEAL_WARNING_THRESHOLD: Final = 0.05  # fraction of total CPU time
 
 
 @dataclass(slots=True, repr=False)
@@ -37,7 +37,7 @@ class Report:
     @classmethod
     def of(cls, plan: Plan) -> Report:
         """Return an empty report for a run that starts now."""
-        return cls(environment(), settings_of(plan))
+        return cls(describe_environment(), plan_settings_as_json(plan))
 
     # --- public API ---------------------------------------------------------------------------------------------------
 
@@ -82,9 +82,9 @@ class Report:
 
     def results(self, section: str) -> Results:
         """Return a section's results as medians over all repeats."""
-        return Results.median(self._repeats_of(section))
+        return Results.median(self._section_results_per_repeat(section))
 
-    def _repeats_of(self, section: str) -> list[Results]:
+    def _section_results_per_repeat(self, section: str) -> list[Results]:
         return [repeat[section] for repeat in self.repeats if section in repeat]
 
     def add(self, repeat: int, name: str, found: Results) -> None:
@@ -95,7 +95,7 @@ class Report:
     @property
     def broken(self) -> list[str]:
         """The sections where any repeat lost or corrupted an acknowledged write, or returned a stale read."""
-        return [name for name in self.sections if not all(one.intact for one in self._repeats_of(name))]
+        return [name for name in self.sections if not all(one.intact for one in self._section_results_per_repeat(name))]
 
     @property
     def complaint(self) -> str:
@@ -110,7 +110,7 @@ class Report:
         """A warning if the hypervisor took much of the CPU time (steal time), otherwise an empty string."""
         steal = self.surroundings.get("steal", 0.0)
         text = f"CPU steal on this virtual machine was {steal:.0%}, so latencies are inflated."
-        return text if steal > STEAL_WARNING_THRESHOLD else ""
+        return text if steal > CPU_STEAL_WARNING_THRESHOLD else ""
 
     def warnings(self) -> Iterator[str]:
         """Yield the reasons why the results may be unreliable."""
@@ -142,7 +142,7 @@ class Report:
         }
         repeats = [{name: section.as_json() for name, section in repeat.items()} for repeat in self.repeats]
         return {
-            "format": FORMAT,
+            "format": JSON_FORMAT_VERSION,
             "surroundings": self.surroundings,
             "settings": self.settings,
             "ended_early": self.ended_early,
@@ -156,7 +156,7 @@ class Report:
         """A one-sentence description of the setup."""
         count = len(self.repeats)
         repeats = f"medians of {count} repeats" if count > 1 else "one repeat"
-        size = self.settings["value_size"] or PUT_BYTES
+        size = self.settings["value_size"] or DEFAULT_PUT_VALUE_BYTES
         return f"{dict(self.heading())['group']}; {size}-byte values; {self.surroundings['cores']} cores; {repeats}."
 
     def heading(self) -> list[tuple[str, str]]:
@@ -190,7 +190,7 @@ class Report:
         return output
 
 
-def settings_of(plan: Plan) -> dict[str, Any]:
+def plan_settings_as_json(plan: Plan) -> dict[str, Any]:
     settings = asdict(replace(plan, shared=None))
     del settings["shared"]
     disks = settings.pop("disks")

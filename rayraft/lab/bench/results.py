@@ -18,14 +18,14 @@ from rayraft.console import make_table
 from rayraft.lab.bench.metrics import Metric
 
 TEXT_WIDTH: Final = 100
-Cells: TypeAlias = Mapping[str, "Metric | str"]  # by column
+CellsByColumn: TypeAlias = Mapping[str, "Metric | str"]  # by column
 
 
 class Row(NamedTuple):
     """A row of a results table. Metrics with a name can be compared across runs; the rest are only displayed."""
 
     name: str
-    cells: Cells = {}  # noqa: RUF012 (nobody changes it)
+    cells: CellsByColumn = {}  # noqa: RUF012 (nobody changes it)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,11 +80,11 @@ class Results:
 
 def _median_row(rows: Sequence[Row]) -> Row:
     columns = dict.fromkeys(column for row in rows for column in row.cells)
-    cells = {column: _median([row.cells[column] for row in rows if column in row.cells]) for column in columns}
+    cells = {column: _median_cell([row.cells[column] for row in rows if column in row.cells]) for column in columns}
     return Row(rows[0].name, cells)
 
 
-def _median(cells: Sequence[Metric | str]) -> Metric | str:
+def _median_cell(cells: Sequence[Metric | str]) -> Metric | str:
     figures = [cell for cell in cells if isinstance(cell, Metric) and cell.value == cell.value]
     if figures:
         return replace(figures[-1], value=median(figure.value for figure in figures))
@@ -110,13 +110,13 @@ def as_html(source: Table) -> str:
     lines = []
     for number, row in enumerate(rows):
         tag = "td" if number else "th"
-        first, *others = (escape_html(_plain(cell)).replace("  ", "&emsp;") for cell in row)
+        first, *others = (escape_html(_strip_markup(cell)).replace("  ", "&emsp;") for cell in row)
         cells = "".join(f"<{tag}>{cell}</{tag}>" for cell in others)
         lines.append(f'<tr><{tag} style="text-align: left">{first}</{tag}>{cells}</tr>')
-    title = f"<p><b>{escape_html(_plain(source.title))}</b></p>" if source.title else ""
-    notes = escape_html(_plain(source.caption)).replace("\n", "<br>")
+    title = f"<p><b>{escape_html(_strip_markup(source.title))}</b></p>" if source.title else ""
+    notes = escape_html(_strip_markup(source.caption)).replace("\n", "<br>")
     return f'{title}<div style="overflow-x: auto"><table>{"".join(lines)}</table></div><p><small>{notes}</small></p>'
 
 
-def _plain(text: object) -> str:
+def _strip_markup(text: object) -> str:
     return Text.from_markup(str(text or "")).plain

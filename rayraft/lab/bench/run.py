@@ -15,22 +15,30 @@ from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import ClientClosed
-from rayraft.lab.bench.load import BATCHED_STYLES, READS, WRITES, ClientStyle, Load, LoadResult, Recorder
+from rayraft.lab.bench.load import (
+    BATCHED_STYLES,
+    READ_OPERATIONS,
+    WRITE_OPERATIONS,
+    ClientStyle,
+    LatencyRecorder,
+    Load,
+    LoadResult,
+)
 from rayraft.lab.bench.loops import pipelined
 from rayraft.lab.bench.prepared_puts import PreparedPuts, PutGenerator
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.verifier import WriteVerifier
-from rayraft.lab.bench.ycsb import Operation, key_name, operations
+from rayraft.lab.bench.ycsb import Operation, generate_operations, key_name
 
 T = TypeVar("T")
-TICK_SECONDS: Final = 0.1
-CLOSED_LOOP_SET_SIZE: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
-SETS_IN_FLIGHT: Final = 16  # number of sets that a pipeline's in-flight puts are split into
+PROGRESS_INTERVAL_SECONDS: Final = 0.1
+CLOSED_LOOP_KEY_SET_SIZE: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
+KEY_SETS_IN_FLIGHT: Final = 16  # number of sets that a pipeline's in-flight puts are split into
 
 Reply: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
 # A sequential caller that does no I/O itself: it yields a handle method with its arguments and receives the `Reply`.
 # This lets threads, coroutines and pipelines share the bookkeeping.
-Caller: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
+CallGenerator: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
 
 
 def run_load(
@@ -46,21 +54,21 @@ def run_load(
     as an error: it is unacknowledged and its outcome is unknown.
     """
     run = LoadRun(handle, load, verifier)
-    writers = [Writer(run, index) for index in range(load.writers)]
+    writers = [Writer(run, index) for index in range(load.writer_count)]
     works = (
         [lambda: asyncio.run(_run_async_writers(writers))]
         if load.style is ClientStyle.AWAITED
         else [one.write for one in writers]
     )
-    threads = [threading.Thread(target=run.run_catching, args=(work,), daemon=True) for work in works]
+    threads = [threading.Thread(target=run.run_and_record_error, args=(work,), daemon=True) for work in works]
     gc.freeze()  # Otherwise a collection scans the verifier's million records and stalls every thread for 0.4 s.
     run.start()
     for thread in threads:
         thread.start()
     try:
         while alive := [thread for thread in threads if thread.is_alive()]:
-            alive[0].join(TICK_SECONDS)
-            on_tick(clock() - run.origin, sum(writer.done for writer in writers))
+            alive[0].join(PROGRESS_INTERVAL_SECONDS)
+            on_tick(clock() - run.started_at, sum(writer.completed_count for writer in writers))
             run.stopped = run.stopped or until()
     finally:
         run.stopped = True
@@ -69,10 +77,10 @@ def run_load(
         gc.unfreeze()
     if run.error is not None:
         raise run.error
-    seconds, total = clock() - run.origin, Recorder()
+    seconds, total = clock() - run.started_at, LatencyRecorder()
     for writer in writers:
-        total.add(writer.collect_results())
-    return LoadResult(load, run.origin, seconds, total)
+        total.merge(writer.collect_results())
+    return LoadResult(load, run.started_at, seconds, total)
 
 
 def run_with_action(
@@ -107,18 +115,18 @@ class LoadRun:
 
     def __init__(self, handle: Any, load: Load, verifier: WriteVerifier) -> None:
         self.handle, self.load, self.verifier = handle, load, verifier
-        self.origin, self.deadline, self.stopped = 0.0, float("inf"), False
+        self.started_at, self.deadline, self.stopped = 0.0, float("inf"), False
         self.error: BaseException | None = None
 
     def start(self) -> None:
         """Start the clock once all writers are ready."""
-        self.origin = clock()
-        self.deadline = self.origin + (self.load.seconds or float("inf"))
+        self.started_at = clock()
+        self.deadline = self.started_at + (self.load.seconds or float("inf"))
 
     def is_over(self) -> bool:
         return self.stopped or clock() >= self.deadline
 
-    def run_catching(self, work: Callable[[], None]) -> None:
+    def run_and_record_error(self, work: Callable[[], None]) -> None:
         try:
             work()
         except BaseException as error:
@@ -137,21 +145,25 @@ class Writer:
 
     def __init__(self, run: LoadRun, index: int) -> None:
         load = run.load
-        self.recorder = Recorder()
+        self.recorder = LatencyRecorder()
         self._finished_puts: list[PreparedPuts] = []
-        self._plain_puts = 0  # successful puts so far
-        self._run, self._load, self._verifier = run, load, run.verifier
+        self._successful_put_count = 0  # successful puts so far
+        self._load_run, self._load, self._verifier = run, load, run.verifier
         self._get, self._put = run.handle.get, run.handle.put
-        self._index, self._writers = load.first + index, load.all_writers
+        self._writer_index, self._total_writer_count = load.first + index, load.total_writer_count
         total = load.operations
-        self._quota = None if total is None else total // load.writers + (index < total % load.writers)
-        if load.is_plain_puts:
-            size = load.batch if load.style in BATCHED_STYLES else CLOSED_LOOP_SET_SIZE
+        self._operation_limit = (
+            None if total is None else total // load.writer_count + (index < total % load.writer_count)
+        )
+        if load.is_uniform_put_only:
+            size = load.batch if load.style in BATCHED_STYLES else CLOSED_LOOP_KEY_SET_SIZE
             if load.style is ClientStyle.PIPELINED:
-                size = max(1, load.width // SETS_IN_FLIGHT)
-            own = range(self._index, load.records, self._writers)
-            self._sets = PutGenerator(run.verifier, own, size, load.seed).puts(self._quota, run.is_over)
-            self._set_size = size
+                size = max(1, load.width // KEY_SETS_IN_FLIGHT)
+            own = range(self._writer_index, load.records, self._total_writer_count)
+            self._prepared_put_sets = PutGenerator(run.verifier, own, size, load.seed).puts(
+                self._operation_limit, run.is_over
+            )
+            self._key_set_size = size
 
     def write(self) -> None:
         load = self._load
@@ -160,14 +172,14 @@ class Writer:
         elif load.style is ClientStyle.CLOSED:
             self._run_closed_loop()
         else:
-            (self._pipeline_puts if load.is_plain_puts else self._pipeline)()
+            (self._pipeline_puts if load.is_uniform_put_only else self._run_pipelined)()
 
     @property
-    def done(self) -> int:
+    def completed_count(self) -> int:
         """The number of operations that have succeeded so far."""
-        return self._plain_puts or len(self.recorder.times)
+        return self._successful_put_count or len(self.recorder.completion_times)
 
-    def collect_results(self) -> Recorder:
+    def collect_results(self) -> LatencyRecorder:
         """Return the measurements after the load ends, first reporting any prepared puts to the verifier."""
         for puts in self._finished_puts:
             puts.record(self.recorder)
@@ -176,12 +188,16 @@ class Writer:
     def _finish_puts(self, puts: PreparedPuts, begins: Sequence[float], ends: Sequence[float]) -> None:
         puts.set_timestamps(begins, ends)
         self._finished_puts.append(puts)
-        self._plain_puts += len(ends) - len(puts.failed)
+        self._successful_put_count += len(ends) - len(puts.errors_by_index)
 
     # --- closed loop --------------------------------------------------------------------------------------------------
 
     def _run_closed_loop(self) -> None:
-        caller = self._put_caller() if self._load.is_plain_puts else self._operation_caller(self._operations())
+        caller = (
+            self._put_call_generator()
+            if self._load.is_uniform_put_only
+            else self._mixed_call_generator(self._operations())
+        )
         answer: Reply = None
         with contextlib.suppress(StopIteration):
             while True:
@@ -192,7 +208,11 @@ class Writer:
                     answer = None, error
 
     async def run_closed_loop_async(self) -> None:
-        caller = self._put_caller() if self._load.is_plain_puts else self._operation_caller(self._operations())
+        caller = (
+            self._put_call_generator()
+            if self._load.is_uniform_put_only
+            else self._mixed_call_generator(self._operations())
+        )
         answer: Reply = None
         with contextlib.suppress(StopIteration):
             while True:
@@ -202,32 +222,32 @@ class Writer:
                 except Exception as error:
                     answer = None, error
 
-    def _put_caller(self) -> Caller:
-        run, put, error = self._run, self._put, None
-        for puts in self._sets:
+    def _put_call_generator(self) -> CallGenerator:
+        run, put, error = self._load_run, self._put, None
+        for puts in self._prepared_put_sets:
             begins, ends = list[float](), list[float]()
-            for call in zip(puts.names, puts.values, strict=True):
+            for call in zip(puts.key_names, puts.values, strict=True):
                 begins.append(clock())
                 _, error = yield put, call
                 ends.append(clock())
                 if error is not None:
-                    puts.failed[len(ends) - 1] = error
+                    puts.errors_by_index[len(ends) - 1] = error
                     run.stopped |= isinstance(error, ClientClosed)  # no more calls are possible
                 if run.stopped or ends[-1] >= run.deadline:
                     break
             self._finish_puts(puts, begins, ends)
 
-    def _operation_caller(self, drawn: Iterator[tuple[Operation, int]]) -> Caller:
+    def _mixed_call_generator(self, drawn: Iterator[tuple[Operation, int]]) -> CallGenerator:
         verifier, error = self._verifier, None
         for operation, key in drawn:
             begin = sent = clock()
-            if operation in READS:
-                newest = verifier.acknowledged(key)
+            if operation in READ_OPERATIONS:
+                newest = verifier.last_acknowledged_version(key)
                 read, error = yield self._get, (key_name(key),)
                 if error is None:
                     self.recorder.stale_reads += verifier.record_read(key, read, begin) < newest
                     sent = clock()
-            if operation in WRITES and error is None:
+            if operation in WRITE_OPERATIONS and error is None:
                 version, value = verifier.next_value(key)
                 _, error = yield self._put, (key_name(key), value)
                 if error is None:
@@ -235,72 +255,74 @@ class Writer:
                 else:
                     verifier.record_failed_write(key, version, sent, error)
             if error is None:
-                self.recorder.succeeded(operation, (begin,), (clock(),))
+                self.recorder.record_successes(operation, (begin,), (clock(),))
             else:
                 self.recorder.errors[type(error).__name__] += 1
-                self._run.stopped |= isinstance(error, ClientClosed)
+                self._load_run.stopped |= isinstance(error, ClientClosed)
                 error = None
 
     def _operations(self) -> Iterator[tuple[Operation, int]]:
         """Yield operations until the run ends, mapping each written key to a nearby key that this writer owns."""
         load = self._load
-        drawn = operations(load.workload, load.records, load.seed, client=self._index, clients=self._writers)
-        for operation, key in islice(drawn, self._quota):
-            if self._run.is_over():
+        drawn = generate_operations(
+            load.workload, load.records, load.seed, client=self._writer_index, clients=self._total_writer_count
+        )
+        for operation, key in islice(drawn, self._operation_limit):
+            if self._load_run.is_over():
                 return
-            yield operation, self._nearest_owned_key(key) if operation in WRITES else key
+            yield operation, self._nearest_owned_key(key) if operation in WRITE_OPERATIONS else key
 
     def _nearest_owned_key(self, key: int) -> int:
         """Return the nearest key that this writer owns, so each key has one writer and hot keys stay hot."""
-        if self._writers == 1 or key >= self._load.records:  # an inserted key already belongs to its writer
+        if self._total_writer_count == 1 or key >= self._load.records:  # an inserted key already belongs to its writer
             return key
-        own = key - key % self._writers + self._index
-        return own if own < self._load.records else self._index
+        own = key - key % self._total_writer_count + self._writer_index
+        return own if own < self._load.records else self._writer_index
 
     # --- pipelined ----------------------------------------------------------------------------------------------------
 
     def _failed_future(self, error: Exception) -> Future[Any]:
         """Return a failed future for a call that could not be sent."""
-        self._run.stopped |= isinstance(error, ClientClosed)
+        self._load_run.stopped |= isinstance(error, ClientClosed)
         refused = Future[Any]()
         refused.set_exception(error)
         return refused
 
     def _pipeline_puts(self) -> None:
         """Send prepared puts one key set at a time, waiting for the oldest set when too many are in flight."""
-        width = math.ceil(self._load.width / self._set_size)
-        for puts, begins, results in pipelined(map(self._send_set, self._sets), width):
+        width = math.ceil(self._load.width / self._key_set_size)
+        for puts, begins, results in pipelined(map(self._send_prepared_puts, self._prepared_put_sets), width):
             ends = []
             for at, result in enumerate(results):
                 try:
                     result.result()
                 except Exception as error:
-                    puts.failed[at] = error
+                    puts.errors_by_index[at] = error
                 ends.append(clock())
             results.clear()  # otherwise freeing them would count toward the next set's latency
             self._finish_puts(puts, begins, ends)
 
-    def _send_set(self, puts: PreparedPuts) -> tuple[PreparedPuts, list[float], list[Any]]:
+    def _send_prepared_puts(self, puts: PreparedPuts) -> tuple[PreparedPuts, list[float], list[Any]]:
         begins, results, put = [], [], self._put.remote
-        for name, value in zip(puts.names, puts.values, strict=True):
+        for name, value in zip(puts.key_names, puts.values, strict=True):
             begins.append(clock())
             try:
                 results.append(put(name, value))
             except Exception as error:
                 results.append(self._failed_future(error))
-            if self._run.stopped:
+            if self._load_run.stopped:
                 break
         return puts, begins, results
 
-    def _pipeline(self) -> None:
+    def _run_pipelined(self) -> None:
         """Drive one caller per in-flight call from this thread, all drawing from one stream of operations.
 
         Reads and writes can overtake each other, but replies of the same kind arrive in order.
         """
         # Send time, future, caller.
-        reads, writes = deque[tuple[float, Any, Caller]](), deque[tuple[float, Any, Caller]]()
+        reads, writes = deque[tuple[float, Any, CallGenerator]](), deque[tuple[float, Any, CallGenerator]]()
 
-        def resume(caller: Caller, answer: Reply) -> None:
+        def resume(caller: CallGenerator, answer: Reply) -> None:
             try:
                 method, arguments = caller.send(answer)
             except StopIteration:
@@ -313,7 +335,7 @@ class Writer:
 
         drawn = self._operations()
         for _ in range(self._load.width):
-            resume(self._operation_caller(drawn), None)
+            resume(self._mixed_call_generator(drawn), None)
         while in_flight := [calls for calls in (reads, writes) if calls]:
             answered = [calls for calls in in_flight if calls[0][1].done()]
             _, result, caller = min(answered or in_flight, key=lambda calls: calls[0][0]).popleft()
@@ -326,19 +348,19 @@ class Writer:
     # --- batches ------------------------------------------------------------------------------------------------------
 
     def _put_batches(self) -> None:
-        handle, is_one_command = self._run.handle, self._load.style is ClientStyle.MANY
-        for puts in self._sets:
-            count, begin = len(puts.names), clock()
+        handle, is_one_command = self._load_run.handle, self._load.style is ClientStyle.MANY
+        for puts in self._prepared_put_sets:
+            count, begin = len(puts.key_names), clock()
             try:
                 if is_one_command:
-                    handle.put_many(dict(zip(puts.names, puts.values, strict=True)))
+                    handle.put_many(dict(zip(puts.key_names, puts.values, strict=True)))
                 else:
                     with handle.batch() as batch:
                         put = batch.put
-                        for name, value in zip(puts.names, puts.values, strict=True):
+                        for name, value in zip(puts.key_names, puts.values, strict=True):
                             put(name, value)
                     _ = batch.results  # raises if any put failed
             except Exception as error:
-                puts.failed = dict.fromkeys(range(count), error)
-                self._run.stopped |= isinstance(error, ClientClosed)
+                puts.errors_by_index = dict.fromkeys(range(count), error)
+                self._load_run.stopped |= isinstance(error, ClientClosed)
             self._finish_puts(puts, array("d", [begin]) * count, array("d", [clock()]) * count)

@@ -51,7 +51,7 @@ def bench_session(address: str | None, stage: ProgressDisplay | None = None) -> 
             log.addHandler(logging.lastResort)
             stack.callback(log.removeHandler, logging.lastResort)
         title = "Connecting to Ray" if address else "Starting Ray"
-        with ray_session(address) if ray.is_initialized() else stage.starting(title, ray_session(address)):
+        with ray_session(address) if ray.is_initialized() else stage.enter_with_progress(title, ray_session(address)):
             yield stage.console
 
 
@@ -71,7 +71,7 @@ def reserve_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator
 
 
 @dataclass(frozen=True, slots=True)
-class Disks:
+class DataDirSettings:
     """Where the nodes store their data, and whether to keep it afterward."""
 
     data_dir: Path | None = None  # None: a temporary directory
@@ -94,14 +94,17 @@ def _delete_on_other_machines(path: str) -> None:
     """Delete a directory on all other machines, since a node that is down cannot report its location."""
     nodes, here = ray.nodes() if ray.is_initialized() else [], os.uname().nodename
     others = {node["NodeManagerAddress"] for node in nodes if node["Alive"] and node["NodeManagerHostname"] != here}
-    tasks = {address: submit_task_at(Place("", address), shutil.rmtree, path, ignore_errors=True) for address in others}
+    tasks = {
+        address: submit_task_on_machine(Place("", address), shutil.rmtree, path, ignore_errors=True)
+        for address in others
+    }
     for address, error in gather(tasks, REMOTE_TASK_TIMEOUT_SECONDS).items():
         if error is not None:
             logging.getLogger("rayraft").warning("%s may remain on %s; delete it manually (%s)", path, address, error)
 
 
 @contextlib.contextmanager
-def temporary_group(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
+def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
     """Start a group with `start` options. On exit, shut it down and delete its data unless ``keep`` is set."""
     with disks.directory() as directory:
         name = f"bench-{secrets.token_hex(4)}"
@@ -117,7 +120,7 @@ def node_reports(handle: Handle) -> list[NodeReport]:
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
 
 
-def submit_task_at(place: Place, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+def submit_task_on_machine(place: Place, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
     """Run ``function`` as a Ray task on the given machine and return its ObjectRef."""
     # The lambda is needed because Ray cannot make a task from a built-in such as `os.kill`.
     return ray.remote(num_cpus=0, **place.options())(lambda: function(*arguments, **named)).remote()
@@ -127,4 +130,4 @@ def call_on_node_host(report: NodeReport, function: Callable[..., Any], *argumen
     """Call ``function`` on the node's machine, as a Ray task if it is remote, and return the result."""
     if report.host == os.uname().nodename:
         return function(*arguments)
-    return ray.get(submit_task_at(report.home, function, *arguments), timeout=REMOTE_TASK_TIMEOUT_SECONDS)
+    return ray.get(submit_task_on_machine(report.home, function, *arguments), timeout=REMOTE_TASK_TIMEOUT_SECONDS)

@@ -23,7 +23,7 @@ def longest_gap(times: Iterable[float], begin: float, end: float) -> tuple[float
     return max((later - earlier, earlier) for earlier, later in pairwise(points))
 
 
-def rates(times: Iterable[float], origin: float, bucket: float) -> list[tuple[float, float]]:
+def rates_per_bucket(times: Iterable[float], origin: float, bucket: float) -> list[tuple[float, float]]:
     """Return (seconds since ``origin``, events per second) for each time bucket, including empty ones."""
     counts = Counter(math.floor((time - origin) / bucket) for time in times)
     return [(at * bucket, counts[at] / bucket) for at in range(min(counts), max(counts) + 1)] if counts else []

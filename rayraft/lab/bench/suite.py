@@ -11,17 +11,17 @@ from rich.console import Console
 from rayraft.console import format_duration, make_table
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_key, section_label
-from rayraft.lab.bench.metrics import cpu_ticks, machines
+from rayraft.lab.bench.metrics import cpu_ticks, describe_machines
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
 from rayraft.lab.bench.session import reserve_machines
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
-ALL: Final = "all"
+ALL_SECTIONS_KEYWORD: Final = "all"
 
 
-def run(
+def run_sections(
     plan: Plan,
     sections: Iterable[str] | Mapping[str, Measure],
     console: Console,
@@ -37,7 +37,7 @@ def run(
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
     with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
-        return _run(plan, chosen, console, repeats, report, stage)
+        return _run_and_print_sections(plan, chosen, console, repeats, report, stage)
 
 
 def _max_nodes(plan: Plan, names: Collection[str]) -> int:
@@ -47,10 +47,10 @@ def _max_nodes(plan: Plan, names: Collection[str]) -> int:
     return max(plan.nodes, *plan.group_sizes) if "nodes" in names else plan.nodes
 
 
-def _run(
+def _run_and_print_sections(
     plan: Plan, chosen: Mapping[str, Measure], console: Console, repeats: int, report: Report, stage: ProgressDisplay
 ) -> Report:
-    report.surroundings["machines"] = machines()
+    report.surroundings["machines"] = describe_machines()
     heading = make_table("rayraft bench", "", "")
     heading.show_header = False
     heading.columns[1].justify = "left"
@@ -61,7 +61,7 @@ def _run(
         console.print(f"[yellow]{warning}[/]")
     stolen, ticks = cpu_ticks()
     try:
-        for repeat, name in _schedule([*chosen], repeats, stage):
+        for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
             try:
                 results = chosen[name](plan, stage)
             except BaseException as error:
@@ -70,7 +70,7 @@ def _run(
             report.add(repeat, name, results)
             console.print(results.table())
     finally:
-        plan.release()
+        plan.shut_down_shared_group()
     stolen_now, ticks_now = cpu_ticks()
     report.surroundings["steal"] = round((stolen_now - stolen) / max(1, ticks_now - ticks), 3)
     if warning := report.steal_warning:
@@ -80,7 +80,7 @@ def _run(
     return report
 
 
-def _schedule(names: list[str], repeats: int, stage: ProgressDisplay) -> Iterator[tuple[int, str]]:
+def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: ProgressDisplay) -> Iterator[tuple[int, str]]:
     """Yield (repeat, section) in order, printing the estimated remaining time once it is known."""
     took: dict[str, float] = {}
     total = len(names) * repeats
@@ -100,7 +100,7 @@ def _schedule(names: list[str], repeats: int, stage: ProgressDisplay) -> Iterato
 def check_sections(names: Iterable[str]) -> list[str]:
     """Return the keys of the named sections, resolving aliases and `all`. Raises BadConfiguration."""
     names = list(dict.fromkeys(map(section_key, names)))
-    if ALL in names:
+    if ALL_SECTIONS_KEYWORD in names:
         return list(SECTIONS)
     unknown = [name for name in names if name not in SECTIONS]
     if unknown or not names:

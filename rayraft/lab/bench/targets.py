@@ -17,7 +17,7 @@ from rich.table import Table
 from rayraft.console import make_table
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.metrics import Unit
-from rayraft.lab.bench.plan import PUT_BYTES, Plan, SharedGroup
+from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, Plan, SharedGroup
 from rayraft.lab.bench.report import Report
 
 # The sections that the targets need, ordered so that as many as possible share a group. Together they take about five
@@ -37,7 +37,7 @@ QUICK_SECTIONS: Final = (
     "coordination",
     "workflows",
 )
-TARGET_NOTE: Final = (
+TARGETS_FOOTNOTE: Final = (
     "target: the value rayraft should reach; a / b is the ratio of two results from this run"  # printed below the table
 )
 
@@ -59,37 +59,50 @@ def quick_plan(plan: Plan) -> Plan:
 
 # --- preconditions of the targets -------------------------------------------------------------------------------------
 
-Condition: TypeAlias = tuple[str, Callable[[dict[str, Any]], bool]]  # description, and a predicate on a run's settings
+Precondition: TypeAlias = tuple[
+    str, Callable[[dict[str, Any]], bool]
+]  # description, and a predicate on a run's settings
 
 
-def _exactly(name: str, setting: str, *values: Any) -> Condition:
+def _setting_equals(name: str, setting: str, *values: Any) -> Precondition:
     return name, lambda settings: settings[setting] in values
 
 
-def _at_least(minimum: int, what: str, setting: str) -> Condition:
+def _setting_at_least(minimum: int, what: str, setting: str) -> Precondition:
     return f"{minimum:,} {what} or more", lambda settings: settings[setting] >= minimum
 
 
-LINKS: Final[Condition] = "links", lambda settings: settings["settings"]["links"] and settings["settings"]["channels"]
-SYNCED: Final[Condition] = "synced writes", lambda settings: settings["settings"]["fsync"]
-THREE_NODES: Final = _exactly("3 nodes", "nodes", 3)
-STANDARD_VALUE_SIZE: Final = _exactly(f"{PUT_BYTES}-byte values", "value_size", None, PUT_BYTES)
-CALLERS: Final = _exactly("64 callers", "callers", 64)
-OUTSTANDING: Final = _exactly("10,000 calls in flight", "outstanding", 10_000)
-BATCHES: Final[Condition] = "8 batches of 2,000", lambda found: (found["in_flight"], found["batch"]) == (8, 2_000)
-MIN_RECORDS: Final = _at_least(16_000, "records", "records")  # fewer records make the batches smaller
-GROUP_SIZES: Final[Condition] = "groups of 3, 5 and 7 nodes", lambda settings: {3, 5, 7} <= {*settings["group_sizes"]}
-MIN_DURATION: Final = _at_least(2, "seconds", "seconds")
-STANDARD_GROUP: Final = (LINKS, THREE_NODES, SYNCED, STANDARD_VALUE_SIZE)
-THROUGHPUT_CONDITIONS: Final = (*STANDARD_GROUP, MIN_DURATION)
-PEER_CONDITIONS: Final = (
-    LINKS,
-    STANDARD_VALUE_SIZE,
-    MIN_DURATION,
-    MIN_RECORDS,
+REQUIRES_LINKS: Final[Precondition] = (
+    "links",
+    lambda settings: settings["settings"]["links"] and settings["settings"]["channels"],
+)
+REQUIRES_FSYNC: Final[Precondition] = "synced writes", lambda settings: settings["settings"]["fsync"]
+REQUIRES_THREE_NODES: Final = _setting_equals("3 nodes", "nodes", 3)
+REQUIRES_STANDARD_VALUE_SIZE: Final = _setting_equals(
+    f"{DEFAULT_PUT_VALUE_BYTES}-byte values", "value_size", None, DEFAULT_PUT_VALUE_BYTES
+)
+REQUIRES_64_CALLERS: Final = _setting_equals("64 callers", "callers", 64)
+REQUIRES_10K_CALLS_IN_FLIGHT: Final = _setting_equals("10,000 calls in flight", "outstanding", 10_000)
+REQUIRES_STANDARD_BATCHES: Final[Precondition] = (
+    "8 batches of 2,000",
+    lambda found: (found["in_flight"], found["batch"]) == (8, 2_000),
+)
+REQUIRES_MIN_RECORDS: Final = _setting_at_least(16_000, "records", "records")  # fewer records make the batches smaller
+REQUIRES_3_5_7_NODE_GROUPS: Final[Precondition] = (
+    "groups of 3, 5 and 7 nodes",
+    lambda settings: {3, 5, 7} <= {*settings["group_sizes"]},
+)
+REQUIRES_MIN_DURATION: Final = _setting_at_least(2, "seconds", "seconds")
+STANDARD_GROUP_CONDITIONS: Final = (REQUIRES_LINKS, REQUIRES_THREE_NODES, REQUIRES_FSYNC, REQUIRES_STANDARD_VALUE_SIZE)
+THROUGHPUT_CONDITIONS: Final = (*STANDARD_GROUP_CONDITIONS, REQUIRES_MIN_DURATION)
+PEER_COMPARISON_CONDITIONS: Final = (
+    REQUIRES_LINKS,
+    REQUIRES_STANDARD_VALUE_SIZE,
+    REQUIRES_MIN_DURATION,
+    REQUIRES_MIN_RECORDS,
 )  # this section always uses three nodes with fsync
-PEAK_CONDITIONS: Final = (*PEER_CONDITIONS, BATCHES)
-LATENCY_CONDITIONS: Final = (*STANDARD_GROUP, _at_least(600, "commands", "sequential"))
+PEAK_THROUGHPUT_CONDITIONS: Final = (*PEER_COMPARISON_CONDITIONS, REQUIRES_STANDARD_BATCHES)
+LATENCY_CONDITIONS: Final = (*STANDARD_GROUP_CONDITIONS, _setting_at_least(600, "commands", "sequential"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,10 +112,10 @@ class PerformanceTarget:
     bound: float
     unit: Unit
     metric: str  # a metric name, "a / b" for a ratio, or "a, b" for the lower of two
-    preconditions: Sequence[Condition] = STANDARD_GROUP
-    peer: str = ""  # the system that rayraft is compared with
+    preconditions: Sequence[Precondition] = STANDARD_GROUP_CONDITIONS
+    compared_system: str = ""  # the system that rayraft is compared with
 
-    def measure(self, report: Report) -> float | None:
+    def measured_value(self, report: Report) -> float | None:
         """Return the median over the repeats, or None if the section did not run or its peer is missing."""
         figures = report.figures()
         if " / " in self.metric:
@@ -113,9 +126,13 @@ class PerformanceTarget:
 
     def why_not_measured(self, report: Report) -> str:
         section, peers = (report.sections.get(name) for name in (self.metric.partition(".")[0], "peers"))
-        if section is not None and self.peer in ("ZooKeeper", "DBOS"):
+        if section is not None and self.compared_system in ("ZooKeeper", "DBOS"):
             return str(section.details["peer"])
-        return f"{self.peer} is not installed" if peers is not None and self.peer in peers.details["left_out"] else ""
+        return (
+            f"{self.compared_system} is not installed"
+            if peers is not None and self.compared_system in peers.details["left_out"]
+            else ""
+        )
 
     def verdict(self, measured: float, report: Report) -> str:
         # Peers must share the same cores.
@@ -130,10 +147,22 @@ RATIO, PER_SECOND, SECONDS = Unit.RATIO, Unit.PER_SECOND, Unit.SECONDS
 ETCD_PIPELINED_METRIC: Final = "peers.1000_singly.etcd.rate"
 TARGETS: Final = (
     PerformanceTarget(
-        "sequential put, p50 / etcd", le, 0.6, RATIO, "peers.sequential.etcd.ours_p50", PEER_CONDITIONS, "etcd"
+        "sequential put, p50 / etcd",
+        le,
+        0.6,
+        RATIO,
+        "peers.sequential.etcd.ours_p50",
+        PEER_COMPARISON_CONDITIONS,
+        "etcd",
     ),
     PerformanceTarget(
-        "sequential put, p99 / etcd", le, 0.4, RATIO, "peers.sequential.etcd.ours_p99", PEER_CONDITIONS, "etcd"
+        "sequential put, p99 / etcd",
+        le,
+        0.4,
+        RATIO,
+        "peers.sequential.etcd.ours_p99",
+        PEER_COMPARISON_CONDITIONS,
+        "etcd",
     ),
     PerformanceTarget(
         "pipelined puts / etcd with 1,000 clients",
@@ -141,30 +170,54 @@ TARGETS: Final = (
         12,
         RATIO,
         "peers.best_singly.etcd.ours",
-        (*PEER_CONDITIONS, OUTSTANDING),
+        (*PEER_COMPARISON_CONDITIONS, REQUIRES_10K_CALLS_IN_FLIGHT),
         "etcd",
     ),
     PerformanceTarget(
-        "batches of 120 puts / etcd", ge, 4.5, RATIO, "peers.batches_of_120.etcd.ours", PEER_CONDITIONS, "etcd"
+        "batches of 120 puts / etcd",
+        ge,
+        4.5,
+        RATIO,
+        "peers.batches_of_120.etcd.ours",
+        PEER_COMPARISON_CONDITIONS,
+        "etcd",
     ),
-    PerformanceTarget("peak batched puts / etcd peak", ge, 6, RATIO, "peers.best_of_etcd", PEAK_CONDITIONS, "etcd"),
+    PerformanceTarget(
+        "peak batched puts / etcd peak", ge, 6, RATIO, "peers.best_of_etcd", PEAK_THROUGHPUT_CONDITIONS, "etcd"
+    ),
     PerformanceTarget(
         "peak batched puts / etcd with 1,000 clients",
         ge,
         15,
         RATIO,
         f"peers.best_batch.rayraft.rate / {ETCD_PIPELINED_METRIC}",
-        PEAK_CONDITIONS,
+        PEAK_THROUGHPUT_CONDITIONS,
         "etcd",
     ),
     PerformanceTarget(
-        "peak batched puts / PySyncObj peak", ge, 12, RATIO, "peers.best_of_PySyncObj", PEAK_CONDITIONS, "PySyncObj"
+        "peak batched puts / PySyncObj peak",
+        ge,
+        12,
+        RATIO,
+        "peers.best_of_PySyncObj",
+        PEAK_THROUGHPUT_CONDITIONS,
+        "PySyncObj",
     ),
     PerformanceTarget(
-        "pipelined puts from one thread", ge, 50_000, PER_SECOND, "single.rate", (*THROUGHPUT_CONDITIONS, OUTSTANDING)
+        "pipelined puts from one thread",
+        ge,
+        50_000,
+        PER_SECOND,
+        "single.rate",
+        (*THROUGHPUT_CONDITIONS, REQUIRES_10K_CALLS_IN_FLIGHT),
     ),
     PerformanceTarget(
-        "pipelined puts from one thread / pipe", ge, 0.7, RATIO, "single.of_pipe", (*THROUGHPUT_CONDITIONS, OUTSTANDING)
+        "pipelined puts from one thread / pipe",
+        ge,
+        0.7,
+        RATIO,
+        "single.of_pipe",
+        (*THROUGHPUT_CONDITIONS, REQUIRES_10K_CALLS_IN_FLIGHT),
     ),
     PerformanceTarget("sequential put, p50 / relay", le, 1.25, RATIO, "sequential.of_relay.p50", LATENCY_CONDITIONS),
     PerformanceTarget("sequential put, p99 / relay", le, 2, RATIO, "sequential.of_relay.p99", LATENCY_CONDITIONS),
@@ -174,7 +227,7 @@ TARGETS: Final = (
         10_000,
         PER_SECOND,
         "callers.rate",
-        (*THROUGHPUT_CONDITIONS, CALLERS),
+        (*THROUGHPUT_CONDITIONS, REQUIRES_64_CALLERS),
     ),
     PerformanceTarget(
         "puts from {callers} coroutines, closed loop",
@@ -182,7 +235,7 @@ TARGETS: Final = (
         10_000,
         PER_SECOND,
         "coroutines.rate",
-        (*THROUGHPUT_CONDITIONS, CALLERS),
+        (*THROUGHPUT_CONDITIONS, REQUIRES_64_CALLERS),
     ),
     PerformanceTarget(
         "{callers} coroutines / etcd with 1,000 clients",
@@ -190,7 +243,7 @@ TARGETS: Final = (
         1,
         RATIO,
         f"peers.callers.rayraft.rate / {ETCD_PIPELINED_METRIC}",
-        (*PEER_CONDITIONS, CALLERS),
+        (*PEER_COMPARISON_CONDITIONS, REQUIRES_64_CALLERS),
         "etcd",
     ),
     PerformanceTarget(
@@ -199,11 +252,16 @@ TARGETS: Final = (
         5,
         RATIO,
         "reads.linearizable.of_puts",
-        (*THROUGHPUT_CONDITIONS, BATCHES, MIN_RECORDS),
+        (*THROUGHPUT_CONDITIONS, REQUIRES_STANDARD_BATCHES, REQUIRES_MIN_RECORDS),
     ),
     PerformanceTarget("lease read, p50 / call", le, 1.15, RATIO, "reads.lease.of_call.p50", LATENCY_CONDITIONS),
     PerformanceTarget(
-        "1 MiB values / pipe", ge, 0.5, RATIO, "sizes.1048576.of_pipe", (LINKS, THREE_NODES, SYNCED, MIN_DURATION)
+        "1 MiB values / pipe",
+        ge,
+        0.5,
+        RATIO,
+        "sizes.1048576.of_pipe",
+        (REQUIRES_LINKS, REQUIRES_THREE_NODES, REQUIRES_FSYNC, REQUIRES_MIN_DURATION),
     ),
     PerformanceTarget(
         "write bandwidth, 5 and 7 nodes / 3 nodes",
@@ -211,7 +269,14 @@ TARGETS: Final = (
         1,
         RATIO,
         "nodes.5.per_byte, nodes.7.per_byte",
-        (LINKS, SYNCED, STANDARD_VALUE_SIZE, MIN_DURATION, BATCHES, GROUP_SIZES),
+        (
+            REQUIRES_LINKS,
+            REQUIRES_FSYNC,
+            REQUIRES_STANDARD_VALUE_SIZE,
+            REQUIRES_MIN_DURATION,
+            REQUIRES_STANDARD_BATCHES,
+            REQUIRES_3_5_7_NODE_GROUPS,
+        ),
     ),
     PerformanceTarget(
         "commit pause during a snapshot of {snapshot_keys:,} keys",
@@ -219,7 +284,7 @@ TARGETS: Final = (
         0.05,
         SECONDS,
         "snapshots.pause",
-        (*STANDARD_GROUP, _at_least(50_000, "keys", "snapshot_keys")),
+        (*STANDARD_GROUP_CONDITIONS, _setting_at_least(50_000, "keys", "snapshot_keys")),
     ),
     PerformanceTarget(
         "log replay after a restart, {recovery_commands:,} commands",
@@ -227,7 +292,7 @@ TARGETS: Final = (
         200_000,
         PER_SECOND,
         "recovery.replay",
-        (*STANDARD_GROUP, _at_least(200_000, "commands", "recovery_commands")),
+        (*STANDARD_GROUP_CONDITIONS, _setting_at_least(200_000, "commands", "recovery_commands")),
     ),
     PerformanceTarget(
         "node memory growth over the second half of {memory_commands:,} commands",
@@ -235,7 +300,7 @@ TARGETS: Final = (
         64 << 20,
         Unit.BYTES,
         "memory.growth",
-        (*STANDARD_GROUP, _at_least(100_000, "commands", "memory_commands")),
+        (*STANDARD_GROUP_CONDITIONS, _setting_at_least(100_000, "commands", "memory_commands")),
     ),
     PerformanceTarget("lock and unlock / put", le, 2, RATIO, "coordination.lock_of_put.p50", LATENCY_CONDITIONS),
     PerformanceTarget(
@@ -260,7 +325,7 @@ TARGETS: Final = (
         0.6,
         RATIO,
         "workflows.of_dbos.step_p50",
-        (LINKS, _at_least(600, "commands", "sequential")),
+        (REQUIRES_LINKS, _setting_at_least(600, "commands", "sequential")),
         "DBOS",
     ),
     PerformanceTarget(
@@ -269,7 +334,7 @@ TARGETS: Final = (
         3,
         RATIO,
         "workflows.of_dbos.rate",
-        (LINKS, _exactly("500 runs", "runs", 500)),
+        (REQUIRES_LINKS, _setting_equals("500 runs", "runs", 500)),
         "DBOS",
     ),
 )
@@ -278,9 +343,9 @@ TARGETS: Final = (
 def targets_table(report: Report, *, only_measured: bool = False) -> Table:
     """Return a table of the targets and whether each is met, based on the median over the repeats."""
     output = make_table("Performance targets", "", "target", "measured", "met")
-    output.caption = f"{TARGET_NOTE}\n{baselines.RELAY_NOTE}\n{baselines.CALL_NOTE}\n{baselines.PIPE_NOTE}"
+    output.caption = f"{TARGETS_FOOTNOTE}\n{baselines.RELAY_BASELINE_FOOTNOTE}\n{baselines.CALL_BASELINE_FOOTNOTE}\n{baselines.PIPE_BASELINE_FOOTNOTE}"
     for target in TARGETS:
-        what, measured = target.label.format_map(report.settings), target.measure(report)
+        what, measured = target.label.format_map(report.settings), target.measured_value(report)
         bound = f"{'≥' if target.comparator is ge else '≤'} {target.unit.display(target.bound)}"
         if measured is not None:
             output.add_row(what, bound, target.unit.display(measured), target.verdict(measured, report))

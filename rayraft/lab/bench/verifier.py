@@ -22,14 +22,16 @@ from rayraft.lab.history.models import Register
 
 HISTORY_SAMPLE_INTERVAL: Final = 16
 # A few seconds of search. A hot key with many indeterminate writes may need more.
-LIMITS: Final = Limits(steps=100_000)
-ABSENT: Final = -1  # the version of a key that does not exist
+LINEARIZABILITY_CHECK_LIMITS: Final = Limits(steps=100_000)
+ABSENT_KEY_VERSION: Final = -1  # the version of a key that does not exist
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_IN_FLIGHT: Final = 4
-SUFFIX_VARIANTS: Final = 2  # a key alternates among this many value suffixes, so consecutive versions differ throughout
-_HEADER: Final = struct.Struct("<qQ")  # version, key
-VERSION: Final = struct.Struct("<q")
-_POOL_BYTES: Final = 1 << 20
+VALUE_SUFFIX_VARIANTS: Final = (
+    2  # a key alternates among this many value suffixes, so consecutive versions differ throughout
+)
+_VALUE_HEADER: Final = struct.Struct("<qQ")  # version, key
+VERSION_STRUCT: Final = struct.Struct("<q")
+_RANDOM_POOL_BYTES: Final = 1 << 20
 
 
 @dataclass(slots=True)
@@ -61,58 +63,58 @@ class WriteVerifier:
     """
 
     def __init__(self, value_size: int, seed: int = 0, every: int = 1) -> None:
-        if value_size < _HEADER.size:
+        if value_size < _VALUE_HEADER.size:
             raise BadConfiguration(
-                f"values need at least {_HEADER.size} bytes to hold the key and version, not {value_size}"
+                f"values need at least {_VALUE_HEADER.size} bytes to hold the key and version, not {value_size}"
             )
-        self.value_size, self.every = value_size, every
-        self.value = _value_factory(value_size, seed)
+        self.value_size, self.history_sample_interval = value_size, every
+        self.make_value = _value_factory(value_size, seed)
         self.operations: list[Operation] = []
-        self._issued: dict[int, int] = {}
-        self._acknowledged: dict[int, int] = {}
+        self._issued_versions: dict[int, int] = {}
+        self._acknowledged_versions: dict[int, int] = {}
 
     def next_value(self, key: int) -> tuple[int, bytes]:
         """Return (version, value) for the next write of a key. Only the key's writer may call this."""
-        version = self._issued[key] = self.issued(key) + 1
-        return version, self.value(key, version)
+        version = self._issued_versions[key] = self.last_issued_version(key) + 1
+        return version, self.make_value(key, version)
 
-    def issue(self, keys: Iterable[int], version: int) -> None:
+    def record_issued(self, keys: Iterable[int], version: int) -> None:
         """Record that these keys are being written with ``version``, which exceeds all earlier versions."""
-        self._issued.update(dict.fromkeys(keys, version))
+        self._issued_versions.update(dict.fromkeys(keys, version))
 
-    def issued(self, key: int) -> int:
+    def last_issued_version(self, key: int) -> int:
         """Return the version of a key's last write, acknowledged or not."""
-        return self._issued.get(key, ABSENT)
+        return self._issued_versions.get(key, ABSENT_KEY_VERSION)
 
-    def acknowledged(self, key: int) -> int:
+    def last_acknowledged_version(self, key: int) -> int:
         """Return a key's latest acknowledged version. A read that starts now must not return an older one."""
-        return self._acknowledged.get(key, ABSENT)
+        return self._acknowledged_versions.get(key, ABSENT_KEY_VERSION)
 
     def acknowledge(self, keys: Iterable[int], version: int) -> None:
         """Record that these keys' latest writes were acknowledged. The caller adds them to ``operations``."""
-        self._acknowledged.update(dict.fromkeys(keys, version))
+        self._acknowledged_versions.update(dict.fromkeys(keys, version))
 
     def record_write(self, key: int, version: int, begin: float) -> None:
         """Record an acknowledged write that was sent after ``begin``, a `clock` timestamp."""
-        if version > self.acknowledged(key):
-            self._acknowledged[key] = version
-        self._record(Kind.WRITE, key, version, None, begin, clock())
+        if version > self.last_acknowledged_version(key):
+            self._acknowledged_versions[key] = version
+        self._add_to_history(Kind.WRITE, key, version, None, begin, clock())
 
     def record_failed_write(self, key: int, version: int, begin: float, error: Exception) -> None:
         """Record a failed write. It may still take effect unless the error rules that out."""
         if not (isinstance(error, Overloaded) or (isinstance(error, CommandTimeout) and error.outcome_known)):
-            self._record(Kind.WRITE, key, version, None, begin, None)
+            self._add_to_history(Kind.WRITE, key, version, None, begin, None)
 
     def record_read(self, key: int, read: bytes | None, begin: float) -> int:
         """Record the result of a read and return the version it saw."""
-        version = version_of(read)
-        self._record(Kind.READ, key, None, None if read is None else version, begin, clock())
+        version = version_in_value(read)
+        self._add_to_history(Kind.READ, key, None, None if read is None else version, begin, clock())
         return version
 
-    def _record(
+    def _add_to_history(
         self, kind: Kind, key: int, given: int | None, read: int | None, begin: float, end: float | None
     ) -> None:
-        if key % self.every == 0:
+        if key % self.history_sample_interval == 0:
             self.operations.append(Operation("load", kind, key_name(key), given, read, begin, end))
 
     # --- bulk operations ----------------------------------------------------------------------------------------------
@@ -130,32 +132,37 @@ class WriteVerifier:
 
         return wait
 
-    def load(self, handle: Any, records: int, on_progress: Callable[[int], None] = lambda keys: None) -> None:
+    def preload_records(
+        self, handle: Any, records: int, on_progress: Callable[[int], None] = lambda keys: None
+    ) -> None:
         """Write the first version of every record in batches (YCSB's load phase)."""
-        sent = (self.put_many(handle, keys) for keys in self._chunks(range(records), on_progress))
+        sent = (self.put_many(handle, keys) for keys in self._key_chunks(range(records), on_progress))
         for wait in pipelined(sent, CHUNKS_IN_FLIGHT):
             wait()
 
     def verify(self, handle: Any, on_progress: Callable[[int], None] = lambda keys: None) -> Verification:
         """Read back every key ever written and check the history. No writes may run concurrently."""
-        verification, chunks = Verification(len(self._issued)), self._chunks([*self._issued], on_progress)
+        verification, chunks = (
+            Verification(len(self._issued_versions)),
+            self._key_chunks([*self._issued_versions], on_progress),
+        )
         sent = ((keys, clock(), handle.get_many.remote([*map(key_name, keys)])) for keys in chunks)
         for keys, begin, result in pipelined(sent, CHUNKS_IN_FLIGHT):
             values = result.result()
             for key in keys:
-                self._check(verification, key, values.get(key_name(key)), begin)
+                self._check_read_value(verification, key, values.get(key_name(key)), begin)
         verification.history = self.check_history()
         return verification
 
-    def _chunks(self, keys: Sequence[int], on_progress: Callable[[int], None]) -> Iterator[Sequence[int]]:
+    def _key_chunks(self, keys: Sequence[int], on_progress: Callable[[int], None]) -> Iterator[Sequence[int]]:
         size = max(1, CHUNK_BYTES // self.value_size)
         for start in range(0, len(keys), size):
             on_progress(start)
             yield keys[start : start + size]
 
-    def _check(self, verification: Verification, key: int, read: bytes | None, begin: float) -> None:
-        version, acknowledged = self.record_read(key, read, begin), self.acknowledged(key)
-        if read is not None and (version > self._issued[key] or read != self.value(key, version)):
+    def _check_read_value(self, verification: Verification, key: int, read: bytes | None, begin: float) -> None:
+        version, acknowledged = self.record_read(key, read, begin), self.last_acknowledged_version(key)
+        if read is not None and (version > self._issued_versions[key] or read != self.make_value(key, version)):
             verification.damaged += 1
             problem = "holds a value that was never written"
         elif version < acknowledged:
@@ -167,24 +174,24 @@ class WriteVerifier:
             verification.examples.append(f"{key_name(key)} {problem}")
 
     def check_history(self) -> Report:
-        return check(History(self.operations), Register(), LIMITS)
+        return check(History(self.operations), Register(), LINEARIZABILITY_CHECK_LIMITS)
 
 
 def _value_factory(size: int, seed: int) -> Callable[[int, int], bytes]:
     """Return a function that maps (key, version) to a value. Every write calls it, so it must be fast."""
-    filling, pack = size - _HEADER.size, _HEADER.pack
-    pool = random.Random(seed).randbytes(_POOL_BYTES + filling)  # random, so values are incompressible
+    filling, pack = size - _VALUE_HEADER.size, _VALUE_HEADER.pack
+    pool = random.Random(seed).randbytes(_RANDOM_POOL_BYTES + filling)  # random, so values are incompressible
 
     def make(key: int, version: int) -> bytes:
-        start = (key * 7919 + version % SUFFIX_VARIANTS * 104729) % _POOL_BYTES
+        start = (key * 7919 + version % VALUE_SUFFIX_VARIANTS * 104729) % _RANDOM_POOL_BYTES
         return pack(version, key) + pool[start : start + filling]
 
     return make
 
 
-def version_of(read: bytes | None) -> int:
+def version_in_value(read: bytes | None) -> int:
     """Return the version stored in a value, or ABSENT if the value is None or too short."""
-    if read is None or len(read) < _HEADER.size:
-        return ABSENT
-    version: int = _HEADER.unpack_from(read)[0]
+    if read is None or len(read) < _VALUE_HEADER.size:
+        return ABSENT_KEY_VERSION
+    version: int = _VALUE_HEADER.unpack_from(read)[0]
     return version

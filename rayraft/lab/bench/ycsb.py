@@ -30,7 +30,7 @@ ZIPFIAN_CONSTANT: Final = 0.99
 # operations for any record count. This is the sum of ``rank ** -ZIPFIAN_CONSTANT`` over those items.
 ZIPFIAN_ZETA: Final = 26.46902820178302
 VALUE_SIZE: Final = 1000
-DRAW_BLOCK_SIZE: Final = 1000  # operations drawn at once, which halves the cost
+OPERATIONS_PER_RANDOM_DRAW: Final = 1000  # operations drawn at once, which halves the cost
 
 
 class Operation(enum.Enum):
@@ -75,11 +75,11 @@ WORKLOADS: Final[dict[str, Workload]] = {
     )
 }
 # Puts on uniformly chosen keys, used to measure put throughput.
-PUT: Final = replace(WORKLOADS["W"], name="put", description="puts", distribution=Distribution.UNIFORM)
-ALL_WORKLOADS: Final[dict[str, Workload]] = {**WORKLOADS, PUT.name: PUT}
+PUT_ONLY_WORKLOAD: Final = replace(WORKLOADS["W"], name="put", description="puts", distribution=Distribution.UNIFORM)
+ALL_WORKLOADS: Final[dict[str, Workload]] = {**WORKLOADS, PUT_ONLY_WORKLOAD.name: PUT_ONLY_WORKLOAD}
 
 
-def operations(
+def generate_operations(
     workload: Workload, records: int, seed: int = 0, *, client: int = 0, clients: int = 1
 ) -> Iterator[tuple[Operation, int]]:
     """Yield an endless, deterministic stream of (operation, key) pairs.
@@ -91,7 +91,11 @@ def operations(
     rng = random.Random(f"{workload.name}/{seed}/{client}")
     latest = workload.distribution is Distribution.LATEST
     shares = [*workload.proportions.values()]
-    hotness = None if workload.distribution is Distribution.UNIFORM else _zipfian(records, scattered=not latest)
+    hotness = (
+        None
+        if workload.distribution is Distribution.UNIFORM
+        else _zipfian_cumulative_weights(records, scattered=not latest)
+    )
     ranked_keys = random.Random(seed).sample(range(records), records)  # hottest key first; the same for all clients
     inserted = 0
 
@@ -101,8 +105,10 @@ def operations(
         return position if own < 0 else records + own * clients + client
 
     while True:
-        kinds = rng.choices([*Operation], shares, k=DRAW_BLOCK_SIZE)
-        for kind, rank in zip(kinds, rng.choices(range(records), cum_weights=hotness, k=DRAW_BLOCK_SIZE), strict=True):
+        kinds = rng.choices([*Operation], shares, k=OPERATIONS_PER_RANDOM_DRAW)
+        for kind, rank in zip(
+            kinds, rng.choices(range(records), cum_weights=hotness, k=OPERATIONS_PER_RANDOM_DRAW), strict=True
+        ):
             if kind is Operation.INSERT:
                 inserted += 1
                 yield kind, key_at(records + inserted - 1)
@@ -110,7 +116,7 @@ def operations(
                 yield kind, key_at(records + inserted - 1 - rank) if latest else ranked_keys[rank]
 
 
-def _zipfian(records: int, *, scattered: bool) -> list[float]:
+def _zipfian_cumulative_weights(records: int, *, scattered: bool) -> list[float]:
     """Return the cumulative Zipfian weights of the records.
 
     If ``scattered``, approximate YCSB's scrambled distribution, which hashes a much larger item space onto the records.

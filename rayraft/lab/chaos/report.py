@@ -12,15 +12,15 @@ from rich.markup import escape
 from rich.table import Table
 
 from rayraft.console import format_duration, make_table
-from rayraft.lab.bench.metrics import environment
+from rayraft.lab.bench.metrics import describe_environment
 from rayraft.lab.bench.plots import (
     EVENT_COLORS,
     GRID_COLOR,
     LATENCY_COLOR,
     TEXT_COLOR,
-    draw_rates,
+    draw_throughput,
+    figure_to_png,
     new_figure,
-    png,
     style_axes,
 )
 from rayraft.lab.bench.stats import percentile
@@ -54,7 +54,7 @@ def report(outcome: Outcome, console: Console) -> None:
 
 
 def write_json(outcome: Outcome, path: Path) -> None:
-    record = {"surroundings": environment(), **asdict(outcome), "by_kind": outcome.by_kind}
+    record = {"surroundings": describe_environment(), **asdict(outcome), "by_kind": outcome.by_kind}
     text = json.dumps(record, indent=1, default=lambda each: each.value if isinstance(each, FaultKind) else str(each))
     path.write_text(text + "\n")
 
@@ -114,14 +114,14 @@ def draw_timeline(outcome: Outcome, path: Path) -> None:
     throughput, leaders, faults = drawing.subplots(3, 1, sharex=True, height_ratios=heights)
     for axes in (throughput, leaders, faults):
         style_axes(axes, grid="x")
-    draw_rates(throughput, outcome.throughput, "Commands per second")
+    draw_throughput(throughput, outcome.throughput, "Commands per second")
     gap_ends = outcome.longest_gap_at + outcome.longest_gap
     throughput.axvspan(outcome.longest_gap_at, gap_ends, color="#cf222e", alpha=0.2)
     _draw_leaders(leaders, outcome)
     _draw_faults(faults, outcome, kinds)
     faults.set_xlim(0, outcome.seconds)
     faults.set_xlabel("Time since the clients started (s). Light bars: recovery after a fault", color=TEXT_COLOR)
-    path.write_bytes(png(drawing))
+    path.write_bytes(figure_to_png(drawing))
 
 
 def leader_rows(outcome: Outcome) -> list[str]:

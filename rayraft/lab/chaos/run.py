@@ -251,7 +251,7 @@ def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], ori
         longest_gap_at=gap_at - origin,
         gaps=gaps_by_kind(times, done),
         leaders=_leaders(group, origin),
-        throughput=stats.rates([*times, end], origin, 1.0)[:-1],
+        throughput=stats.rates_per_bucket([*times, end], origin, 1.0)[:-1],
         digests={
             f"{node}" if plan.shards is None else f"{number}.{node}": state
             for number, nodes in states.items()

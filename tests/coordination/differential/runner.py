@@ -142,9 +142,9 @@ def harness() -> Iterator[Harness]:
 
 class Harness:
     def __init__(self, group: Solo, faults: Faults) -> None:
-        self.group, self.faults, self.coord = group, faults, group.connect()
+        self.preloaded_group, self.faults, self.coord = group, faults, group.connect()
 
-    def check(self, seed: int, modes: tuple[str, ...] = MODES) -> None:
+    def validate(self, seed: int, modes: tuple[str, ...] = MODES) -> None:
         program = Generator(seed)
         expected, effects, sink = run_plainly(program)
         for mode in modes:
@@ -172,7 +172,7 @@ class Harness:
         world.actions = {
             "posted": (lambda: None) if is_started else send,
             "cancel": lambda: coord.cancel_run("main", True),
-            "expire": lambda: self.group.pass_time(2 * RUN_TIMEOUT),
+            "expire": lambda: self.preloaded_group.pass_time(2 * RUN_TIMEOUT),
         }
 
         def new_flow() -> rayraft.Flow:
@@ -195,8 +195,8 @@ class Harness:
             assert finish(new_flow().start() if is_started else new_flow()) == outcome, "a restart fails alike"
             assert rayraft.Flow(coord, "main").retry()
             assert finish(rayraft.Flow(coord, "main")) == outcome, "and so does a retry"
-        mail = self.group.do(lambda: [*self.group.object._places[RUNS].runs["sink"].mail])
-        self.group.do(self.group.object.check)
+        mail = self.preloaded_group.do(lambda: [*self.preloaded_group.object._places[RUNS].runs["sink"].mail])
+        self.preloaded_group.do(self.preloaded_group.object.check)
         return outcome, Counter(map(pickle.loads, mail))
 
     def _compare_effects(self, expected: list[Effect], program: Generator, about: str) -> None:

@@ -29,7 +29,7 @@ CHUNK = 250
 def check(seeds: range) -> None:
     with harness() as workflows:
         for seed in seeds:
-            workflows.check(seed, (MODES[0], MODES[1 + seed % 2]))
+            workflows.validate(seed, (MODES[0], MODES[1 + seed % 2]))
 
 
 def test_generated_workflows() -> None:
@@ -157,7 +157,7 @@ def test_a_planted_bug_is_found(plant: Callable[..., str], monkeypatch: pytest.M
     def search() -> None:
         with harness() as workflows:
             for seed in seeds:
-                workflows.check(seed, MODES[:1])
+                workflows.validate(seed, MODES[:1])
 
     with pytest.raises(AssertionError, match=r"seed \d+"):
         search()

@@ -16,7 +16,7 @@ import ray
 
 import rayraft
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.metrics import niceness
+from rayraft.lab.bench.metrics import node_niceness
 from rayraft.ray.process.priority import NICENESS, SLICE_NS, request_short_time_slices, set_niceness
 
 THREADS = """
@@ -109,7 +109,7 @@ def test_a_node_takes_what_the_settings_say(start_group: Start) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.skipif(niceness() != NICENESS, reason="needs the right to raise a process's priority: run as root")
+@pytest.mark.skipif(node_niceness() != NICENESS, reason="needs the right to raise a process's priority: run as root")
 def test_nodes_go_before_the_workers_of_ray(start_group: Start) -> None:
     left_alone = start_group(rayraft.KeyValue, "left", nodes=1, settings=rayraft.Settings(niceness=None))
     assert niceness_of(left_alone) == [ray.get(ray.remote(num_cpus=0)(lambda: os.nice(0)).remote())]

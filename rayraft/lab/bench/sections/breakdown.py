@@ -10,8 +10,8 @@ from typing import Final
 
 from rayraft.client.trace import STEPS, Trace
 from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.loops import interleave
-from rayraft.lab.bench.metrics import Latency, Metric, fraction, seconds
+from rayraft.lab.bench.loops import measure_interleaved
+from rayraft.lab.bench.metrics import Latency, Metric, duration_metric, fraction_metric
 from rayraft.lab.bench.peers import LoadShape, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -53,15 +53,17 @@ def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
 
 def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     """Put latency, broken down by span."""
-    size, value, rounds = plan.put_bytes, bytes(plan.put_bytes), plan.turns
+    size, value, rounds = plan.put_value_bytes, bytes(plan.put_value_bytes), plan.turns
     alone, plain, theirs = list[Trace](), list[Latency](), list[Latency]()
     peer_names = ["etcd"] if plan.settings.fsync else []
     with plan.shared_group(stage) as target, start_peers(target.handle, plan.disks, stage, *peer_names) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
         for _ in stage.track("Sequential puts", range(rounds)):
-            plain.append(interleave(calls, plan.sequential // rounds, BLOCKS)[1])
-            theirs += [peer.put(LoadShape(1), size, target.records, plan.seconds / rounds).latency for peer in peers]
+            plain.append(measure_interleaved(calls, plan.sequential // rounds, BLOCKS)[1])
+            theirs += [
+                peer.run_load(LoadShape(1), size, target.records, plan.seconds / rounds).latency for peer in peers
+            ]
         with stage.phase(f"Puts with {plan.callers} concurrent callers"):
             busy = _trace_under_load(plan, target, value)
         intact = target.verify().intact
@@ -88,12 +90,12 @@ def breakdown_results(
         for span in STEPS:
             cells: dict[str, Metric | str] = {}
             for percentile, cut in cuts.items():
-                cells[percentile] = seconds(f"{name}.{percentile}.{span}", cut.steps[span])
-                cells[f"share of {percentile}"] = fraction(cut.steps[span] / cut.total)
+                cells[percentile] = duration_metric(f"{name}.{percentile}.{span}", cut.steps[span])
+                cells[f"share of {percentile}"] = fraction_metric(cut.steps[span] / cut.total)
             rows.append(Row(f"  {span}", cells))
-        rows.append(Row("  total", {at: seconds(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
+        rows.append(Row("  total", {at: duration_metric(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
         for span in FOLLOWER_SPANS if all(cut.follower for cut in cuts.values()) else ():
-            times = {percentile: seconds("", cut.follower[span]) for percentile, cut in cuts.items()}
+            times = {percentile: duration_metric("", cut.follower[span]) for percentile, cut in cuts.items()}
             rows.append(Row(f"  follower, in parallel: {span}", times))
     if etcd is not None:
         rows.append(Row("etcd, sequential", etcd.p50_p99_cells("etcd")))
@@ -110,7 +112,7 @@ def _trace_under_load(plan: Plan, target: GroupUnderTest, value: bytes) -> list[
     traces: list[Trace] = []
     traced, load = (
         target.handle.options(trace=traces.append),
-        target.put_load(ClientStyle.AWAITED, plan.callers, seconds=3600.0),
+        target.put_only_load(ClientStyle.AWAITED, plan.callers, seconds=3600.0),
     )
 
     def put() -> None:

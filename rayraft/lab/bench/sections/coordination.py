@@ -20,8 +20,8 @@ from rayraft.client.handle import Handle
 from rayraft.client.watch import watch
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.queues import Queue
-from rayraft.lab.bench.loops import in_coroutines, interleave
-from rayraft.lab.bench.metrics import Latency, latency_ratio, rate, seconds, throughput_ratio
+from rayraft.lab.bench.loops import measure_in_coroutines, measure_interleaved
+from rayraft.lab.bench.metrics import Latency, duration_metric, latency_ratio, rate_metric, throughput_ratio
 from rayraft.lab.bench.peer_processes import NotInstalled
 from rayraft.lab.bench.peers import kazoo_lock
 from rayraft.lab.bench.plan import Plan
@@ -46,7 +46,7 @@ WAIT_SECONDS: Final = 60.0
 
 def coordination(plan: Plan, stage: ProgressDisplay) -> Results:
     """Locks (next to ZooKeeper), queues, watches and workflows."""
-    with plan.start(stage, Coordinator) as coord, plan.start(stage) as kv:
+    with plan.start_group(stage, Coordinator) as coord, plan.start_group(stage) as kv:
         measured = _measure_uncontended(plan, stage, coord, kv)
         measured["kills"] = [
             _measure_holder_kill(coord) for _ in stage.track("Killing lock holders", range(plan.kills))
@@ -58,10 +58,12 @@ def coordination(plan: Plan, stage: ProgressDisplay) -> Results:
             ]
             measured["few"], measured["many"] = (median(times) for times in zip(*turns, strict=True))
         with stage.phase("Draining a queue"):
-            span, value, jobs, puts = plan.seconds / ROUNDS, bytes(plan.put_bytes), list[float](), list[float]()
+            span, value, jobs, puts = plan.seconds / ROUNDS, bytes(plan.put_value_bytes), list[float](), list[float]()
             for _ in range(ROUNDS):
                 jobs.append(asyncio.run(_measure_queue(coord, span)))
-                puts.append(in_coroutines(lambda number: kv.put.remote(f"key {number}", value), WORKERS, span).rate)
+                puts.append(
+                    measure_in_coroutines(lambda number: kv.put.remote(f"key {number}", value), WORKERS, span).rate
+                )
             measured["jobs"], measured["puts"] = median(jobs), median(puts)
         runs = flows.measure(coord, kv, value, plan.kills, stage)
     with stage.phase(f"Saving {SNAPSHOT_ITEMS:,} locks and keys"):
@@ -95,12 +97,12 @@ def coordination_results(
         named, keys: Seconds to save and to load `SNAPSHOT_ITEMS` held locks, and as many keys.
     """
     details = {**locals()}
-    dead = {"p50": seconds("kill.p50", median(kills)), "max": seconds("", max(kills))}
+    dead = {"p50": duration_metric("kill.p50", median(kills)), "max": duration_metric("", max(kills))}
     rows = [
-        Row("put", put.cells("put")),
-        Row("lock and unlock, uncontended", lock.cells("lock")),
-        Row("lock and unlock, kazoo on ZooKeeper", kazoo.cells() if kazoo else {"p50": "not measured"}),
-        Row("watch latency, from put to watcher", change.cells("change")),
+        Row("put", put.table_cells("put")),
+        Row("lock and unlock, uncontended", lock.table_cells("lock")),
+        Row("lock and unlock, kazoo on ZooKeeper", kazoo.table_cells() if kazoo else {"p50": "not measured"}),
+        Row("watch latency, from put to watcher", change.table_cells("change")),
         Row(f"lock handoff after the holder is killed (n={len(kills)})", dead),
         Row("lock and unlock / put", {"p50": latency_ratio("lock_of_put.p50", lock.p50 / put.p50)}),
     ]
@@ -108,14 +110,14 @@ def coordination_results(
         rows.append(Row("lock and unlock / kazoo", {"p50": latency_ratio("lock_of_kazoo.p50", lock.p50 / kazoo.p50)}))
     for name, figure in (
         ("watch latency / put", latency_ratio("change_of_put.p50", change.p50 / put.p50)),
-        (f"lock handoff, {FEW_WAITERS} waiters", seconds("", few)),
-        (f"lock handoff, {MANY_WAITERS:,} waiters", seconds("", many)),
+        (f"lock handoff, {FEW_WAITERS} waiters", duration_metric("", few)),
+        (f"lock handoff, {MANY_WAITERS:,} waiters", duration_metric("", many)),
         (f"{MANY_WAITERS:,} waiters / {FEW_WAITERS} waiters", latency_ratio("many_of_few", many / few)),
-        (f"queue throughput, {WORKERS} workers", rate("jobs", jobs)),
-        (f"put throughput, {WORKERS} coroutines", rate("", puts)),
+        (f"queue throughput, {WORKERS} workers", rate_metric("jobs", jobs)),
+        (f"put throughput, {WORKERS} coroutines", rate_metric("", puts)),
         ("queue / put throughput", throughput_ratio("jobs_of_puts", jobs / puts)),
-        (f"save and load {SNAPSHOT_ITEMS:,} held locks", seconds("", sum(named))),
-        (f"save and load {SNAPSHOT_ITEMS:,} keys", seconds("", sum(keys))),
+        (f"save and load {SNAPSHOT_ITEMS:,} held locks", duration_metric("", sum(named))),
+        (f"save and load {SNAPSHOT_ITEMS:,} keys", duration_metric("", sum(keys))),
         ("locks / keys", latency_ratio("named_of_keys", sum(named) / sum(keys))),
     ):
         rows.append(Row(name, {"p50" if figure.name.endswith(".p50") else "value": figure}))
@@ -124,7 +126,7 @@ def coordination_results(
 
 def _measure_uncontended(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: Handle) -> dict[str, Any]:
     """Measure uncontended latencies from a single client, interleaved."""
-    value, lock = bytes(plan.put_bytes), Lock(coord, "alone")
+    value, lock = bytes(plan.put_value_bytes), Lock(coord, "alone")
     changes = watch(kv, key="watched")
     kv.put("watched", 0)
     changes.next(WAIT_SECONDS)
@@ -140,11 +142,13 @@ def _measure_uncontended(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: 
     calls: dict[str, Any] = {"put": lambda: kv.put("alone", value), "lock": lock_and_unlock, "change": see_change}
     with plan.disks.directory() as directory, contextlib.ExitStack() as stack:
         try:
-            calls["kazoo"], peer = stack.enter_context(stage.starting("Starting ZooKeeper", kazoo_lock(directory)))
+            calls["kazoo"], peer = stack.enter_context(
+                stage.enter_with_progress("Starting ZooKeeper", kazoo_lock(directory))
+            )
         except NotInstalled as missing:
             peer = str(missing)
         with stage.phase("Sequential locks, puts and watches", plan.sequential) as phase:
-            latencies = interleave([*calls.values()], plan.sequential, BLOCKS, phase)
+            latencies = measure_interleaved([*calls.values()], plan.sequential, BLOCKS, phase)
     return {"kazoo": None, **dict(zip(calls, latencies, strict=True)), "peer": peer}
 
 

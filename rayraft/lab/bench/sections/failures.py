@@ -13,12 +13,12 @@ import ray
 from rayraft.errors import NoQuorum
 from rayraft.lab.bench.faults import kill_leader, wait_until_caught_up
 from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.metrics import latency_ratio, rate, seconds
+from rayraft.lab.bench.metrics import duration_metric, latency_ratio, rate_metric
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_with_action
-from rayraft.lab.bench.stats import clock, longest_gap, rates
+from rayraft.lab.bench.stats import clock, longest_gap, rates_per_bucket
 from rayraft.lab.bench.verifier import Verification
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
@@ -55,7 +55,7 @@ class FailoverTimes:
             ("downtime", self.without_service, "without_service.p50", "without_service.max"),
             ("recovery of the killed node", self.node_back, "node_back.p50", ""),
         ):
-            cells = {"p50": seconds(figure, median(times)), "max": seconds(longest, max(times))}
+            cells = {"p50": duration_metric(figure, median(times)), "max": duration_metric(longest, max(times))}
             rows.append(Row(name, {**cells, "samples (ms)": _format_samples(times)}))
         lost = f"acknowledged writes lost: {verification.lost + verification.damaged} of {self.commands:,}"
         details = {**asdict(self), "verification": verification}
@@ -69,21 +69,21 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
     One client writes continuously in a closed loop.
     """
     failovers = FailoverTimes()
-    with plan.group(stage) as target:
+    with plan.preloaded_group(stage) as target:
         cluster = target.handle.cluster
         with stage.phase(f"Killing the leader ({plan.kills} x)", plan.kills) as phase:
             for count in range(plan.kills):
-                load = target.put_load(ClientStyle.CLOSED, 1, seconds=KILL_WINDOW_SECONDS + 0.5, seed=count)
+                load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=KILL_WINDOW_SECONDS + 0.5, seed=count)
                 wait_until_caught_up(cluster)
                 result, kill = run_with_action(
                     target.handle, load, target.verifier, lambda: kill_leader(cluster), after=0.5, to_the_end=True
                 )
-                times, end = result.recorder.times, result.started_at + result.seconds
-                failovers.without_service.append(longest_gap(times, kill.at, max(kill.at, end))[0])
-                failovers.node_back.append(kill.recovered_after or clock() - kill.at)
-                failovers.commands += result.commands
-                failovers.timeline = rates(times, kill.at, TIMELINE_BUCKET_SECONDS)
-                failovers.events = [(after, event) for after, event in kill.events if kill.at + after < end]
+                times, end = result.recorder.completion_times, result.started_at + result.seconds
+                failovers.without_service.append(longest_gap(times, kill.killed_at, max(kill.killed_at, end))[0])
+                failovers.node_back.append(kill.recovered_after or clock() - kill.killed_at)
+                failovers.commands += result.command_count
+                failovers.timeline = rates_per_bucket(times, kill.killed_at, TIMELINE_BUCKET_SECONDS)
+                failovers.events = [(after, event) for after, event in kill.events if kill.killed_at + after < end]
                 phase.advance(count + 1, failovers.commands)
         wait_until_caught_up(cluster)
         return failovers.results(target.verify())
@@ -128,21 +128,21 @@ def snapshots(plan: Plan, stage: ProgressDisplay) -> Results:
     """Commit pauses during snapshots."""
     keys, lead_in = plan.snapshot_keys, plan.seconds / 2
     took, pauses, per_second = list[float](), list[tuple[float, float]](), list[float]()
-    with plan.with_settings(**MANUAL_SNAPSHOTS).group(stage, keys) as target:
+    with plan.with_settings(**MANUAL_SNAPSHOTS).preloaded_group(stage, keys) as target:
         cluster = target.handle.cluster
         for count in range(plan.snapshots):
             # Use a closed loop: if one reply covered many commands, pauses between replies would be hidden.
-            load = target.put_load(ClientStyle.CLOSED, CALLERS, seconds=WAIT_SECONDS, seed=count)
+            load = target.put_only_load(ClientStyle.CLOSED, CALLERS, seconds=WAIT_SECONDS, seed=count)
             with stage.phase(f"Snapshot {count + 1} of {plan.snapshots} under load") as phase:
                 result, (asked, done, ended) = run_with_action(
                     target.handle, load, target.verifier, lambda: _take_snapshots(cluster, lead_in / 4), after=lead_in,
                     on_tick=phase.advance,
                 )  # fmt: skip
             took.append(done - asked)
-            pauses.append(longest_pauses(result.recorder.times, asked, ended))
+            pauses.append(longest_pauses(result.recorder.completion_times, asked, ended))
             per_second.append(result.rate)
         intact = target.verify().intact
-    return snapshot_results(keys, plan.put_bytes, took, pauses, fmean(per_second), intact)
+    return snapshot_results(keys, plan.put_value_bytes, took, pauses, fmean(per_second), intact)
 
 
 def snapshot_results(
@@ -151,7 +151,7 @@ def snapshot_results(
     """Build the results from each snapshot's duration and the longest commit pauses during and before it."""
     during, before = [list(each) for each in zip(*pauses, strict=True)]
     rows = [
-        Row(name, {"max": seconds(figure, max(times)), "samples (ms)": _format_samples(times)})
+        Row(name, {"max": duration_metric(figure, max(times)), "samples (ms)": _format_samples(times)})
         for name, figure, times in (
             ("snapshot duration, all nodes", "took", took),
             ("commit pause during the snapshot", "pause", during),
@@ -160,7 +160,7 @@ def snapshot_results(
     ]
     if max(before) > 0:  # zero if there was no load
         rows.append(Row("pause during / before", {"max": latency_ratio("pause_of_quiet", max(during) / max(before))}))
-    rows.append(Row("put throughput", {"ops/s": rate("rate", per_second)}))
+    rows.append(Row("put throughput", {"ops/s": rate_metric("rate", per_second)}))
     details = {"keys": keys, "value_size": size, "took": took, "pauses": during, "quiet_pauses": before}
     details["rate"] = per_second
     return Results(f"Snapshots of {keys:,} keys under load (n={len(took)})", rows, details=details, intact=intact)
@@ -181,28 +181,28 @@ class RecoverySample:
 def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
     """Recovery time of a killed node, by log length."""
     points, written = list[RecoverySample](), 0
-    with plan.with_settings(**MANUAL_SNAPSHOTS).group(stage) as target:
+    with plan.with_settings(**MANUAL_SNAPSHOTS).preloaded_group(stage) as target:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = min(plan.batch, more)
-            load = target.put_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, seed=len(points))
+            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, seed=len(points))
             target.run(f"Writing {more:,} more commands", load)
             written += more
             with stage.phase("Killing a follower and waiting for it to recover"):
                 points.append(RecoverySample(written, *_measure_recovery(target.handle.cluster)))
-        return recovery_results(plan.put_bytes, plan.batch, points, target.verify().intact)
+        return recovery_results(plan.put_value_bytes, plan.batch, points, target.verify().intact)
 
 
 def recovery_results(size: int, batch: int, points: Sequence[RecoverySample], intact: bool = True) -> Results:
     """Build the results. Replay throughput comes from a regression slope, which excludes opening storage."""
     rows, replay = [], "open and replay"
     for point in points:
-        back = seconds("longest" if point is points[-1] else "", point.seconds)
-        rows.append(Row(f"{point.commands:,}", {"recovery time": back, replay: seconds("", point.replay)}))
+        back = duration_metric("longest" if point is points[-1] else "", point.seconds)
+        rows.append(Row(f"{point.commands:,}", {"recovery time": back, replay: duration_metric("", point.replay)}))
     commands, times = [point.commands for point in points], [point.replay for point in points]
     # Otherwise there is too little data.
     if len({*commands}) > 1 and (slope := linear_regression(commands, times).slope) > 0:
-        rows.append(Row("replay throughput", {replay: rate("replay", 1 / slope)}))
+        rows.append(Row("replay throughput", {replay: rate_metric("replay", 1 / slope)}))
     title = f"Follower recovery: batches of {batch:,}, {size}-byte values"
     details = {"value_size": size, "batch": batch, "points": points}
     return Results(title, rows, first_header="commands since the last snapshot", details=details, intact=intact)

@@ -12,13 +12,19 @@ from typing import Any, Final
 from rayraft.console import format_rate
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.load import ClientStyle, Load
-from rayraft.lab.bench.loops import LATE, Call, interleave, open_loop, pipelined_throughput
-from rayraft.lab.bench.metrics import Latency, Metric, latency_ratio, quantity, rate, throughput_ratio
+from rayraft.lab.bench.loops import (
+    NOT_SENT_IN_TIME_ERROR,
+    MeasuredCall,
+    measure_interleaved,
+    measure_open_loop,
+    pipelined_throughput,
+)
+from rayraft.lab.bench.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.verifier import Verification, version_of
+from rayraft.lab.bench.verifier import Verification, version_in_value
 from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
 
 BLOCKS: Final = 20
@@ -30,20 +36,20 @@ GET: Final = replace(WORKLOADS["C"], name="get", description="gets", distributio
 
 def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
     """Sequential put and read latency, with baselines."""
-    value = bytes(plan.put_bytes)
+    value = bytes(plan.put_value_bytes)
     with (
         plan.disks.directory() as directory,
         plan.shared_group(stage) as target,
-        baselines.relay() as relay,
-        baselines.call() as call,
+        baselines.relay_baseline() as relay,
+        baselines.actor_call_baseline() as call,
         baselines.synced_writer(directory) as write,
-        baselines.pipe(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
+        baselines.replicated_write_baseline(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
     ):
         put, get = partial(target.handle.put, "sequential", value), partial(target.handle.get, "sequential")
         baseline_calls = [partial(each, value) for each in (relay, call, write, pipe.put)]
         with stage.phase("Sequential calls, interleaved with baselines", plan.sequential) as phase:
             return sequential_results(
-                plan.put_bytes, interleave([put, get, *baseline_calls], plan.sequential, BLOCKS, phase)
+                plan.put_value_bytes, measure_interleaved([put, get, *baseline_calls], plan.sequential, BLOCKS, phase)
             )
 
 
@@ -51,12 +57,12 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
     """Build the results table from the put and read latencies and the I/O baselines measured without rayraft."""
     put, read, relay, call, write, pipe = latencies
     rows = [
-        Row(f"put, {value_size} bytes", put.cells("commit")),
-        Row("linearizable read", read.cells("read")),
-        Row("baseline: relay, driver → actor → actor", relay.cells("relay")),
-        Row("baseline: call, driver → actor", call.cells("call")),
-        Row("baseline: synced RocksDB write", write.cells("synced_write")),
-        Row("baseline: pipe, calls and synced writes", pipe.cells("pipe")),
+        Row(f"put, {value_size} bytes", put.table_cells("commit")),
+        Row("linearizable read", read.table_cells("read")),
+        Row("baseline: relay, driver → actor → actor", relay.table_cells("relay")),
+        Row("baseline: call, driver → actor", call.table_cells("call")),
+        Row("baseline: synced RocksDB write", write.table_cells("synced_write")),
+        Row("baseline: pipe, calls and synced writes", pipe.table_cells("pipe")),
         Row(
             "put / relay",
             {**put.ratios_to(relay, "of_relay"), "p99": latency_ratio("of_relay.p99", put.p99 / relay.p99)},
@@ -67,7 +73,12 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
     ]
     names = ("commit", "read", "relay", "call", "synced_write", "pipe")
     details = {"value_size": value_size, **dict(zip(names, latencies, strict=True))}
-    notes = (baselines.BASELINE_NOTE, baselines.RELAY_NOTE, baselines.CALL_NOTE, baselines.PIPE_NOTE)
+    notes = (
+        baselines.BASELINE_FOOTNOTE,
+        baselines.RELAY_BASELINE_FOOTNOTE,
+        baselines.CALL_BASELINE_FOOTNOTE,
+        baselines.PIPE_BASELINE_FOOTNOTE,
+    )
     return Results("Sequential latency, one client", rows, notes, details=details)
 
 
@@ -91,12 +102,12 @@ class LoadPoint:
 
 def offered(plan: Plan, stage: ProgressDisplay) -> Results:
     """Open-loop latency at increasing load, up to saturation."""
-    size, each = plan.put_bytes, plan.seconds / 2
-    with plan.group(stage) as target:
-        with baselines.relay() as relay, stage.phase("Relay baseline", RELAY_SAMPLES) as phase:
-            [relayed] = interleave([partial(relay, bytes(size))], RELAY_SAMPLES, 1, phase)
+    size, each = plan.put_value_bytes, plan.seconds / 2
+    with plan.preloaded_group(stage) as target:
+        with baselines.relay_baseline() as relay, stage.phase("Relay baseline", RELAY_SAMPLES) as phase:
+            [relayed] = measure_interleaved([partial(relay, bytes(size))], RELAY_SAMPLES, 1, phase)
         top = target.run(
-            "Finding the peak throughput", target.put_load(ClientStyle.PIPELINED, plan.outstanding, seconds=each)
+            "Finding the peak throughput", target.put_only_load(ClientStyle.PIPELINED, plan.outstanding, seconds=each)
         ).rate
         points = []
         for part in sorted(plan.offered):
@@ -115,19 +126,19 @@ def open_loop_results(
     rows = []
     for number, point in enumerate(points):
         ratio = latency_ratio("" if number else "lightest_of_relay.p50", point.latency.p50 / relay.p50)
-        failed = quantity(point.late + sum(point.errors.values()))  # excluded from the latencies
-        cells = {"offered": rate("", point.offered), "achieved": rate("", point.achieved)}
-        latency = point.latency.cells("" if number else "lightest")
+        failed = count_metric(point.late + sum(point.errors.values()))  # excluded from the latencies
+        cells = {"offered": rate_metric("", point.offered), "achieved": rate_metric("", point.achieved)}
+        latency = point.latency.table_cells("" if number else "lightest")
         rows.append(Row(f"{point.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
     knee = max(points, key=lambda point: point.power)
-    rows.append(Row("knee", {"achieved": rate("knee", knee.achieved), **knee.latency.cells("knee")}))
-    rows.append(Row("peak", {"achieved": rate("saturation", max(point.achieved for point in points))}))
+    rows.append(Row("knee", {"achieved": rate_metric("knee", knee.achieved), **knee.latency.table_cells("knee")}))
+    rows.append(Row("peak", {"achieved": rate_metric("saturation", max(point.achieved for point in points))}))
     notes = (
         "load: percentage of the peak throughput of a pipelining client",
         "offered, achieved: ops/s scheduled and completed; failed: errors, and commands not sent in time",
         "latency is measured from the scheduled send time; knee: beyond this load, more load mostly adds queueing "
         "delay",
-        baselines.RELAY_NOTE,
+        baselines.RELAY_BASELINE_FOOTNOTE,
     )
     details = {"value_size": size, "closed_rate": top, "relay": relay, "steps": points, "verification": verification}
     title = f"Open-loop puts, {size}-byte values"
@@ -137,7 +148,7 @@ def open_loop_results(
 def _run_open_loop(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> LoadPoint:
     put, verifier = target.handle.put, target.verifier
 
-    def send(rng: random.Random) -> Call:
+    def send(rng: random.Random) -> MeasuredCall:
         key = int(target.records * rng.random())
         version, value = verifier.next_value(key)
         sent = clock()
@@ -157,8 +168,8 @@ def _run_open_loop(target: GroupUnderTest, rate: float, seconds: float, phase: P
 
         return wait
 
-    calls = open_loop(send, rate, seconds, target.seed, phase)
-    late = calls.errors.pop(LATE, 0)
+    calls = measure_open_loop(send, rate, seconds, target.seed, phase)
+    late = calls.errors.pop(NOT_SENT_IN_TIME_ERROR, 0)
     return LoadPoint(rate, calls.rate, calls.latency, late, calls.errors)
 
 
@@ -178,17 +189,20 @@ class ReadModeResult:
 
 def reads(plan: Plan, stage: ProgressDisplay) -> Results:
     """Linearizable, lease, follower and stale reads."""
-    size, each, count = plan.put_bytes, plan.seconds / 2, plan.sequential
-    with plan.with_settings(max_clock_drift=CLOCK_DRIFT).group(stage) as target:
+    size, each, count = plan.put_value_bytes, plan.seconds / 2, plan.sequential
+    with plan.with_settings(max_clock_drift=CLOCK_DRIFT).preloaded_group(stage) as target:
         batch, readers = (
             min(plan.batch, target.records),
             {kind: _with_read_mode(target, kind) for kind in plan.read_kinds},
         )
         gets = [partial(reader.handle.get, key_name(0)) for reader in readers.values()]
-        with baselines.call() as plain, stage.phase("Sequential reads, interleaved with plain calls", count) as phase:
-            call, *ones = interleave([partial(plain, bytes(size)), *gets], count, BLOCKS, phase)
+        with (
+            baselines.actor_call_baseline() as plain,
+            stage.phase("Sequential reads, interleaved with plain calls", count) as phase,
+        ):
+            call, *ones = measure_interleaved([partial(plain, bytes(size)), *gets], count, BLOCKS, phase)
         puts = target.run(
-            "Batched puts", target.put_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=each)
+            "Batched puts", target.put_only_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=each)
         ).rate
         with stage.phase("Plain calls with large replies"):
             answered = baselines.large_reply_throughput(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
@@ -209,21 +223,21 @@ def read_mode_results(
 ) -> Results:
     """Build the results, with plain calls, batched puts and calls with equally large replies for reference."""
     packed = f"{batch} keys per query"
-    ends: dict[str, Metric | str] = {"p50 / call": "", "pipelined": "", packed: rate("", answers)}
+    ends: dict[str, Metric | str] = {"p50 / call": "", "pipelined": "", packed: rate_metric("", answers)}
     rows = [Row("baseline: call", {**call.p50_p99_cells("call"), **ends})]
-    rows.append(Row("batched puts", {packed: rate("", puts)}))
+    rows.append(Row("batched puts", {packed: rate_metric("", puts)}))
     for kind in kinds:
         cells: dict[str, Metric | str] = {
             "p50 / call": latency_ratio(f"{kind.name}.of_call.p50", kind.one.p50 / call.p50),
-            "pipelined": rate(f"{kind.name}.single", kind.single),
-            packed: rate(f"{kind.name}.packed", kind.packed),
+            "pipelined": rate_metric(f"{kind.name}.single", kind.single),
+            packed: rate_metric(f"{kind.name}.packed", kind.packed),
             "/ puts": throughput_ratio(f"{kind.name}.of_puts", kind.packed / puts),
             "/ calls": throughput_ratio(f"{kind.name}.of_answers", kind.packed / answers),
         }
         rows.append(Row(kind.name, {**kind.one.p50_p99_cells(kind.name), **cells}))
     notes = (
-        baselines.BASELINE_NOTE,
-        baselines.CALL_NOTE,
+        baselines.BASELINE_FOOTNOTE,
+        baselines.CALL_BASELINE_FOOTNOTE,
         "p50, p99: sequential reads; / puts, / calls: multi-key query throughput relative to batched puts and to "
         "calls with replies of the same size",
     )
@@ -245,7 +259,10 @@ def _measure_multi_key_reads(target: GroupUnderTest, batch: int, in_flight: int,
     rng, get_many = random.Random(0), target.handle.get_many
     queries = []
     for _ in range(2 * in_flight):
-        keys = {key_name(key): target.verifier.acknowledged(key) for key in rng.sample(range(target.records), batch)}
+        keys = {
+            key_name(key): target.verifier.last_acknowledged_version(key)
+            for key in rng.sample(range(target.records), batch)
+        }
         queries.append(([*keys], keys, get_many([*keys])))
     stale = sum(_count_stale(newest, keys) for _, keys, newest in queries)
     turns = cycle(queries)
@@ -264,4 +281,4 @@ def _measure_multi_key_reads(target: GroupUnderTest, batch: int, in_flight: int,
 
 
 def _count_stale(values: dict[str, Any], versions: dict[str, int]) -> int:
-    return sum(version_of(values.get(name)) < version for name, version in versions.items())
+    return sum(version_in_value(values.get(name)) < version for name, version in versions.items())

@@ -16,12 +16,12 @@ import ray
 from rayraft.client.handle import Handle
 from rayraft.lab.bench.faults import wait_until_caught_up
 from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.metrics import fraction, latency_ratio, quantity, rate, size
+from rayraft.lab.bench.metrics import count_metric, fraction_metric, latency_ratio, rate_metric, size_metric
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections.sharding import SHARDED_TIMEOUTS
-from rayraft.lab.bench.session import call_on_node_host, node_reports, submit_task_at
+from rayraft.lab.bench.session import call_on_node_host, node_reports, submit_task_on_machine
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
@@ -56,14 +56,14 @@ def memory(plan: Plan, stage: ProgressDisplay) -> Results:
     """Memory and disk usage under sustained writes."""
     each = max(1, plan.memory_commands // SAMPLES)
     batch = min(plan.batch, each)
-    with plan.group(stage) as target:
+    with plan.preloaded_group(stage) as target:
         samples = [Sample.of(target.handle, 0)]
         for number in range(1, SAMPLES + 1):
-            load = target.put_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, seed=number)
+            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, seed=number)
             target.run(f"Writing {each:,} commands ({number} of {SAMPLES})", load)
             wait_until_caught_up(target.handle.cluster)
             samples.append(Sample.of(target.handle, number * each))
-        return memory_results(plan.put_bytes, batch, samples, target.verify().intact)
+        return memory_results(plan.put_value_bytes, batch, samples, target.verify().intact)
 
 
 def memory_results(value_size: int, batch: int, samples: Sequence[Sample], intact: bool = True) -> Results:
@@ -71,14 +71,14 @@ def memory_results(value_size: int, batch: int, samples: Sequence[Sample], intac
     rows = []
     for sample in samples:
         highest, disk = ("highest", "disk") if sample is samples[-1] else ("", "")
-        nodes = {f"node {node}": size("", used) for node, used in sorted(sample.rss_bytes.items())}
-        most, entries = size(highest, max(sample.rss_bytes.values())), quantity(sample.log_entries)
-        rest = {"max": most, "log entries": entries, "total disk": size(disk, sample.disk_bytes)}
+        nodes = {f"node {node}": size_metric("", used) for node, used in sorted(sample.rss_bytes.items())}
+        most, entries = size_metric(highest, max(sample.rss_bytes.values())), count_metric(sample.log_entries)
+        rest = {"max": most, "log entries": entries, "total disk": size_metric(disk, sample.disk_bytes)}
         rows.append(Row(f"{sample.commands:,}", {**nodes, **rest}))
     # The largest growth of any node. This would reveal a log that is kept in memory.
     middle, end = samples[len(samples) // 2].rss_bytes, samples[-1].rss_bytes
     growth = max(0, *(end[node] - middle[node] for node in end))
-    rows.append(Row("growth in the second half", {"max": size("growth", growth)}))
+    rows.append(Row("growth in the second half", {"max": size_metric("growth", growth)}))
     details = {"value_size": value_size, "batch": batch, "samples": samples}
     title = "Node memory and disk usage under sustained writes"
     return Results(title, rows, first_header="commands", details=details, intact=intact)
@@ -92,8 +92,8 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
 
     The kernel's per-process counter covers everything that reaches the disk: log, tables, compaction and snapshots.
     """
-    payload, rows, records = plan.put_bytes + len(key_name(0)), [], []
-    with plan.group(stage) as target:
+    payload, rows, records = plan.put_value_bytes + len(key_name(0)), [], []
+    with plan.preloaded_group(stage) as target:
         for shape, style, width in (
             ("sequential", ClientStyle.CLOSED, 1),
             ("single", ClientStyle.PIPELINED, plan.outstanding),
@@ -101,19 +101,25 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
         ):
             wait_until_caught_up(target.handle.cluster)
             before = _bytes_written(target.handle)
-            load = target.put_load(style, width, plan.batch, seconds=plan.seconds / 2)
+            load = target.put_only_load(style, width, plan.batch, seconds=plan.seconds / 2)
             result = target.run(f"Bytes written: {STYLE_LABELS[shape]} puts", load)
             wait_until_caught_up(target.handle.cluster)
             after = _bytes_written(target.handle)
-            each = [(after[node] - before[node]) / max(1, result.commands) for node in before.keys() & after.keys()]
+            each = [
+                (after[node] - before[node]) / max(1, result.command_count) for node in before.keys() & after.keys()
+            ]
             mean = fmean(each) if each else float("nan")
             amplification = latency_ratio(f"{shape}.amplification", mean / payload)
-            cells = {"commands": quantity(result.commands), "ops/s": rate("", result.rate), "bytes/put": quantity(mean)}
+            cells = {
+                "commands": count_metric(result.command_count),
+                "ops/s": rate_metric("", result.rate),
+                "bytes/put": count_metric(mean),
+            }
             rows.append(Row(STYLE_LABELS[shape], {**cells, "amplification": amplification}))
-            records.append({"shape": shape, "commands": result.commands, "rate": result.rate, "node_bytes": mean,
+            records.append({"shape": shape, "commands": result.command_count, "rate": result.rate, "node_bytes": mean,
                           "amplification": amplification.value})  # fmt: skip
         intact = target.verify().intact
-    details = {"value_size": plan.put_bytes, "payload": payload, "rows": records}
+    details = {"value_size": plan.put_value_bytes, "payload": payload, "rows": records}
     return Results(f"Disk bytes written per node for each {payload}-byte put", rows, details=details, intact=intact)
 
 
@@ -147,7 +153,7 @@ class Cost:
 
 def idle(plan: Plan, stage: ProgressDisplay) -> Results:
     """CPU and memory usage of idle groups."""
-    with plan.start(stage, shards=plan.shards, **SHARDED_TIMEOUTS) as handle:
+    with plan.start_group(stage, shards=plan.shards, **SHARDED_TIMEOUTS) as handle:
         groups = handle.cluster.status().values()
         reports = [report for group in groups for report in group.values() if isinstance(report, NodeReport)]
         actor = find_supervisor(handle.name)
@@ -160,13 +166,22 @@ def idle(plan: Plan, stage: ProgressDisplay) -> Results:
             tasks = []
             for machine in machines_of(ray.nodes(), MACHINE_LABEL):
                 nodes = [report.pid for report in reports if machine.is_at(report.home)]
-                tasks.append(submit_task_at(machine.place, _cost_here, machine.name, nodes, supervisor, seconds))
+                tasks.append(
+                    submit_task_on_machine(machine.place, _cost_here, machine.name, nodes, supervisor, seconds)
+                )
             costs: list[Cost] = ray.get(tasks)
     rows = []
     for one in costs:
-        cells = {"nodes": quantity(one.nodes), "CPU": fraction(one.cores), "memory": size("", one.memory)}
+        cells = {
+            "nodes": count_metric(one.nodes),
+            "CPU": fraction_metric(one.cores),
+            "memory": size_metric("", one.memory),
+        }
         rows.append(Row(one.machine, cells))
-    maxima = (latency_ratio("cores", max(one.cores for one in costs)), size("memory", max(one.memory for one in costs)))
+    maxima = (
+        latency_ratio("cores", max(one.cores for one in costs)),
+        size_metric("memory", max(one.memory for one in costs)),
+    )
     note = "CPU: percentage of one core; includes the node processes, their hosts and the supervisor (on one machine)"
     details = {"groups": plan.shards, "machines": costs}
     return Results(f"Resource usage of {plan.shards} idle groups", rows, (note,), "machine", maxima, details=details)

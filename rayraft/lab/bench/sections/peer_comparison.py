@@ -10,15 +10,15 @@ from typing import Final
 
 from rayraft.lab.bench.load import ClientStyle, Load
 from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.metrics import Latency, Metric, latency_ratio, quantity, rate, throughput_ratio
-from rayraft.lab.bench.peer_processes import MEMBERS
-from rayraft.lab.bench.peers import LoadShape, Peer, start_peers
+from rayraft.lab.bench.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE
+from rayraft.lab.bench.peers import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.session import node_reports
-from rayraft.lab.bench.ycsb import PUT, WORKLOADS
+from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 
 RAYRAFT: Final = "rayraft"
 # Unlike in a transaction, each put is a separate command with its own result.
@@ -56,7 +56,7 @@ def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
     """
     packs, wide = LoadShape(plan.in_flight, plan.peer_batch), LoadShape(8 * plan.in_flight, plan.peer_batch)
     best, single = LoadShape(plan.in_flight, plan.put_many_size), LoadShape(1000)
-    awaited = LoadShape(plan.callers, awaited=True)  # rayraft's callers are coroutines
+    awaited = LoadShape(plan.callers, use_coroutines=True)  # rayraft's callers are coroutines
     return {
         "sequential": dict.fromkeys((RAYRAFT, "etcd", "PySyncObj"), LoadShape(1)),
         f"batches of {plan.peer_batch}": dict.fromkeys((RAYRAFT, RAYRAFT_SEPARATE_COMMANDS, "etcd"), packs),
@@ -83,7 +83,7 @@ class SystemResult:
 
     @classmethod
     def of(cls, contest: str, system: str, shape: LoadShape, turns: Sequence[CallStats]) -> SystemResult:
-        latencies, errors = [turn.latency for turn in turns], sum(turn.failed for turn in turns)
+        latencies, errors = [turn.latency for turn in turns], sum(turn.error_count for turn in turns)
         p50s, p99s = [latency.p50 for latency in latencies], [latency.p99 for latency in latencies]
         rates = [turn.rate for turn in turns]
         return cls(contest, system, str(shape), rates, Latency.median(latencies), errors, p50s, p99s)
@@ -106,15 +106,15 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
 
     Each system has three members, and rayraft runs with fsync, regardless of the plan.
     """
-    plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
-    size, all_shapes, entrants, done = plan.put_bytes, scenarios(plan), list[SystemResult](), 0
+    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
+    size, all_shapes, entrants, done = plan.put_value_bytes, scenarios(plan), list[SystemResult](), 0
     with (
-        plan.shared_group(stage, plan.peer_records) as target,
+        plan.shared_group(stage, plan.peer_record_count) as target,
         start_peers(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
     ):
         systems = [
-            Peer(RAYRAFT, "this", [], partial(_put, target, ClientStyle.MANY)),
-            Peer(RAYRAFT_SEPARATE_COMMANDS, "this", [], partial(_put, target, ClientStyle.PACKED)),
+            PeerSystem(RAYRAFT, "this", [], partial(_put, target, ClientStyle.MANY)),
+            PeerSystem(RAYRAFT_SEPARATE_COMMANDS, "this", [], partial(_put, target, ClientStyle.PACKED)),
             *others,
         ]
         with stage.phase("Alternating rounds", len(all_shapes)) as phase:
@@ -124,7 +124,7 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
                 for turn in range(1, rounds + 1):
                     for system in systems:
                         if (shape := shapes.get(system.name)) is not None:
-                            outcome = system.put(shape, size, target.records, plan.seconds / rounds)
+                            outcome = system.run_load(shape, size, target.records, plan.seconds / rounds)
                             outcomes.setdefault(system.name, []).append(outcome)
                             done += outcome.latency.count
                     phase.advance(number + turn / rounds, done)
@@ -133,7 +133,7 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
                 ]
         intact, machines = target.verify().intact, len({report.host for report in node_reports(target.handle)})
     versions = {system.name: system.version for system in systems if system.name != RAYRAFT_SEPARATE_COMMANDS}
-    commands = [line for system in systems for line in system.commands]
+    commands = [line for system in systems for line in system.command_lines]
     return results_by_system(size, entrants, versions, left_out, machines, commands=commands, intact=intact)
 
 
@@ -141,14 +141,21 @@ def _put(
     target: GroupUnderTest, batch_style: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float
 ) -> CallStats:
     """Run the same load on rayraft as on a compared system: batched, pipelined or from coroutines."""
-    style = batch_style if shape.batch > 1 else ClientStyle.PIPELINED
-    if shape.awaited:
+    style = batch_style if shape.puts_per_call > 1 else ClientStyle.PIPELINED
+    if shape.use_coroutines:
         style = ClientStyle.AWAITED
     elif shape == LoadShape(1):
         style = ClientStyle.CLOSED
-    load = Load(WORKLOADS["C"] if shape.reads else PUT, records, style, shape.clients, shape.batch, seconds)
+    load = Load(
+        WORKLOADS["C"] if shape.reads else PUT_ONLY_WORKLOAD,
+        records,
+        style,
+        shape.clients,
+        shape.puts_per_call,
+        seconds,
+    )
     result = run_load(target.handle, load, target.verifier)
-    return CallStats.of(result.latencies(), result.seconds, result.recorder.errors)
+    return CallStats.from_latencies(result.latencies(), result.seconds, result.recorder.errors)
 
 
 def results_by_system(
@@ -169,11 +176,11 @@ def results_by_system(
         for system, one in by_system.items():
             name = f"{contest}.{system}".replace(" ", "_")
             cells: dict[str, Metric | str] = {"calls x puts": one.shape}
-            cells["ops/s"] = rate(f"{name}.rate", median(one.rates))
-            cells |= {"min": rate("", min(one.rates)), "max": rate("", max(one.rates))}
+            cells["ops/s"] = rate_metric(f"{name}.rate", median(one.rates))
+            cells |= {"min": rate_metric("", min(one.rates)), "max": rate_metric("", max(one.rates))}
             rows.append(Row(f"  {_label(system)}", {**cells, **one.latency.p50_p99_cells(name)}))
             if one.errors:
-                rows.append(Row(f"  {_label(system)}, failed", {"calls x puts": quantity(one.errors)}))
+                rows.append(Row(f"  {_label(system)}, failed", {"calls x puts": count_metric(one.errors)}))
             if RAYRAFT in by_system and system in versions and system != RAYRAFT:
                 rows.append(Row(f"  rayraft / {system}", by_system[RAYRAFT].ratios_to(one, f"{name}.ours")))
     best = {system: max([median(one.rates) for one in entrants if one.system == system] or [0]) for system in versions}
@@ -184,7 +191,7 @@ def results_by_system(
     rows += [Row(f"{system} was not measured: {why}") for system, why in left_out.items()]
     where = "on this machine"
     if machines > 1:
-        where = f"on {machines} machines" + (" (peers on this machine)" if machines < MEMBERS else "")
+        where = f"on {machines} machines" + (" (peers on this machine)" if machines < PEER_CLUSTER_SIZE else "")
     title = f"Peer comparison: {size}-byte values, three members each {where}, in alternating rounds"
     details = {"value_size": size, "entrants": entrants, "versions": versions, "commands": commands}
     details |= {"left_out": left_out, "machines": machines}

@@ -12,7 +12,7 @@ import ray
 
 import rayraft
 from rayraft.lab.bench.load import ClientStyle, Load
-from rayraft.lab.bench.metrics import Latency, quantity, rate
+from rayraft.lab.bench.metrics import Latency, count_metric, rate_metric
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
@@ -20,7 +20,7 @@ from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.sections.clients import CLIENTS, Clients
 from rayraft.lab.bench.session import node_reports
 from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
-from rayraft.lab.bench.ycsb import PUT
+from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +67,8 @@ class Loader:
 def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts from many client processes, and from 2,000 clients."""
     max_processes, crowds = max(plan.processes), []
-    records = max(plan.put_records, 16 * max_processes)
-    with plan.group(stage, records) as target:
+    records = max(plan.record_count, 16 * max_processes)
+    with plan.preloaded_group(stage, records) as target:
         actor = ray.remote(num_cpus=0)(Loader).options(scheduling_strategy="SPREAD")
         loaders = [actor.remote(target.handle.name) for _ in range(max_processes)]
         try:
@@ -77,10 +77,16 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
             for count in plan.processes:
                 each = max(1, plan.outstanding // count)
                 load = Load(
-                    PUT, records, ClientStyle.PIPELINED, each, seconds=plan.seconds, seed=plan.seed, among=count
+                    PUT_ONLY_WORKLOAD,
+                    records,
+                    ClientStyle.PIPELINED,
+                    each,
+                    seconds=plan.seconds,
+                    seed=plan.seed,
+                    among=count,
                 )
                 with stage.phase(f"{count} client processes"):
-                    parts = _run(loaders[:count], load, plan.put_bytes)
+                    parts = _run(loaders[:count], load, plan.put_value_bytes)
                 crowds.append(CombinedResult.of(parts, len(set(hosts[:count])), each))
             count = min(CLIENTS, plan.outstanding)
             parts = _run_clients(plan, stage, loaders[:count], range(records, records + count))
@@ -89,7 +95,7 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
         finally:
             for loader in loaders:
                 ray.kill(loader)
-    return process_results(plan.put_bytes, crowds)
+    return process_results(plan.put_value_bytes, crowds)
 
 
 def _run(loaders: list[Any], load: Load, value_size: int) -> list[Part]:
@@ -105,7 +111,7 @@ def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: r
         shares = [keys[number :: len(loaders)] for number in range(len(loaders))]
         ray.get(
             [
-                one.connect_clients.remote(own, plan.put_bytes, plan.seed)
+                one.connect_clients.remote(own, plan.put_value_bytes, plan.seed)
                 for one, own in zip(loaders, shares, strict=True)
             ]
         )
@@ -130,7 +136,7 @@ class CombinedResult:
 
     @classmethod
     def of(cls, parts: Sequence[Part], machines: int, outstanding: int) -> CombinedResult:
-        latency = Latency.of(took for part in parts for took in part.latencies)
+        latency = Latency.from_samples(took for part in parts for took in part.latencies)
         span = max(part.ended for part in parts) - min(part.began for part in parts)
         verifications = [part.verification for part in parts]
         lost = sum(each.lost + each.damaged + (not each.intact) for each in verifications)
@@ -143,8 +149,8 @@ def process_results(value_size: int, crowds: Sequence[CombinedResult]) -> Result
     for crowd in crowds:
         name = f"clients_{crowd.clients}" if crowd.clients else f"{crowd.processes}"
         label = f"{crowd.processes} with {crowd.clients:,} clients" if crowd.clients else name
-        rates = {"total": rate(f"{name}.rate", crowd.rate), "slowest": rate("", crowd.slowest)}
-        cells = {"in flight": quantity(crowd.outstanding), **rates, **crowd.latency.cells(name)}
+        rates = {"total": rate_metric(f"{name}.rate", crowd.rate), "slowest": rate_metric("", crowd.slowest)}
+        cells = {"in flight": count_metric(crowd.outstanding), **rates, **crowd.latency.table_cells(name)}
         rows.append(Row(f"{label} ({crowd.machines} machine{'s' * (crowd.machines > 1)})", cells))
     notes = (
         "in flight: puts per client; total, slowest: ops/s of all processes and of the slowest one",

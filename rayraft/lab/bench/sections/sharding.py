@@ -11,8 +11,8 @@ from typing import Any, Final
 import ray
 
 from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.loops import in_threads
-from rayraft.lab.bench.metrics import Latency, Metric, quantity, rate, seconds, throughput_ratio
+from rayraft.lab.bench.loops import measure_in_threads
+from rayraft.lab.bench.metrics import Latency, Metric, count_metric, duration_metric, rate_metric, throughput_ratio
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
@@ -57,16 +57,16 @@ def shards(plan: Plan, stage: ProgressDisplay) -> Results:
         _measure_scaling(plan, stage, machines[:count], max(1, plan.shards * count // counts[-1]))
         for count in counts[::-1]
     ]
-    return scaling_results(plan.put_bytes, points[::-1])
+    return scaling_results(plan.put_value_bytes, points[::-1])
 
 
 def scaling_results(value_size: int, points: Sequence[ScalingPoint]) -> Results:
     first, rows = points[0], []
     for point in points:
-        cells: dict[str, Metric | str] = {"shards": quantity(point.groups)}
+        cells: dict[str, Metric | str] = {"shards": count_metric(point.groups)}
         for what in ("puts", "reads"):
             name, ratio = f"{point.machines}.{what}", getattr(point, what) / getattr(first, what)
-            cells[what] = rate(name, getattr(point, what))
+            cells[what] = rate_metric(name, getattr(point, what))
             cells[f"{what} speedup"] = throughput_ratio(
                 f"{name}_of_{first.machines}" if point is not first else "", ratio
             )
@@ -84,13 +84,13 @@ def scaling_results(value_size: int, points: Sequence[ScalingPoint]) -> Results:
 
 def _measure_scaling(plan: Plan, stage: ProgressDisplay, machines: list[str], groups: int) -> ScalingPoint:
     where: dict[str, Any] = {"placement": machines, "allow_colocated": len(machines) < plan.nodes}
-    with plan.group(stage, shards=groups, supervise=False, **where, **SHARDED_TIMEOUTS) as target:
+    with plan.preloaded_group(stage, shards=groups, supervise=False, **where, **SHARDED_TIMEOUTS) as target:
         callers = keys_per_caller(target.records, groups)
         puts = [lambda keys=keys: target.verifier.put_many(target.handle, keys)() for keys in callers]
         gets = [partial(target.handle.get_many, [key_name(key) for key in keys]) for keys in callers]
         with stage.phase("Puts and reads"):
-            in_threads(puts, plan.seconds / 2)  # warm-up: the machines are still starting up
-            written, read = in_threads(puts, plan.seconds), in_threads(gets, plan.seconds)
+            measure_in_threads(puts, plan.seconds / 2)  # warm-up: the machines are still starting up
+            written, read = measure_in_threads(puts, plan.seconds), measure_in_threads(gets, plan.seconds)
         return ScalingPoint(
             len(machines),
             groups,
@@ -119,13 +119,13 @@ def keys_per_caller(records: int, groups: int) -> list[list[int]]:
 
 def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
     """Doubling the number of shards under write load."""
-    groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.put_records)
-    with plan.group(stage, shards=groups, supervise=False, **SHARDED_TIMEOUTS) as target:
+    groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.record_count)
+    with plan.preloaded_group(stage, shards=groups, supervise=False, **SHARDED_TIMEOUTS) as target:
         handle: Any = target.handle
         parts = handle.options(in_parts=True)
         for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, LOAD_BATCH_SIZE)):
             parts.put_many({f"other-{number}": number for number in range(first, min(first + LOAD_BATCH_SIZE, keys))})
-        load = target.put_load(ClientStyle.CLOSED, WRITERS, seconds=plan.seconds)
+        load = target.put_only_load(ClientStyle.CLOSED, WRITERS, seconds=plan.seconds)
         before = target.run("Puts", load)
 
         def move() -> float:
@@ -136,7 +136,7 @@ def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
         with stage.phase("Puts during resharding"):
             during, took = run_with_action(handle, replace(load, seconds=3600.0), target.verifier, move)
         missing, verification = keys - handle.count(), target.verify()
-    waits = [Latency.of(result.latencies()) for result in (before, during)]
+    waits = [Latency.from_samples(result.latencies()) for result in (before, during)]
     return resharding_results(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
 
 
@@ -155,12 +155,12 @@ def resharding_results(
         ("before", "during"), ("before", "during"), ("", "longest"), rates, waits, strict=True
     ):
         cells = {
-            "ops/s": rate(figure, per_second),
+            "ops/s": rate_metric(figure, per_second),
             **latency.p50_p99_cells(),
-            "max latency": seconds(longest, latency.max),
+            "max latency": duration_metric(longest, latency.max),
         }
         rows.append(Row(name, cells))
-    rows.append(Row("resharding", {"duration": seconds("took", took)}))
+    rows.append(Row("resharding", {"duration": duration_metric("took", took)}))
     lost = f"acknowledged writes lost: {verification.lost}; keys missing: {missing}"
     notes = (f"ops/s: puts from {WRITERS} closed-loop threads", lost)
     details: dict[str, Any] = {"groups": groups, "keys": keys, "seconds": took, "before": rates[0], "during": rates[1]}

@@ -12,13 +12,13 @@ from typing import Final
 from rayraft.console import format_size
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.load import BATCHED_STYLES, ClientStyle, Load, LoadResult
-from rayraft.lab.bench.metrics import Latency, Metric, quantity, rate, throughput_ratio
-from rayraft.lab.bench.plan import PUT_BYTES, GroupUnderTest, Plan, SharedGroup
+from rayraft.lab.bench.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
+from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, GroupUnderTest, Plan, SharedGroup
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, VALUE_SIZE, Workload, key_name
+from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE, Workload, key_name
 from rayraft.machine.calls import encode_call
 
 MAX_CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches
@@ -66,25 +66,28 @@ class Throughput:
         }[self.style]
 
     def results(self) -> Results:
-        rows = [Row("all operations", {"ops/s": rate("rate", self.rate)}), *self.operation_rows()]
+        rows = [Row("all operations", {"ops/s": rate_metric("rate", self.rate)}), *self.operation_rows()]
         notes = [f"acknowledged writes lost: {self.lost}", f"history linearizable: {self.verification.history}"]
         if self.pipe is not None:
-            rows.append(Row("baseline: pipe", {"ops/s": rate("pipe", self.pipe)}))
+            rows.append(Row("baseline: pipe", {"ops/s": rate_metric("pipe", self.pipe)}))
             rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
-            notes += [baselines.BASELINE_NOTE, f"{baselines.PIPE_NOTE} (same call size)"]
+            notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.PIPE_BASELINE_FOOTNOTE} (same call size)"]
         title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
         return Results(title, rows, notes, details=asdict(self), intact=self.intact)
 
     def operation_rows(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
         """Yield one row per operation type, then one per error type."""
         for kind, latency in self.latency.items():
-            yield Row(indent + kind, {"ops/s": rate("", latency.count / self.seconds), **latency.cells(prefix + kind)})
+            yield Row(
+                indent + kind,
+                {"ops/s": rate_metric("", latency.count / self.seconds), **latency.table_cells(prefix + kind)},
+            )
         for error, number in self.errors.items():
-            yield Row(f"{indent}failed: {error}", {"ops/s": quantity(number)})
+            yield Row(f"{indent}failed: {error}", {"ops/s": count_metric(number)})
 
     def put_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
-        cells = {"ops/s": rate(f"{name}.rate", self.rate), **self.latency["update"].p50_p99_cells(name)}
+        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.latency["update"].p50_p99_cells(name)}
         return (
             {**cells, "puts / pipe": throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
         )
@@ -108,13 +111,13 @@ def measure(
         load.style.value,
         load.width,
         load.batch if load.style in BATCHED_STYLES else 1,
-        plan.put_bytes,
+        plan.put_value_bytes,
         load.records,
         result.operations,
-        result.commands,
+        result.command_count,
         result.seconds,
         result.rate,
-        {kind.value: Latency.of(latencies) for kind, latencies in recorder.latencies.items()},
+        {kind.value: Latency.from_samples(latencies) for kind, latencies in recorder.latencies.items()},
         dict(recorder.errors),
         recorder.stale_reads,
         verification,
@@ -129,10 +132,10 @@ def _run_with_pipe_baseline(
 
     The baseline is averaged over runs before and after the load, because machine speed drifts.
     """
-    payload, stage = commands * _put_size(plan), target.stage
+    payload, stage = commands * _put_size(plan), target.progress_display
     with (
         plan.disks.directory() as directory,
-        baselines.pipe(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
+        baselines.replicated_write_baseline(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
     ):
         with stage.phase("Pipe baseline"):
             pipe.put(bytes(payload))  # wait for the actors to start
@@ -144,11 +147,11 @@ def _run_with_pipe_baseline(
 
 def _put_size(plan: Plan) -> int:
     """Return the size of one encoded put, as a client sends it."""
-    return len(encode_call("put", (key_name(0), bytes(plan.put_bytes)), {}))
+    return len(encode_call("put", (key_name(0), bytes(plan.put_value_bytes)), {}))
 
 
 def _put_load(plan: Plan, style: ClientStyle, width: int) -> Load:
-    return Load(PUT, plan.put_records, style, width, plan.batch, plan.seconds, seed=plan.seed)
+    return Load(PUT_ONLY_WORKLOAD, plan.record_count, style, width, plan.batch, plan.seconds, seed=plan.seed)
 
 
 def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> Throughput:
@@ -196,18 +199,20 @@ def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
     ]
     rows = []
     for one in measured:
-        cells = {"batch": quantity(one.batch), **one.put_cells(f"{one.value_size}")}
+        cells = {"batch": count_metric(one.batch), **one.put_cells(f"{one.value_size}")}
         rows.append(
             Row(format_size(one.value_size), {**cells, "bandwidth": f"{format_size(one.rate * one.value_size)}/s"})
         )
     intact = all(one.intact for one in measured)
     title = "Batched puts by value size"
-    return Results(title, rows, (baselines.PIPE_NOTE,), "value size", details={"rows": measured}, intact=intact)
+    return Results(
+        title, rows, (baselines.PIPE_BASELINE_FOOTNOTE,), "value size", details={"rows": measured}, intact=intact
+    )
 
 
 def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of groups with 1, 3, 5 and 7 nodes."""
-    plan.release()
+    plan.shut_down_shared_group()
     alone = replace(plan, shared=None)  # use only new groups, because a warm group is faster
     return group_size_results(
         {
@@ -226,7 +231,10 @@ def group_size_results(measured: dict[int, Throughput]) -> Results:
                 f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3)
             )
         rows.append(Row(f"{count}", cells))
-    notes = (baselines.PIPE_NOTE, f"{written}: bytes/s written by all nodes, relative to a three-node group")
+    notes = (
+        baselines.PIPE_BASELINE_FOOTNOTE,
+        f"{written}: bytes/s written by all nodes, relative to a three-node group",
+    )
     intact = all(one.intact for one in measured.values())
     title = "Batched puts by group size"
     return Results(title, rows, notes, "nodes", details={"rows": measured}, intact=intact)
@@ -246,8 +254,12 @@ def workload(plan: Plan, stage: ProgressDisplay) -> Results:
 
 def _workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> Throughput:
     style, width = (ClientStyle.CLOSED, plan.clients) if plan.clients else (ClientStyle.PIPELINED, plan.outstanding)
-    plan = replace(plan, value_size=plan.value_size or (PUT_BYTES if chosen.name == PUT.name else VALUE_SIZE))
-    load = Load(chosen, plan.put_records, style, width, seconds=plan.seconds, seed=plan.seed)
+    plan = replace(
+        plan,
+        value_size=plan.value_size
+        or (DEFAULT_PUT_VALUE_BYTES if chosen.name == PUT_ONLY_WORKLOAD.name else VALUE_SIZE),
+    )
+    load = Load(chosen, plan.record_count, style, width, seconds=plan.seconds, seed=plan.seed)
     return measure(plan, stage, load, f"Workload {chosen.name}: {chosen.description}")
 
 
@@ -255,7 +267,7 @@ def workload_results(measured: dict[str, Throughput]) -> Results:
     rows = []
     for name, one in measured.items():
         about = f"{name} ({ALL_WORKLOADS[name].description}), {one.value_size} bytes"
-        rows += [Row(about, {"ops/s": rate(f"{name}.rate", one.rate)}), *one.operation_rows(f"{name}.", "  ")]
+        rows += [Row(about, {"ops/s": rate_metric(f"{name}.rate", one.rate)}), *one.operation_rows(f"{name}.", "  ")]
     notes = (
         f"acknowledged writes lost: {', '.join(f'{name} {one.lost}' for name, one in measured.items())}",
         "history linearizable: "
@@ -271,30 +283,30 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
 
     Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
     """
-    records = max(plan.callers, plan.put_records)
+    records = max(plan.callers, plan.record_count)
     latencies = {(name, width): array("d") for name in TRANSPORTS for width in (1, plan.callers)}
     seconds = dict.fromkeys(latencies, 0.0)
     with (
-        plan.with_settings(links=True).group(stage, records) as linked,
-        plan.with_settings(links=False).group(stage, records) as unlinked,
+        plan.with_settings(links=True).preloaded_group(stage, records) as linked,
+        plan.with_settings(links=False).preloaded_group(stage, records) as unlinked,
     ):
         targets = dict(zip(TRANSPORTS, (linked, unlinked), strict=True))
         for turn, (name, width) in stage.track("Alternating rounds", [*product(range(ROUNDS), latencies)]):
             target = targets[name]
-            load = target.put_load(ClientStyle.CLOSED, width, seconds=plan.seconds / ROUNDS, seed=turn)
+            load = target.put_only_load(ClientStyle.CLOSED, width, seconds=plan.seconds / ROUNDS, seed=turn)
             result = run_load(target.handle, load, target.verifier)
             latencies[name, width] += result.latencies()
             seconds[name, width] += result.seconds
         intact = linked.verify().intact and unlinked.verify().intact
     rows, raw_rows = [], []
     for name in TRANSPORTS:
-        one, many = (Latency.of(latencies[name, width]) for width in (1, plan.callers))
+        one, many = (Latency.from_samples(latencies[name, width]) for width in (1, plan.callers))
         per_second, figure = many.count / seconds[name, plan.callers], name.replace(" ", "_")
         cells = {**one.p50_p99_cells(f"{figure}.one", "1 thread "),
-                 f"{plan.callers} threads ops/s": rate(f"{figure}.many.rate", per_second),
+                 f"{plan.callers} threads ops/s": rate_metric(f"{figure}.many.rate", per_second),
                  **many.p50_p99_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
         rows.append(Row(TRANSPORTS[name], cells))
         raw_rows.append({"name": name, "one": one, "many": many, "rate": per_second})
-    details = {"value_size": plan.put_bytes, "callers": plan.callers, "rows": raw_rows, "whole": intact}
-    title = f"Links compared with Ray remote calls, {plan.put_bytes}-byte puts"
+    details = {"value_size": plan.put_value_bytes, "callers": plan.callers, "rows": raw_rows, "whole": intact}
+    title = f"Links compared with Ray remote calls, {plan.put_value_bytes}-byte puts"
     return Results(title, rows, details=details, intact=intact)

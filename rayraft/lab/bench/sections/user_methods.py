@@ -8,8 +8,8 @@ from itertools import count
 from typing import Any, Final
 
 from rayraft.client.handle import Method
-from rayraft.lab.bench.loops import CallStats, in_coroutines, open_loop
-from rayraft.lab.bench.metrics import quantity, rate
+from rayraft.lab.bench.loops import CallStats, measure_in_coroutines, measure_open_loop
+from rayraft.lab.bench.metrics import count_metric, rate_metric
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
@@ -23,8 +23,8 @@ NOTES: Final = (
 
 
 def _row(title: str, name: str, calls: CallStats) -> Row:
-    failed = {"failed": quantity(calls.failed)} if calls.errors else {}
-    return Row(title, {"ops/s": rate(f"{name}.rate", calls.rate), **calls.latency.cells(name), **failed})
+    failed = {"failed": count_metric(calls.error_count)} if calls.errors else {}
+    return Row(title, {"ops/s": rate_metric(f"{name}.rate", calls.rate), **calls.latency.table_cells(name), **failed})
 
 
 def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDisplay], Results]:
@@ -39,13 +39,13 @@ def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDi
         each = plan.seconds / (2 + len(LOAD_FRACTIONS))
         send().result()  # fail fast on an invalid call instead of measuring errors
         with stage.phase(f"{name}: one caller"):
-            alone = in_coroutines(send, 1, each)
+            alone = measure_in_coroutines(send, 1, each)
         with stage.phase(f"{name}: {plan.callers} callers"):
-            together = in_coroutines(send, plan.callers, each)
+            together = measure_in_coroutines(send, plan.callers, each)
         scheduled = {}
         for part in LOAD_FRACTIONS if together.rate else ():
             with stage.phase(f"{name}: open loop at {part:.0%}", each) as phase:
-                calls = open_loop(lambda _: send().result, part * together.rate, each, plan.seed, phase)
+                calls = measure_open_loop(lambda _: send().result, part * together.rate, each, plan.seed, phase)
             scheduled[f"{part * 100:.0f}"] = calls
         rows = [_row("one caller", "alone", alone), _row(f"{plan.callers} callers", "callers", together)]
         rows += [_row(f"open loop at {part}%", part, calls) for part, calls in scheduled.items()]

@@ -14,10 +14,10 @@ from typing import Final
 from rayraft import Coordinator, Flow, step
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.dbos_peer import Engine, dbos
+from rayraft.lab.bench.dbos_peer import WorkflowEngine, start_dbos
 from rayraft.lab.bench.loops import WARM_UP_CALLS
-from rayraft.lab.bench.metrics import Metric, latency_ratio, rate, seconds, throughput_ratio
-from rayraft.lab.bench.peer_processes import MEMBERS, NotInstalled
+from rayraft.lab.bench.metrics import Metric, duration_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
@@ -63,18 +63,24 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
 
     rayraft uses three replicas with fsync, regardless of the plan.
     """
-    plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
-    with plan.start(stage, Coordinator) as coord, plan.disks.directory() as directory, contextlib.ExitStack() as stack:
-        engines = {RAYRAFT: Engine("this", partial(_steps, coord), partial(_runs, coord))}
+    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
+    with (
+        plan.start_group(stage, Coordinator) as coord,
+        plan.disks.directory() as directory,
+        contextlib.ExitStack() as stack,
+    ):
+        engines = {RAYRAFT: WorkflowEngine("this", partial(_steps, coord), partial(_runs, coord))}
         try:
-            engines[PEER] = stack.enter_context(stage.starting("Starting Postgres and DBOS", dbos(directory)))
+            engines[PEER] = stack.enter_context(
+                stage.enter_with_progress("Starting Postgres and DBOS", start_dbos(directory))
+            )
             peer = engines[PEER].version
         except NotInstalled as missing:
             peer = str(missing)
         p50s, rates = ({name: list[float]() for name in engines} for _ in range(2))
         for _ in stage.track("Steps of one workflow, in alternating rounds", range(STEP_ROUNDS)):
             for name, engine in engines.items():
-                times = engine.steps(WARM_UP_CALLS + plan.sequential // STEP_ROUNDS)[WARM_UP_CALLS:]
+                times = engine.time_steps(WARM_UP_CALLS + plan.sequential // STEP_ROUNDS)[WARM_UP_CALLS:]
                 p50s[name].append(median(later - earlier for earlier, later in pairwise(times)))
         # The first round is discarded: one worker can finish a warm-up while the other is still starting.
         for number in stage.track(f"{plan.runs:,} started runs, in alternating rounds", range(1 + RUN_ROUNDS)):
@@ -86,9 +92,9 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
     return workflow_results(plan.runs, p50s, rates, peer)
 
 
-def throughput(name: str, engine: Engine, count: int) -> float:
+def throughput(name: str, engine: WorkflowEngine, count: int) -> float:
     """Return the runs/s of ``count`` started runs. Raises RayraftError if a result is wrong."""
-    elapsed, results = engine.runs(count)
+    elapsed, results = engine.time_runs(count)
     if results != list(range(count)):
         raise RayraftError(f"{name} returned wrong results for {count:,} started runs")
     return count / elapsed
@@ -103,8 +109,8 @@ def workflow_results(
     """
     rows = []
     for title, key, rounds, figure, ratio in (
-        ("no-op step, p50", "step_p50", p50s, seconds, latency_ratio),
-        (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate, throughput_ratio),
+        ("no-op step, p50", "step_p50", p50s, duration_metric, latency_ratio),
+        (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate_metric, throughput_ratio),
     ):
         cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
         if PEER in rounds:
