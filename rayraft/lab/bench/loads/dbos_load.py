@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from dbos import DBOS
 
-CONNECTIONS: Final = 20  # DBOS's default
+DATABASE_POOL_SIZE: Final = 20  # DBOS's default
 
 
 @DBOS.step()  # type: ignore[untyped-decorator]
@@ -34,7 +34,7 @@ def three_steps(number: int) -> Any:
     return echo(echo(echo(number)))
 
 
-def started_runs(count: int) -> tuple[float, list[int]]:
+def time_concurrent_runs(count: int) -> tuple[float, list[int]]:
     """Return the elapsed seconds and the results. The handles wait on futures, so there is no polling delay."""
     begin = time.perf_counter()
     handles = [DBOS.start_workflow(three_steps, number) for number in range(count)]
@@ -47,8 +47,8 @@ def main() -> None:
         config={
             "name": "rayraft-bench",
             "system_database_url": json.loads(sys.stdin.readline())["url"],
-            "sys_db_pool_size": CONNECTIONS,
-            "max_executor_threads": CONNECTIONS,  # more would only queue for a connection and the GIL
+            "sys_db_pool_size": DATABASE_POOL_SIZE,
+            "max_executor_threads": DATABASE_POOL_SIZE,  # more would only queue for a connection and the GIL
             "db_engine_kwargs": {"pool_pre_ping": False},  # saves a round trip per transaction
             "enable_otlp": False,
             "log_level": "WARNING",
@@ -56,7 +56,7 @@ def main() -> None:
     )
     DBOS.launch()
     print(json.dumps(True), flush=True)
-    loads = {"steps": timed_steps, "runs": started_runs}
+    loads = {"steps": timed_steps, "runs": time_concurrent_runs}
     for request in map(json.loads, sys.stdin):
         print(json.dumps(loads[request["load"]](request["count"])), flush=True)
     DBOS.destroy()

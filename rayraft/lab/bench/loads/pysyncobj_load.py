@@ -32,7 +32,7 @@ class Store(SyncObj):  # type: ignore[misc]
         self._data[key] = value
 
 
-def load(store: Store, outstanding: int, seconds: float, value_size: int, records: int) -> dict[str, Any]:
+def run_put_load(store: Store, outstanding: int, seconds: float, value_size: int, records: int) -> dict[str, Any]:
     """Keep ``outstanding`` puts in flight: each reply triggers the next put."""
     # By default, puts are batched per 50 ms tick. That is faster with many in flight, but a lone put waits two ticks:
     # 0.1 s instead of 0.4 ms.
@@ -72,7 +72,8 @@ def main(journal: str, own: str, *members: str) -> None:
     store = Store(own, [member for member in members if member != own], journal)
     for request in map(json.loads, sys.stdin):
         print(
-            json.dumps(load(store, **request) if request else bool(store.isReady() and store._isLeader())), flush=True
+            json.dumps(run_put_load(store, **request) if request else bool(store.isReady() and store._isLeader())),
+            flush=True,
         )
     os._exit(0)  # PySyncObj's thread would keep the process alive
 
