@@ -27,13 +27,13 @@ from rayraft.lab.bench.sections.coordination import coordination_results
 from rayraft.lab.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
 from rayraft.lab.bench.sections.flows import workflow_rows
 from rayraft.lab.bench.sections.latency import (
-    LoadPoint,
+    OfferedLoadResult,
     ReadModeResult,
     open_loop_results,
     read_mode_results,
     sequential_results,
 )
-from rayraft.lab.bench.sections.memory import Sample, memory_results
+from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
 from rayraft.lab.bench.sections.peer_comparison import SystemResult, results_by_system, scenarios
 from rayraft.lab.bench.sections.processes import CombinedResult, process_results
 from rayraft.lab.bench.sections.sharding import (
@@ -44,7 +44,7 @@ from rayraft.lab.bench.sections.sharding import (
     resharding_results,
     scaling_results,
 )
-from rayraft.lab.bench.sections.throughput import Throughput, group_size_results, workload_results
+from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results, workload_results
 from rayraft.lab.bench.sections.workflows import workflow_results
 from rayraft.lab.bench.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
 from rayraft.lab.bench.verifier import Verification
@@ -65,9 +65,11 @@ def latency(seconds: float) -> Latency:
     return Latency.from_samples(seconds * (1 + step / 50) for step in range(100))
 
 
-def throughput(rate: float, size: int = 256) -> Throughput:
+def throughput(rate: float, size: int = 256) -> ThroughputResult:
     put = {"update": latency(0.01)}
-    return Throughput("put", "packed", 8, 100, size, 10, 100, 100, 1.0, rate, put, {}, 0, Verification(), rate * 1.25)
+    return ThroughputResult(
+        "put", "packed", 8, 100, size, 10, 100, 100, 1.0, rate, put, {}, 0, Verification(), rate * 1.25
+    )
 
 
 def kills(*gaps: float, lost: int = 0) -> Results:
@@ -82,7 +84,8 @@ def plain(name: str, value: float, unit: Unit = Unit.SECONDS) -> Results:
 
 def everything(speed: float) -> dict[str, Results]:
     steps = [
-        LoadPoint(load, min(load, 70_000), latency(0.005 * (1 + load / 30_000)), 0, {}) for load in (1e4, 5e4, 9e4)
+        OfferedLoadResult(load, min(load, 70_000), latency(0.005 * (1 + load / 30_000)), 0, {})
+        for load in (1e4, 5e4, 9e4)
     ]
     entrants = [
         SystemResult(
@@ -124,7 +127,9 @@ def everything(speed: float) -> dict[str, Results]:
             256, [CombinedResult(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]
         ),
         "sizes": Results(
-            "Sizes", [Row("1 MiB", throughput(300.0).put_cells("1048576"))], [baselines.PIPE_BASELINE_FOOTNOTE]
+            "Sizes",
+            [Row("1 MiB", throughput(300.0).batched_put_table_cells("1048576"))],
+            [baselines.PIPE_BASELINE_FOOTNOTE],
         ),
         "nodes": group_size_results({3: throughput(90_000), 5: throughput(60_000)}),
         "shards": scaling_results(256, grown),
@@ -139,7 +144,7 @@ def everything(speed: float) -> dict[str, Results]:
         "recovery": recovery_results(256, 100, [RecoverySample(1000, 2.0, 0.1), RecoverySample(401_000, 3.0, 1.1)]),
         "kills": kills(0.1),
         "memory": memory_results(
-            256, 10, [Sample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
+            256, 10, [ResourceUsageSample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
         ),
         "peers": results_by_system(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
         "coordination": replace(locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05], 0.5, 1.5)]),

@@ -23,9 +23,9 @@ from rayraft.lab.bench.report import Report, plan_settings_as_json
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import SECTIONS, Plan, failures
 from rayraft.lab.bench.sections.failures import FailoverTimes, longest_pauses, recovery, snapshot_results
-from rayraft.lab.bench.sections.latency import LoadPoint, open_loop_results
-from rayraft.lab.bench.sections.memory import Sample, memory_results
-from rayraft.lab.bench.sections.processes import CombinedResult, Part
+from rayraft.lab.bench.sections.latency import OfferedLoadResult, open_loop_results
+from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
+from rayraft.lab.bench.sections.processes import ClientProcessResult, CombinedResult
 from rayraft.lab.bench.suite import run_sections
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
@@ -36,7 +36,9 @@ FAILOVER = GAPS.results(Verification(keys=10))
 
 def memory_of(*sizes: int) -> Results:
     """Return measurements in which node 1 has these sizes, and node 2 always the same."""
-    return memory_results(256, 10, [Sample(step * 100, {1: size, 2: 50}, 0, 0) for step, size in enumerate(sizes)])
+    return memory_results(
+        256, 10, [ResourceUsageSample(step * 100, {1: size, 2: 50}, 0, 0) for step, size in enumerate(sizes)]
+    )
 
 
 def named(results: Results) -> dict[str, float]:
@@ -167,8 +169,8 @@ def test_a_plan_names_the_section_that_has_too_few_records() -> None:
 
 def test_client_processes_that_begin_apart_are_not_added_up() -> None:
     took = array("d", [0.002] * 1000)
-    parts = [Part(10.0 + late, 12.0 + late, took, Verification()) for late in (0.0, 0.5, 2.0)]
-    crowd = CombinedResult.of(parts, machines=1, outstanding=10)
+    parts = [ClientProcessResult(10.0 + late, 12.0 + late, took, Verification()) for late in (0.0, 0.5, 2.0)]
+    crowd = CombinedResult.from_process_results(parts, machines=1, outstanding=10)
     assert crowd.rate == pytest.approx(3000 / 4.0)
     assert crowd.slowest == pytest.approx(500)
 
@@ -195,6 +197,9 @@ def test_the_slope_of_replay_is_of_points_that_lie_apart(monkeypatch: pytest.Mon
 
 def test_offered_loads_are_taken_in_order_and_what_is_in_no_latency_is_shown() -> None:
     one = Latency(10, 0.01, 0.01, 0.02, 0.03, 0.04)
-    steps = [LoadPoint(1e3, 1e3, one, 0, {}), LoadPoint(2e3, 1.5e3, one, 77, {"CommandTimeout": 5, "Overloaded": 1})]
+    steps = [
+        OfferedLoadResult(1e3, 1e3, one, 0, {}),
+        OfferedLoadResult(2e3, 1.5e3, one, 77, {"CommandTimeout": 5, "Overloaded": 1}),
+    ]
     shown = text(open_loop_results(256, 2e3, one, steps, Verification()).table())
     assert any("83" in line.split() for line in shown.splitlines())  # 77 were not sent, 6 failed

@@ -14,7 +14,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.html_report import render_fragment
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
+from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
 from rayraft.lab.bench.sections.user_methods import method_section
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run_sections
@@ -29,7 +29,7 @@ def run_benchmark(
     plan = Plan.from_options(**options)
     if not isinstance(repeats, int) or repeats < 1:
         raise BadConfiguration(f"repeats must be 1 or more, not {repeats!r}")
-    chosen: dict[str, Measure] = {}
+    chosen: dict[str, SectionFunction] = {}
     for each in what or DEFAULT_SECTIONS:
         if isinstance(each, str):
             chosen |= {name: SECTIONS[name] for name in check_sections([each])}

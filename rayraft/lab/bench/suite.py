@@ -14,7 +14,7 @@ from rayraft.lab.bench.aliases import section_key, section_label
 from rayraft.lab.bench.metrics import cpu_ticks, describe_machines
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
+from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
 from rayraft.lab.bench.session import reserve_machines
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
@@ -23,7 +23,7 @@ ALL_SECTIONS_KEYWORD: Final = "all"
 
 def run_sections(
     plan: Plan,
-    sections: Iterable[str] | Mapping[str, Measure],
+    sections: Iterable[str] | Mapping[str, SectionFunction],
     console: Console,
     repeats: int = 1,
     report: Report | None = None,
@@ -48,7 +48,12 @@ def _max_nodes(plan: Plan, names: Collection[str]) -> int:
 
 
 def _run_and_print_sections(
-    plan: Plan, chosen: Mapping[str, Measure], console: Console, repeats: int, report: Report, stage: ProgressDisplay
+    plan: Plan,
+    chosen: Mapping[str, SectionFunction],
+    console: Console,
+    repeats: int,
+    report: Report,
+    stage: ProgressDisplay,
 ) -> Report:
     report.surroundings["machines"] = describe_machines()
     heading = make_table("rayraft bench", "", "")

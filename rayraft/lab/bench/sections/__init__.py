@@ -22,9 +22,9 @@ from rayraft.lab.bench.sections.sharding import reshard, shards
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes, workload
 from rayraft.lab.bench.sections.workflows import workflows
 
-Measure: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
+SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
 
-SECTIONS: Final[dict[str, Measure]] = {
+SECTIONS: Final[dict[str, SectionFunction]] = {
     measure.__name__: measure
     for measure in (
         sequential, anatomy, links, packed, single, callers, coroutines, offered, processes, sizes, nodes, shards,

@@ -22,7 +22,7 @@ from rayraft.machine.steps import FOLLOWER_SPANS
 
 # The quantile range of traces that is averaged for each percentile, since a single trace is too noisy.
 QUANTILE_RANGES: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
-BLOCKS: Final = 10  # alternating blocks of traced and untraced puts per round
+INTERLEAVED_BLOCKS: Final = 10  # alternating blocks of traced and untraced puts per round
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
         for _ in stage.track("Sequential puts", range(rounds)):
-            plain.append(measure_interleaved(calls, plan.sequential // rounds, BLOCKS)[1])
+            plain.append(measure_interleaved(calls, plan.sequential // rounds, INTERLEAVED_BLOCKS)[1])
             theirs += [
                 peer.run_load(LoadShape(1), size, target.records, plan.seconds / rounds).latency for peer in peers
             ]

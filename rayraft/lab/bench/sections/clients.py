@@ -14,7 +14,7 @@ from rayraft.lab.bench.verifier import WriteVerifier
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.links.descriptors import raise_limit
 
-CLIENTS: Final = 2_000
+MAX_CONCURRENT_CLIENTS: Final = 2_000
 
 
 class Clients:

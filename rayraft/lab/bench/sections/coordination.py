@@ -36,12 +36,12 @@ from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack
 
-BLOCKS: Final = 10
-ROUNDS: Final = 3
-WORKERS: Final = 16  # coroutines that consume jobs
+INTERLEAVED_BLOCKS: Final = 10
+MEASUREMENT_ROUNDS: Final = 3
+QUEUE_CONSUMERS: Final = 16  # coroutines that consume jobs
 FEW_WAITERS, MANY_WAITERS = 10, 1000  # coroutines that wait for one lock
 SNAPSHOT_ITEMS: Final = 100_000
-WAIT_SECONDS: Final = 60.0
+WAIT_TIMEOUT_SECONDS: Final = 60.0
 
 
 def coordination(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -49,23 +49,30 @@ def coordination(plan: Plan, stage: ProgressDisplay) -> Results:
     with plan.start_group(stage, Coordinator) as coord, plan.start_group(stage) as kv:
         measured = _measure_uncontended(plan, stage, coord, kv)
         measured["kills"] = [
-            _measure_holder_kill(coord) for _ in stage.track("Killing lock holders", range(plan.kills))
+            _measure_lock_failover(coord) for _ in stage.track("Killing lock holders", range(plan.kills))
         ]
         with stage.phase("Lock handoffs"):
             turns = [
-                [asyncio.run(_measure_handoff(coord, waiting)) for waiting in (FEW_WAITERS, MANY_WAITERS)]
-                for _ in range(ROUNDS)
+                [asyncio.run(_measure_lock_handoff(coord, waiting)) for waiting in (FEW_WAITERS, MANY_WAITERS)]
+                for _ in range(MEASUREMENT_ROUNDS)
             ]
             measured["few"], measured["many"] = (median(times) for times in zip(*turns, strict=True))
         with stage.phase("Draining a queue"):
-            span, value, jobs, puts = plan.seconds / ROUNDS, bytes(plan.put_value_bytes), list[float](), list[float]()
-            for _ in range(ROUNDS):
+            span, value, jobs, puts = (
+                plan.seconds / MEASUREMENT_ROUNDS,
+                bytes(plan.put_value_bytes),
+                list[float](),
+                list[float](),
+            )
+            for _ in range(MEASUREMENT_ROUNDS):
                 jobs.append(asyncio.run(_measure_queue(coord, span)))
                 puts.append(
-                    measure_in_coroutines(lambda number: kv.put.remote(f"key {number}", value), WORKERS, span).rate
+                    measure_in_coroutines(
+                        lambda number: kv.put.remote(f"key {number}", value), QUEUE_CONSUMERS, span
+                    ).rate
                 )
             measured["jobs"], measured["puts"] = median(jobs), median(puts)
-        runs = flows.measure(coord, kv, value, plan.kills, stage)
+        runs = flows.measure_workflows(coord, kv, value, plan.kills, stage)
     with stage.phase(f"Saving {SNAPSHOT_ITEMS:,} locks and keys"):
         measured["named"], measured["keys"] = _measure_snapshots()
     results = coordination_results(**measured)
@@ -113,8 +120,8 @@ def coordination_results(
         (f"lock handoff, {FEW_WAITERS} waiters", duration_metric("", few)),
         (f"lock handoff, {MANY_WAITERS:,} waiters", duration_metric("", many)),
         (f"{MANY_WAITERS:,} waiters / {FEW_WAITERS} waiters", latency_ratio("many_of_few", many / few)),
-        (f"queue throughput, {WORKERS} workers", rate_metric("jobs", jobs)),
-        (f"put throughput, {WORKERS} coroutines", rate_metric("", puts)),
+        (f"queue throughput, {QUEUE_CONSUMERS} workers", rate_metric("jobs", jobs)),
+        (f"put throughput, {QUEUE_CONSUMERS} coroutines", rate_metric("", puts)),
         ("queue / put throughput", throughput_ratio("jobs_of_puts", jobs / puts)),
         (f"save and load {SNAPSHOT_ITEMS:,} held locks", duration_metric("", sum(named))),
         (f"save and load {SNAPSHOT_ITEMS:,} keys", duration_metric("", sum(keys))),
@@ -129,7 +136,7 @@ def _measure_uncontended(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: 
     value, lock = bytes(plan.put_value_bytes), Lock(coord, "alone")
     changes = watch(kv, key="watched")
     kv.put("watched", 0)
-    changes.next(WAIT_SECONDS)
+    changes.next(WAIT_TIMEOUT_SECONDS)
 
     def lock_and_unlock() -> None:
         with lock:
@@ -137,7 +144,7 @@ def _measure_uncontended(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: 
 
     def see_change() -> None:
         kv.put.remote("watched", value)
-        changes.next(WAIT_SECONDS)
+        changes.next(WAIT_TIMEOUT_SECONDS)
 
     calls: dict[str, Any] = {"put": lambda: kv.put("alone", value), "lock": lock_and_unlock, "change": see_change}
     with plan.disks.directory() as directory, contextlib.ExitStack() as stack:
@@ -148,11 +155,11 @@ def _measure_uncontended(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: 
         except NotInstalled as missing:
             peer = str(missing)
         with stage.phase("Sequential locks, puts and watches", plan.sequential) as phase:
-            latencies = measure_interleaved([*calls.values()], plan.sequential, BLOCKS, phase)
+            latencies = measure_interleaved([*calls.values()], plan.sequential, INTERLEAVED_BLOCKS, phase)
     return {"kazoo": None, **dict(zip(calls, latencies, strict=True)), "peer": peer}
 
 
-class Holder:
+class LockHolderActor:
     """An actor that acquires a lock and never releases it."""
 
     def hold(self, lock: Lock) -> int:
@@ -160,10 +167,10 @@ class Holder:
         return os.getpid()
 
 
-def _measure_holder_kill(coord: Handle) -> float:
+def _measure_lock_failover(coord: Handle) -> float:
     """Return the seconds from killing a lock's holder until this process acquires the lock."""
     lock = Lock(coord, "deadly")
-    holder = ray.remote(num_cpus=0)(Holder).remote()
+    holder = ray.remote(num_cpus=0)(LockHolderActor).remote()
     pid = ray.get(holder.hold.remote(lock))
     taken: list[float] = []
 
@@ -181,11 +188,11 @@ def _measure_holder_kill(coord: Handle) -> float:
         os.kill(pid, signal.SIGKILL)
     else:
         ray.kill(holder)
-    thread.join(WAIT_SECONDS)
+    thread.join(WAIT_TIMEOUT_SECONDS)
     return taken[0] - begin
 
 
-async def _measure_handoff(coord: Handle, waiting: int) -> float:
+async def _measure_lock_handoff(coord: Handle, waiting: int) -> float:
     """Return the median lock handoff time in seconds, with ``waiting`` waiters."""
     lock, times = Lock(coord, f"busy {waiting}"), list[float]()
     samples = 300
@@ -223,7 +230,7 @@ async def _measure_queue(coord: Handle, seconds: float) -> float:
                 if job.value is None:
                     return
 
-    tasks = [asyncio.create_task(work()) for _ in range(WORKERS)]
+    tasks = [asyncio.create_task(work()) for _ in range(QUEUE_CONSUMERS)]
     begin, number = clock(), 0
     while clock() < until:
         if number - done < 1000:  # keeps the workers busy and the queue short
@@ -231,7 +238,7 @@ async def _measure_queue(coord: Handle, seconds: float) -> float:
             number += 500
         else:
             await asyncio.sleep(0.001)
-    await jobs.put_many.remote([None] * WORKERS)
+    await jobs.put_many.remote([None] * QUEUE_CONSUMERS)
     await asyncio.gather(*tasks)
     return done / (clock() - begin)
 

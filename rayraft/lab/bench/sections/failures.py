@@ -23,12 +23,15 @@ from rayraft.lab.bench.verifier import Verification
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
 
-KILL_WINDOW_SECONDS: Final = 3.0  # downtime is measured within this window after a kill
+DOWNTIME_WINDOW_SECONDS: Final = 3.0  # downtime is measured within this window after a kill
 TIMELINE_BUCKET_SECONDS: Final = 0.02  # bucket width in the timeline plot
-MANUAL_SNAPSHOTS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}  # disables automatic snapshots
-WAIT_SECONDS: Final = 600.0  # timeout for a snapshot or a node's recovery
-POLL_SECONDS: Final = 0.01
-CALLERS: Final = 8  # threads that generate load during snapshots
+NO_AUTO_SNAPSHOT_SETTINGS: Final = {
+    "snapshot_entries": 1 << 62,
+    "snapshot_bytes": 1 << 62,
+}  # disables automatic snapshots
+WAIT_TIMEOUT_SECONDS: Final = 600.0  # timeout for a snapshot or a node's recovery
+POLL_INTERVAL_SECONDS: Final = 0.01
+LOAD_THREADS: Final = 8  # threads that generate load during snapshots
 
 
 def _format_samples(times: Sequence[float]) -> str:
@@ -73,7 +76,7 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
         cluster = target.handle.cluster
         with stage.phase(f"Killing the leader ({plan.kills} x)", plan.kills) as phase:
             for count in range(plan.kills):
-                load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=KILL_WINDOW_SECONDS + 0.5, seed=count)
+                load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=DOWNTIME_WINDOW_SECONDS + 0.5, seed=count)
                 wait_until_caught_up(cluster)
                 result, kill = run_with_action(
                     target.handle, load, target.verifier, lambda: kill_leader(cluster), after=0.5, to_the_end=True
@@ -92,7 +95,7 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
 # --- snapshots under load ---------------------------------------------------------------------------------------------
 
 
-def _replicas(cluster: Cluster) -> dict[int, Any]:
+def _replica_reports(cluster: Cluster) -> dict[int, Any]:
     reports = cluster.reports()
     return {node: report.replica for node, report in reports.items() if isinstance(report, NodeReport)}
 
@@ -102,17 +105,17 @@ def _take_snapshots(cluster: Cluster, settle_seconds: float) -> tuple[float, flo
 
     Return the times when the snapshots were requested, when they finished and when the wait ended.
     """
-    before = {node: replica.snapshot for node, replica in _replicas(cluster).items()}
+    before = {node: replica.snapshot for node, replica in _replica_reports(cluster).items()}
     asked = clock()
     cluster.take_snapshot()
-    while clock() < asked + WAIT_SECONDS:
-        now = _replicas(cluster)
+    while clock() < asked + WAIT_TIMEOUT_SECONDS:
+        now = _replica_reports(cluster)
         if all(node in now and now[node].snapshot > index for node, index in before.items()):
             done = clock()
             time.sleep(settle_seconds)  # the nodes compact their logs
             return asked, done, clock()
-        time.sleep(POLL_SECONDS)
-    raise TimeoutError(f"the snapshots did not finish within {WAIT_SECONDS} s")
+        time.sleep(POLL_INTERVAL_SECONDS)
+    raise TimeoutError(f"the snapshots did not finish within {WAIT_TIMEOUT_SECONDS} s")
 
 
 def longest_pauses(times: Sequence[float], asked: float, ended: float) -> tuple[float, float]:
@@ -128,11 +131,11 @@ def snapshots(plan: Plan, stage: ProgressDisplay) -> Results:
     """Commit pauses during snapshots."""
     keys, lead_in = plan.snapshot_keys, plan.seconds / 2
     took, pauses, per_second = list[float](), list[tuple[float, float]](), list[float]()
-    with plan.with_settings(**MANUAL_SNAPSHOTS).preloaded_group(stage, keys) as target:
+    with plan.with_settings(**NO_AUTO_SNAPSHOT_SETTINGS).preloaded_group(stage, keys) as target:
         cluster = target.handle.cluster
         for count in range(plan.snapshots):
             # Use a closed loop: if one reply covered many commands, pauses between replies would be hidden.
-            load = target.put_only_load(ClientStyle.CLOSED, CALLERS, seconds=WAIT_SECONDS, seed=count)
+            load = target.put_only_load(ClientStyle.CLOSED, LOAD_THREADS, seconds=WAIT_TIMEOUT_SECONDS, seed=count)
             with stage.phase(f"Snapshot {count + 1} of {plan.snapshots} under load") as phase:
                 result, (asked, done, ended) = run_with_action(
                     target.handle, load, target.verifier, lambda: _take_snapshots(cluster, lead_in / 4), after=lead_in,
@@ -181,7 +184,7 @@ class RecoverySample:
 def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
     """Recovery time of a killed node, by log length."""
     points, written = list[RecoverySample](), 0
-    with plan.with_settings(**MANUAL_SNAPSHOTS).preloaded_group(stage) as target:
+    with plan.with_settings(**NO_AUTO_SNAPSHOT_SETTINGS).preloaded_group(stage) as target:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = min(plan.batch, more)
@@ -210,7 +213,7 @@ def recovery_results(size: int, batch: int, points: Sequence[RecoverySample], in
 
 def _measure_recovery(cluster: Cluster) -> tuple[float, float]:
     """Kill a follower. Return its recovery time in seconds, and the part spent opening and replaying its log."""
-    wait_until_caught_up(cluster, WAIT_SECONDS)
+    wait_until_caught_up(cluster, WAIT_TIMEOUT_SECONDS)
     leader = cluster.leader()
     follower = next((node for node in cluster.nodes if node != leader), leader)
     before = cluster.reports()[follower]
@@ -218,14 +221,14 @@ def _measure_recovery(cluster: Cluster) -> tuple[float, float]:
     assert before.replica is not None
     begin = clock()
     ray.kill(cluster.actor(follower), no_restart=False)  # works on every machine
-    while clock() < begin + WAIT_SECONDS:
+    while clock() < begin + WAIT_TIMEOUT_SECONDS:
         try:
-            report = ray.get(cluster.actor(follower).report.remote(), timeout=WAIT_SECONDS)
+            report = ray.get(cluster.actor(follower).report.remote(), timeout=WAIT_TIMEOUT_SECONDS)
         except ray.exceptions.RayError:  # still restarting
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_INTERVAL_SECONDS)
             continue
         if report.pid != before.pid and report.replica is not None and report.replica.applied >= before.replica.commit:
             assert report.recovery is not None
             return clock() - begin, report.recovery
-        time.sleep(POLL_SECONDS)
-    raise NoQuorum(f"node {follower} did not recover within {WAIT_SECONDS} s")
+        time.sleep(POLL_INTERVAL_SECONDS)
+    raise NoQuorum(f"node {follower} did not recover within {WAIT_TIMEOUT_SECONDS} s")

@@ -26,49 +26,51 @@ from rayraft.lab.bench.stats import clock
 from rayraft.ray.names import NAMESPACE
 from rayraft.ray.workflows.actors import live_workers
 
-ROUNDS: Final = 10  # alternating rounds of steps and puts
+MEASUREMENT_ROUNDS: Final = 10  # alternating rounds of steps and puts
 LONG_RUN_STEPS: Final = 10_000  # length of the run that is resumed
 STEPS_BEFORE_KILL: Final = 20  # steps before a worker is killed
-RESTARTS: Final = 3  # times that the whole worker pool is killed
+WORKER_POOL_RESTARTS: Final = 3  # times that the whole worker pool is killed
 SLEEPING_RUNS, QUIET_SECONDS = 1000, 2.0
 
 
 @step
-def note(_: int) -> float:
+def timestamp_step(_: int) -> float:
     """Do nothing and return the current time."""
     return clock()
 
 
 @step
-def work(_: int) -> tuple[str, float]:
+def identify_process_step(_: int) -> tuple[str, float]:
     """Return the executing process and the wall-clock time."""
     time.sleep(0.005)
     return this_process(), time.time()
 
 
-def do_work() -> float:
+def run_until_takeover() -> float:
     """Run steps until another process takes over. Return the gap between the two processes' steps, in seconds."""
-    steps = pairwise(work(number) for number in itertools.count())
+    steps = pairwise(identify_process_step(number) for number in itertools.count())
     return next(later - earlier for (one, earlier), (other, later) in steps if one != other)
 
 
-def die(_: object = None) -> None:
+def kill_own_process(_: object = None) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-class Contender:
+class WorkflowWorkerActor:
     """A Ray actor that executes a workflow run until the benchmark kills it."""
 
     def work(self, coord: Handle, name: str) -> None:
-        Flow(coord, name, do_work).result()
+        Flow(coord, name, run_until_takeover).result()
 
 
-def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: ProgressDisplay) -> list[Row]:
+def measure_workflows(coord: Handle, kv: Handle, value: bytes, kills: int, stage: ProgressDisplay) -> list[Row]:
     """Measure step latency, worker failover, and the time to resume a long run."""
-    per_turn, steps, puts = LONG_RUN_STEPS // ROUNDS, list[float](), list[float]()
-    for turn in stage.track(f"Running {LONG_RUN_STEPS:,} workflow steps, alternating with puts", range(1, ROUNDS + 1)):
+    per_turn, steps, puts = LONG_RUN_STEPS // MEASUREMENT_ROUNDS, list[float](), list[float]()
+    for turn in stage.track(
+        f"Running {LONG_RUN_STEPS:,} workflow steps, alternating with puts", range(1, MEASUREMENT_ROUNDS + 1)
+    ):
         steps.append(median(later - earlier for earlier, later in pairwise(_resume_run(coord, turn * per_turn))))
-        puts.append(median(_timed(lambda: kv.put("alone", value)) for _ in range(per_turn // ROUNDS)))
+        puts.append(median(_time_call(lambda: kv.put("alone", value)) for _ in range(per_turn // MEASUREMENT_ROUNDS)))
     gaps = [
         _measure_worker_kill(coord, f"deadly {number}")
         for number in stage.track("Killing workflow workers", range(kills))
@@ -76,7 +78,7 @@ def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: Progress
     begin = clock()
     again = _resume_run(coord, LONG_RUN_STEPS + 1)[-1] - begin
     with stage.phase("Killing the whole worker pool"):
-        restart = median(_measure_pool_restart(coord, number) for number in range(min(kills, RESTARTS)))
+        restart = median(_measure_pool_restart(coord, number) for number in range(min(kills, WORKER_POOL_RESTARTS)))
     with stage.phase(f"Starting {SLEEPING_RUNS:,} sleeping runs"):
         threads, entries = _measure_sleeping_runs(coord)
     return [
@@ -102,23 +104,23 @@ def workflow_rows(steps: list[float], puts: list[float], gaps: list[float], agai
 def _resume_run(coord: Handle, count: int) -> list[float]:
     """Resume the run up to step ``count``. Return the timestamps of the newly executed steps."""
     begin = clock()
-    run = Flow(coord, "long", _until, count)
+    run = Flow(coord, "long", _run_steps_then_stop, count)
     try:
         run.result()
-    except Enough as enough:
+    except StepLimitReached as enough:
         return [at for at in enough.args[0] if at >= begin]
     raise AssertionError("the run should have raised an exception")
 
 
-class Enough(Exception):
+class StepLimitReached(Exception):
     """Stops a run so that it can be resumed later. Its argument holds the timestamps of the steps."""
 
 
-def _until(count: int) -> None:
-    raise Enough([note(number) for number in range(count)])
+def _run_steps_then_stop(count: int) -> None:
+    raise StepLimitReached([timestamp_step(number) for number in range(count)])
 
 
-def _timed(call: Any) -> float:
+def _time_call(call: Any) -> float:
     begin = clock()
     call()
     return clock() - begin
@@ -126,10 +128,10 @@ def _timed(call: Any) -> float:
 
 def _measure_worker_kill(coord: Handle, name: str) -> float:
     """Return the seconds from killing a run's worker until this process has taken over and run the next step."""
-    worker = ray.remote(num_cpus=0, max_concurrency=2)(Contender).remote()
+    worker = ray.remote(num_cpus=0, max_concurrency=2)(WorkflowWorkerActor).remote()
     worker.work.remote(coord, name)
-    _wait_for_steps(run := Flow(coord, name, do_work))
-    threading.Timer(0.1, worker.__ray_call__.remote, [die]).start()  # once this process is waiting
+    _wait_for_steps(run := Flow(coord, name, run_until_takeover))
+    threading.Timer(0.1, worker.__ray_call__.remote, [kill_own_process]).start()  # once this process is waiting
     return float(run.result())
 
 
@@ -138,16 +140,16 @@ def _wait_for_steps(run: Flow) -> None:
         time.sleep(0.01)
 
 
-def _in_workers(coord: Handle, function: Any) -> list[Any]:
+def _call_in_each_worker(coord: Handle, function: Any) -> list[Any]:
     return [ray.get_actor(name, NAMESPACE).__ray_call__.remote(function) for name in live_workers(coord.name)]
 
 
 def _measure_pool_restart(coord: Handle, number: int) -> float:
     """Return the gap between steps, in seconds, when no other worker is ready to take over."""
-    _wait_for_steps(run := Flow(coord, f"kept {number}", do_work).start())
-    while any(call.future().exception() for call in _in_workers(coord, id)):  # a worker is still starting
+    _wait_for_steps(run := Flow(coord, f"kept {number}", run_until_takeover).start())
+    while any(call.future().exception() for call in _call_in_each_worker(coord, id)):  # a worker is still starting
         time.sleep(0.1)
-    _in_workers(coord, die)
+    _call_in_each_worker(coord, kill_own_process)
     return float(run.result())
 
 
@@ -163,5 +165,5 @@ def _measure_sleeping_runs(coord: Handle) -> tuple[int, int]:
 
     before = last_index()
     time.sleep(QUIET_SECONDS)
-    threads = _in_workers(coord, lambda _: sum(each.name.startswith("run ") for each in threading.enumerate()))
+    threads = _call_in_each_worker(coord, lambda _: sum(each.name.startswith("run ") for each in threading.enumerate()))
     return sum(ray.get(threads)), last_index() - before

@@ -27,11 +27,11 @@ from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.verifier import Verification, version_in_value
 from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
 
-BLOCKS: Final = 20
-RELAY_SAMPLES: Final = 100
-STALENESS_SECONDS: Final = 10.0
+INTERLEAVED_BLOCKS: Final = 20
+RELAY_BASELINE_SAMPLES: Final = 100
+MAX_STALENESS_SECONDS: Final = 10.0
 CLOCK_DRIFT: Final = 0.01  # lease reads require a drift bound
-GET: Final = replace(WORKLOADS["C"], name="get", description="gets", distribution=Distribution.UNIFORM)
+GET_ONLY_WORKLOAD: Final = replace(WORKLOADS["C"], name="get", description="gets", distribution=Distribution.UNIFORM)
 
 
 def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -49,7 +49,8 @@ def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
         baseline_calls = [partial(each, value) for each in (relay, call, write, pipe.put)]
         with stage.phase("Sequential calls, interleaved with baselines", plan.sequential) as phase:
             return sequential_results(
-                plan.put_value_bytes, measure_interleaved([put, get, *baseline_calls], plan.sequential, BLOCKS, phase)
+                plan.put_value_bytes,
+                measure_interleaved([put, get, *baseline_calls], plan.sequential, INTERLEAVED_BLOCKS, phase),
             )
 
 
@@ -86,7 +87,7 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
 
 
 @dataclass(frozen=True, slots=True)
-class LoadPoint:
+class OfferedLoadResult:
     """The results at one offered load."""
 
     offered: float  # commands per second
@@ -96,7 +97,7 @@ class LoadPoint:
     errors: dict[str, int]
 
     @property
-    def power(self) -> float:
+    def throughput_to_latency_ratio(self) -> float:
         return self.achieved / self.latency.mean if self.latency.count else 0.0
 
 
@@ -104,8 +105,8 @@ def offered(plan: Plan, stage: ProgressDisplay) -> Results:
     """Open-loop latency at increasing load, up to saturation."""
     size, each = plan.put_value_bytes, plan.seconds / 2
     with plan.preloaded_group(stage) as target:
-        with baselines.relay_baseline() as relay, stage.phase("Relay baseline", RELAY_SAMPLES) as phase:
-            [relayed] = measure_interleaved([partial(relay, bytes(size))], RELAY_SAMPLES, 1, phase)
+        with baselines.relay_baseline() as relay, stage.phase("Relay baseline", RELAY_BASELINE_SAMPLES) as phase:
+            [relayed] = measure_interleaved([partial(relay, bytes(size))], RELAY_BASELINE_SAMPLES, 1, phase)
         top = target.run(
             "Finding the peak throughput", target.put_only_load(ClientStyle.PIPELINED, plan.outstanding, seconds=each)
         ).rate
@@ -117,7 +118,7 @@ def offered(plan: Plan, stage: ProgressDisplay) -> Results:
 
 
 def open_loop_results(
-    size: int, top: float, relay: Latency, points: Sequence[LoadPoint], verification: Verification
+    size: int, top: float, relay: Latency, points: Sequence[OfferedLoadResult], verification: Verification
 ) -> Results:
     """Build the results for offered loads, given as fractions of ``top``, the closed-loop throughput.
 
@@ -130,7 +131,7 @@ def open_loop_results(
         cells = {"offered": rate_metric("", point.offered), "achieved": rate_metric("", point.achieved)}
         latency = point.latency.table_cells("" if number else "lightest")
         rows.append(Row(f"{point.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
-    knee = max(points, key=lambda point: point.power)
+    knee = max(points, key=lambda point: point.throughput_to_latency_ratio)
     rows.append(Row("knee", {"achieved": rate_metric("knee", knee.achieved), **knee.latency.table_cells("knee")}))
     rows.append(Row("peak", {"achieved": rate_metric("saturation", max(point.achieved for point in points))}))
     notes = (
@@ -145,7 +146,7 @@ def open_loop_results(
     return Results(title, rows, notes, "load", x="achieved", details=details, intact=verification.intact)
 
 
-def _run_open_loop(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> LoadPoint:
+def _run_open_loop(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> OfferedLoadResult:
     put, verifier = target.handle.put, target.verifier
 
     def send(rng: random.Random) -> MeasuredCall:
@@ -170,7 +171,7 @@ def _run_open_loop(target: GroupUnderTest, rate: float, seconds: float, phase: P
 
     calls = measure_open_loop(send, rate, seconds, target.seed, phase)
     late = calls.errors.pop(NOT_SENT_IN_TIME_ERROR, 0)
-    return LoadPoint(rate, calls.rate, calls.latency, late, calls.errors)
+    return OfferedLoadResult(rate, calls.rate, calls.latency, late, calls.errors)
 
 
 # --- read modes -------------------------------------------------------------------------------------------------------
@@ -200,7 +201,7 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
             baselines.actor_call_baseline() as plain,
             stage.phase("Sequential reads, interleaved with plain calls", count) as phase,
         ):
-            call, *ones = measure_interleaved([partial(plain, bytes(size)), *gets], count, BLOCKS, phase)
+            call, *ones = measure_interleaved([partial(plain, bytes(size)), *gets], count, INTERLEAVED_BLOCKS, phase)
         puts = target.run(
             "Batched puts", target.put_only_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=each)
         ).rate
@@ -208,7 +209,9 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
             answered = baselines.large_reply_throughput(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
         kinds, load = (
             [],
-            Load(GET, target.records, ClientStyle.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed),
+            Load(
+                GET_ONLY_WORKLOAD, target.records, ClientStyle.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed
+            ),
         )
         for one, (name, reader) in zip(ones, readers.items(), strict=True):
             single = reader.run(f"{name} reads", load)
@@ -247,7 +250,7 @@ def read_mode_results(
 
 
 def _with_read_mode(target: GroupUnderTest, kind: str) -> GroupUnderTest:
-    staleness = STALENESS_SECONDS if kind == "stale" else None
+    staleness = MAX_STALENESS_SECONDS if kind == "stale" else None
     return replace(target, handle=target.handle.options(read=kind, max_staleness_s=staleness))
 
 
@@ -264,7 +267,7 @@ def _measure_multi_key_reads(target: GroupUnderTest, batch: int, in_flight: int,
             for key in rng.sample(range(target.records), batch)
         }
         queries.append(([*keys], keys, get_many([*keys])))
-    stale = sum(_count_stale(newest, keys) for _, keys, newest in queries)
+    stale = sum(_count_stale_reads(newest, keys) for _, keys, newest in queries)
     turns = cycle(queries)
 
     def send() -> tuple[dict[str, int], Any, Any]:
@@ -275,10 +278,10 @@ def _measure_multi_key_reads(target: GroupUnderTest, batch: int, in_flight: int,
         nonlocal stale
         keys, newest, result = sent
         if (values := result.result()) != newest:
-            stale += _count_stale(values, keys)
+            stale += _count_stale_reads(values, keys)
 
     return pipelined_throughput(send, wait, in_flight, seconds) * batch, stale
 
 
-def _count_stale(values: dict[str, Any], versions: dict[str, int]) -> int:
+def _count_stale_reads(values: dict[str, Any], versions: dict[str, int]) -> int:
     return sum(version_in_value(values.get(name)) < version for name, version in versions.items())

@@ -27,22 +27,22 @@ from rayraft.ray.names import find_supervisor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 from rayraft.ray.spec import NodeReport
 
-SAMPLES: Final = 8
-SETTLE_SECONDS: Final = 20.0  # new groups first compare their states, and become idle a few seconds later
+USAGE_SAMPLE_COUNT: Final = 8
+WAIT_UNTIL_IDLE_SECONDS: Final = 20.0  # new groups first compare their states, and become idle a few seconds later
 MIN_IDLE_SECONDS: Final = 30.0  # long enough to include periodic work
-STYLE_LABELS: Final = {"sequential": "sequential", "single": "pipelined", "packed": "batched"}  # by JSON key
+CLIENT_STYLE_LABELS: Final = {"sequential": "sequential", "single": "pipelined", "packed": "batched"}  # by JSON key
 ACTOR_PROCESS_TITLES: Final = ("ray::Host", "ray::Node", "ray::Supervisor")  # process titles of the actors
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class ResourceUsageSample:
     commands: int
     rss_bytes: dict[int, int]
     disk_bytes: int
     log_entries: int
 
     @classmethod
-    def of(cls, handle: Handle, commands: int) -> Sample:
+    def collect(cls, handle: Handle, commands: int) -> ResourceUsageSample:
         reports = node_reports(handle)
         return cls(
             commands,
@@ -54,19 +54,19 @@ class Sample:
 
 def memory(plan: Plan, stage: ProgressDisplay) -> Results:
     """Memory and disk usage under sustained writes."""
-    each = max(1, plan.memory_commands // SAMPLES)
+    each = max(1, plan.memory_commands // USAGE_SAMPLE_COUNT)
     batch = min(plan.batch, each)
     with plan.preloaded_group(stage) as target:
-        samples = [Sample.of(target.handle, 0)]
-        for number in range(1, SAMPLES + 1):
+        samples = [ResourceUsageSample.collect(target.handle, 0)]
+        for number in range(1, USAGE_SAMPLE_COUNT + 1):
             load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, seed=number)
-            target.run(f"Writing {each:,} commands ({number} of {SAMPLES})", load)
+            target.run(f"Writing {each:,} commands ({number} of {USAGE_SAMPLE_COUNT})", load)
             wait_until_caught_up(target.handle.cluster)
-            samples.append(Sample.of(target.handle, number * each))
+            samples.append(ResourceUsageSample.collect(target.handle, number * each))
         return memory_results(plan.put_value_bytes, batch, samples, target.verify().intact)
 
 
-def memory_results(value_size: int, batch: int, samples: Sequence[Sample], intact: bool = True) -> Results:
+def memory_results(value_size: int, batch: int, samples: Sequence[ResourceUsageSample], intact: bool = True) -> Results:
     """Build the results. Records are overwritten, so only the log grows."""
     rows = []
     for sample in samples:
@@ -102,7 +102,7 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
             wait_until_caught_up(target.handle.cluster)
             before = _bytes_written(target.handle)
             load = target.put_only_load(style, width, plan.batch, seconds=plan.seconds / 2)
-            result = target.run(f"Bytes written: {STYLE_LABELS[shape]} puts", load)
+            result = target.run(f"Bytes written: {CLIENT_STYLE_LABELS[shape]} puts", load)
             wait_until_caught_up(target.handle.cluster)
             after = _bytes_written(target.handle)
             each = [
@@ -115,7 +115,7 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
                 "ops/s": rate_metric("", result.rate),
                 "bytes/put": count_metric(mean),
             }
-            rows.append(Row(STYLE_LABELS[shape], {**cells, "amplification": amplification}))
+            rows.append(Row(CLIENT_STYLE_LABELS[shape], {**cells, "amplification": amplification}))
             records.append({"shape": shape, "commands": result.command_count, "rate": result.rate, "node_bytes": mean,
                           "amplification": amplification.value})  # fmt: skip
         intact = target.verify().intact
@@ -125,17 +125,20 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
 
 def _bytes_written(handle: Handle) -> dict[int, int]:
     """Return the bytes that each node's process has written to disk, according to its kernel."""
-    counts = {report.node_id: call_on_node_host(report, _written_by, report.pid) for report in node_reports(handle)}
+    counts = {
+        report.node_id: call_on_node_host(report, _bytes_written_by_process, report.pid)
+        for report in node_reports(handle)
+    }
     return {node: count for node, count in counts.items() if count is not None}
 
 
-def _written_by(pid: int) -> int | None:
+def _bytes_written_by_process(pid: int) -> int | None:
     with contextlib.suppress(OSError):
-        return _counter(pid, "io", "write_bytes:")
+        return _read_proc_counter(pid, "io", "write_bytes:")
     return None
 
 
-def _counter(pid: int, file: str, name: str) -> int:
+def _read_proc_counter(pid: int, file: str, name: str) -> int:
     lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith(name))
 
@@ -144,7 +147,7 @@ def _counter(pid: int, file: str, name: str) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
+class MachineResourceUsage:
     machine: str
     nodes: int
     cores: float
@@ -161,15 +164,17 @@ def idle(plan: Plan, stage: ProgressDisplay) -> Results:
         supervisor: int = ray.get(actor.pid.remote())
         handle.close()
         with stage.phase("Idling"):
-            time.sleep(SETTLE_SECONDS)
+            time.sleep(WAIT_UNTIL_IDLE_SECONDS)
             seconds = max(plan.seconds, MIN_IDLE_SECONDS)
             tasks = []
             for machine in machines_of(ray.nodes(), MACHINE_LABEL):
                 nodes = [report.pid for report in reports if machine.is_at(report.home)]
                 tasks.append(
-                    submit_task_on_machine(machine.place, _cost_here, machine.name, nodes, supervisor, seconds)
+                    submit_task_on_machine(
+                        machine.place, _measure_local_resource_usage, machine.name, nodes, supervisor, seconds
+                    )
                 )
-            costs: list[Cost] = ray.get(tasks)
+            costs: list[MachineResourceUsage] = ray.get(tasks)
     rows = []
     for one in costs:
         cells = {
@@ -187,14 +192,18 @@ def idle(plan: Plan, stage: ProgressDisplay) -> Results:
     return Results(f"Resource usage of {plan.shards} idle groups", rows, (note,), "machine", maxima, details=details)
 
 
-def _cost_here(machine: str, nodes: list[int], supervisor: int, seconds: float) -> Cost:
+def _measure_local_resource_usage(
+    machine: str, nodes: list[int], supervisor: int, seconds: float
+) -> MachineResourceUsage:
     processes = {supervisor} if _cmdline(supervisor).startswith(ACTOR_PROCESS_TITLES[-1]) else set()
     for process in nodes:
         processes |= _process_chain(process)
     before, begin = sum(map(_cpu_seconds, processes)), time.monotonic()
     time.sleep(seconds)
     cores = (sum(map(_cpu_seconds, processes)) - before) / (time.monotonic() - begin)
-    return Cost(machine, len(nodes), cores, sum(_counter(pid, "smaps_rollup", "Pss:") << 10 for pid in processes))
+    return MachineResourceUsage(
+        machine, len(nodes), cores, sum(_read_proc_counter(pid, "smaps_rollup", "Pss:") << 10 for pid in processes)
+    )
 
 
 def _process_chain(process: int) -> set[int]:

@@ -20,23 +20,23 @@ from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.session import node_reports
 from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 
-RAYRAFT: Final = "rayraft"
+RAYRAFT_SYSTEM_KEY: Final = "rayraft"
 # Unlike in a transaction, each put is a separate command with its own result.
-RAYRAFT_SEPARATE_COMMANDS: Final = "rayraft, by commands"
+RAYRAFT_SEPARATE_COMMANDS_KEY: Final = "rayraft, by commands"
 # Round length for sequential and for concurrent loads. All systems stay up and are idle while another is measured.
 # Rounds are short because machine speed drifts within minutes.
 SEQUENTIAL_ROUND_SECONDS: Final = 0.3
 CONCURRENT_ROUND_SECONDS: Final = 1.0
 # Display names of the scenarios and systems. Their keys appear in metric names and in the JSON, and must not change.
-LABELS: Final = {
-    RAYRAFT_SEPARATE_COMMANDS: "rayraft, separate commands",
+DISPLAY_NAMES: Final = {
+    RAYRAFT_SEPARATE_COMMANDS_KEY: "rayraft, separate commands",
     "sequential": "sequential puts",
     "best batch": "batches, tuned per system",
     "1000 singly": "pipelined, 1,000 in flight",
     "best singly": "pipelined, tuned per system",
     "callers": "closed loop",
 }
-NOTES: Final = (
+TABLE_FOOTNOTES: Final = (
     "calls x puts: calls in flight x puts per call; ops/s, min, max: median and range of the throughput over the "
     "rounds",
     "rayraft / peer: the median of the per-round ratios",
@@ -45,8 +45,8 @@ NOTES: Final = (
 )
 
 
-def _label(key: str) -> str:
-    return LABELS.get(key, key)
+def _display_name(key: str) -> str:
+    return DISPLAY_NAMES.get(key, key)
 
 
 def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
@@ -58,13 +58,25 @@ def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
     best, single = LoadShape(plan.in_flight, plan.put_many_size), LoadShape(1000)
     awaited = LoadShape(plan.callers, use_coroutines=True)  # rayraft's callers are coroutines
     return {
-        "sequential": dict.fromkeys((RAYRAFT, "etcd", "PySyncObj"), LoadShape(1)),
-        f"batches of {plan.peer_batch}": dict.fromkeys((RAYRAFT, RAYRAFT_SEPARATE_COMMANDS, "etcd"), packs),
-        "best batch": {RAYRAFT: best, RAYRAFT_SEPARATE_COMMANDS: LoadShape(plan.in_flight, plan.batch), "etcd": wide},
-        "1000 singly": dict.fromkeys((RAYRAFT, "etcd", "PySyncObj"), single),
-        "best singly": {RAYRAFT: LoadShape(plan.outstanding), "etcd": single, "PySyncObj": LoadShape(10_000)},
-        "callers": {RAYRAFT: awaited, "etcd": LoadShape(plan.callers)},
-        "sequential reads": dict.fromkeys((RAYRAFT, "etcd"), LoadShape(1, reads=True)),  # reads what was put before
+        "sequential": dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd", "PySyncObj"), LoadShape(1)),
+        f"batches of {plan.peer_batch}": dict.fromkeys(
+            (RAYRAFT_SYSTEM_KEY, RAYRAFT_SEPARATE_COMMANDS_KEY, "etcd"), packs
+        ),
+        "best batch": {
+            RAYRAFT_SYSTEM_KEY: best,
+            RAYRAFT_SEPARATE_COMMANDS_KEY: LoadShape(plan.in_flight, plan.batch),
+            "etcd": wide,
+        },
+        "1000 singly": dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd", "PySyncObj"), single),
+        "best singly": {
+            RAYRAFT_SYSTEM_KEY: LoadShape(plan.outstanding),
+            "etcd": single,
+            "PySyncObj": LoadShape(10_000),
+        },
+        "callers": {RAYRAFT_SYSTEM_KEY: awaited, "etcd": LoadShape(plan.callers)},
+        "sequential reads": dict.fromkeys(
+            (RAYRAFT_SYSTEM_KEY, "etcd"), LoadShape(1, reads=True)
+        ),  # reads what was put before
     }
 
 
@@ -82,7 +94,7 @@ class SystemResult:
     p99s: list[float] = field(default_factory=list)
 
     @classmethod
-    def of(cls, contest: str, system: str, shape: LoadShape, turns: Sequence[CallStats]) -> SystemResult:
+    def from_rounds(cls, contest: str, system: str, shape: LoadShape, turns: Sequence[CallStats]) -> SystemResult:
         latencies, errors = [turn.latency for turn in turns], sum(turn.error_count for turn in turns)
         p50s, p99s = [latency.p50 for latency in latencies], [latency.p99 for latency in latencies]
         rates = [turn.rate for turn in turns]
@@ -113,13 +125,15 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
         start_peers(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
     ):
         systems = [
-            PeerSystem(RAYRAFT, "this", [], partial(_put, target, ClientStyle.MANY)),
-            PeerSystem(RAYRAFT_SEPARATE_COMMANDS, "this", [], partial(_put, target, ClientStyle.PACKED)),
+            PeerSystem(RAYRAFT_SYSTEM_KEY, "this", [], partial(_run_load_on_rayraft, target, ClientStyle.MANY)),
+            PeerSystem(
+                RAYRAFT_SEPARATE_COMMANDS_KEY, "this", [], partial(_run_load_on_rayraft, target, ClientStyle.PACKED)
+            ),
             *others,
         ]
         with stage.phase("Alternating rounds", len(all_shapes)) as phase:
             for number, (contest, shapes) in enumerate(all_shapes.items()):
-                each = SEQUENTIAL_ROUND_SECONDS if shapes[RAYRAFT].clients == 1 else CONCURRENT_ROUND_SECONDS
+                each = SEQUENTIAL_ROUND_SECONDS if shapes[RAYRAFT_SYSTEM_KEY].clients == 1 else CONCURRENT_ROUND_SECONDS
                 rounds, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[CallStats]]()
                 for turn in range(1, rounds + 1):
                     for system in systems:
@@ -129,15 +143,16 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
                             done += outcome.latency.count
                     phase.advance(number + turn / rounds, done)
                 entrants += [
-                    SystemResult.of(contest, name, shapes[name], measured) for name, measured in outcomes.items()
+                    SystemResult.from_rounds(contest, name, shapes[name], measured)
+                    for name, measured in outcomes.items()
                 ]
         intact, machines = target.verify().intact, len({report.host for report in node_reports(target.handle)})
-    versions = {system.name: system.version for system in systems if system.name != RAYRAFT_SEPARATE_COMMANDS}
+    versions = {system.name: system.version for system in systems if system.name != RAYRAFT_SEPARATE_COMMANDS_KEY}
     commands = [line for system in systems for line in system.command_lines]
     return results_by_system(size, entrants, versions, left_out, machines, commands=commands, intact=intact)
 
 
-def _put(
+def _run_load_on_rayraft(
     target: GroupUnderTest, batch_style: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float
 ) -> CallStats:
     """Run the same load on rayraft as on a compared system: batched, pipelined or from coroutines."""
@@ -171,22 +186,22 @@ def results_by_system(
     """Return the results of all scenarios. ``left_out`` gives the reason for each skipped system."""
     rows = []
     for contest in dict.fromkeys(one.contest for one in entrants):
-        rows.append(Row(_label(contest)))
+        rows.append(Row(_display_name(contest)))
         by_system = {one.system: one for one in entrants if one.contest == contest}
         for system, one in by_system.items():
             name = f"{contest}.{system}".replace(" ", "_")
             cells: dict[str, Metric | str] = {"calls x puts": one.shape}
             cells["ops/s"] = rate_metric(f"{name}.rate", median(one.rates))
             cells |= {"min": rate_metric("", min(one.rates)), "max": rate_metric("", max(one.rates))}
-            rows.append(Row(f"  {_label(system)}", {**cells, **one.latency.p50_p99_cells(name)}))
+            rows.append(Row(f"  {_display_name(system)}", {**cells, **one.latency.p50_p99_cells(name)}))
             if one.errors:
-                rows.append(Row(f"  {_label(system)}, failed", {"calls x puts": count_metric(one.errors)}))
-            if RAYRAFT in by_system and system in versions and system != RAYRAFT:
-                rows.append(Row(f"  rayraft / {system}", by_system[RAYRAFT].ratios_to(one, f"{name}.ours")))
+                rows.append(Row(f"  {_display_name(system)}, failed", {"calls x puts": count_metric(one.errors)}))
+            if RAYRAFT_SYSTEM_KEY in by_system and system in versions and system != RAYRAFT_SYSTEM_KEY:
+                rows.append(Row(f"  rayraft / {system}", by_system[RAYRAFT_SYSTEM_KEY].ratios_to(one, f"{name}.ours")))
     best = {system: max([median(one.rates) for one in entrants if one.system == system] or [0]) for system in versions}
     for system, theirs in best.items():
-        if system != RAYRAFT and theirs:  # 0 if everything failed
-            ratio = throughput_ratio(f"best_of_{system}", best[RAYRAFT] / theirs)
+        if system != RAYRAFT_SYSTEM_KEY and theirs:  # 0 if everything failed
+            ratio = throughput_ratio(f"best_of_{system}", best[RAYRAFT_SYSTEM_KEY] / theirs)
             rows.append(Row(f"rayraft peak / {system} peak", {"ops/s": ratio}))
     rows += [Row(f"{system} was not measured: {why}") for system, why in left_out.items()]
     where = "on this machine"
@@ -195,4 +210,4 @@ def results_by_system(
     title = f"Peer comparison: {size}-byte values, three members each {where}, in alternating rounds"
     details = {"value_size": size, "entrants": entrants, "versions": versions, "commands": commands}
     details |= {"left_out": left_out, "machines": machines}
-    return Results(title, rows, NOTES, details=details, intact=intact)
+    return Results(title, rows, TABLE_FOOTNOTES, details=details, intact=intact)

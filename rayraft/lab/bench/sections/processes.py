@@ -17,14 +17,14 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.sections.clients import CLIENTS, Clients
+from rayraft.lab.bench.sections.clients import MAX_CONCURRENT_CLIENTS, Clients
 from rayraft.lab.bench.session import node_reports
 from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class ClientProcessResult:
     """The results of one client process. Times are wall-clock times, which are comparable across machines."""
 
     began: float
@@ -37,7 +37,7 @@ class Part:
         return len(self.latencies) / (self.ended - self.began)
 
 
-class Loader:
+class LoadGeneratorActor:
     """An actor that serves as one client process. It writes its own keys and reads them back."""
 
     def __init__(self, group: str) -> None:
@@ -50,18 +50,18 @@ class Loader:
         """Make the first calls, which find the leader and open the session."""
         run_load(self._handle, replace(load, operations=load.width), WriteVerifier(16, load.seed))
 
-    def run(self, load: Load, value_size: int) -> Part:
+    def run(self, load: Load, value_size: int) -> ClientProcessResult:
         verifier = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
         result = run_load(self._handle, load, verifier)
         ended = time.time()
-        return Part(ended - result.seconds, ended, result.latencies(), verifier.verify(self._handle))
+        return ClientProcessResult(ended - result.seconds, ended, result.latencies(), verifier.verify(self._handle))
 
     def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
         self._clients = Clients(self._handle.name, keys, WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL))
 
-    def run_clients(self, seconds: float) -> Part:
+    def run_clients(self, seconds: float) -> ClientProcessResult:
         began, latencies = time.time(), self._clients.run(seconds)
-        return Part(began, time.time(), latencies, self._clients.verifier.verify(self._handle))
+        return ClientProcessResult(began, time.time(), latencies, self._clients.verifier.verify(self._handle))
 
 
 def processes(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -69,7 +69,7 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     max_processes, crowds = max(plan.processes), []
     records = max(plan.record_count, 16 * max_processes)
     with plan.preloaded_group(stage, records) as target:
-        actor = ray.remote(num_cpus=0)(Loader).options(scheduling_strategy="SPREAD")
+        actor = ray.remote(num_cpus=0)(LoadGeneratorActor).options(scheduling_strategy="SPREAD")
         loaders = [actor.remote(target.handle.name) for _ in range(max_processes)]
         try:
             with stage.phase(f"Starting {max_processes} client processes", max_processes):
@@ -86,26 +86,32 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
                     among=count,
                 )
                 with stage.phase(f"{count} client processes"):
-                    parts = _run(loaders[:count], load, plan.put_value_bytes)
-                crowds.append(CombinedResult.of(parts, len(set(hosts[:count])), each))
-            count = min(CLIENTS, plan.outstanding)
+                    parts = _run_load_in_processes(loaders[:count], load, plan.put_value_bytes)
+                crowds.append(CombinedResult.from_process_results(parts, len(set(hosts[:count])), each))
+            count = min(MAX_CONCURRENT_CLIENTS, plan.outstanding)
             parts = _run_clients(plan, stage, loaders[:count], range(records, records + count))
             links = max(report.callers for report in node_reports(target.handle))
-            crowds.append(replace(CombinedResult.of(parts, len(set(hosts[:count])), 1), clients=count, links=links))
+            crowds.append(
+                replace(
+                    CombinedResult.from_process_results(parts, len(set(hosts[:count])), 1), clients=count, links=links
+                )
+            )
         finally:
             for loader in loaders:
                 ray.kill(loader)
     return process_results(plan.put_value_bytes, crowds)
 
 
-def _run(loaders: list[Any], load: Load, value_size: int) -> list[Part]:
+def _run_load_in_processes(loaders: list[Any], load: Load, value_size: int) -> list[ClientProcessResult]:
     loads = [replace(load, first=number) for number in range(len(loaders))]
     ray.get([loader.warm_up.remote(own) for loader, own in zip(loaders, loads, strict=True)])
-    parts: list[Part] = ray.get([one.run.remote(own, value_size) for one, own in zip(loaders, loads, strict=True)])
+    parts: list[ClientProcessResult] = ray.get(
+        [one.run.remote(own, value_size) for one, own in zip(loaders, loads, strict=True)]
+    )
     return parts
 
 
-def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: range) -> list[Part]:
+def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: range) -> list[ClientProcessResult]:
     """Measure one client per key, divided evenly among the processes."""
     with stage.phase(f"Connecting {len(keys):,} clients"):
         shares = [keys[number :: len(loaders)] for number in range(len(loaders))]
@@ -116,7 +122,7 @@ def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: r
             ]
         )
     with stage.phase(f"{len(keys):,} clients"):
-        parts: list[Part] = ray.get([loader.run_clients.remote(plan.seconds) for loader in loaders])
+        parts: list[ClientProcessResult] = ray.get([loader.run_clients.remote(plan.seconds) for loader in loaders])
     return parts
 
 
@@ -135,7 +141,9 @@ class CombinedResult:
     links: int = 0  # highest count on any node; set only with ``clients``
 
     @classmethod
-    def of(cls, parts: Sequence[Part], machines: int, outstanding: int) -> CombinedResult:
+    def from_process_results(
+        cls, parts: Sequence[ClientProcessResult], machines: int, outstanding: int
+    ) -> CombinedResult:
         latency = Latency.from_samples(took for part in parts for took in part.latencies)
         span = max(part.ended for part in parts) - min(part.began for part in parts)
         verifications = [part.verification for part in parts]

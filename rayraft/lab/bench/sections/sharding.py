@@ -26,8 +26,8 @@ from rayraft.ray.placement import MACHINE_LABEL, machines_of
 MACHINE_COUNTS: Final = (3, 6, 12, 24, 48, 96)
 KEYS_PER_CALL: Final = 250  # puts or keys per call
 CALLERS_PER_SHARD: Final = 4  # per shard
-WRITERS: Final = 8  # closed-loop threads during resharding
-LOAD_BATCH_SIZE: Final = 5_000  # keys per call while loading the store
+RESHARDING_WRITER_THREADS: Final = 8  # closed-loop threads during resharding
+PRELOAD_BATCH_SIZE: Final = 5_000  # keys per call while loading the store
 SHARDED_TIMEOUTS: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many shards on slow machines
 
 
@@ -123,9 +123,11 @@ def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
     with plan.preloaded_group(stage, shards=groups, supervise=False, **SHARDED_TIMEOUTS) as target:
         handle: Any = target.handle
         parts = handle.options(in_parts=True)
-        for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, LOAD_BATCH_SIZE)):
-            parts.put_many({f"other-{number}": number for number in range(first, min(first + LOAD_BATCH_SIZE, keys))})
-        load = target.put_only_load(ClientStyle.CLOSED, WRITERS, seconds=plan.seconds)
+        for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, PRELOAD_BATCH_SIZE)):
+            parts.put_many(
+                {f"other-{number}": number for number in range(first, min(first + PRELOAD_BATCH_SIZE, keys))}
+            )
+        load = target.put_only_load(ClientStyle.CLOSED, RESHARDING_WRITER_THREADS, seconds=plan.seconds)
         before = target.run("Puts", load)
 
         def move() -> float:
@@ -162,7 +164,7 @@ def resharding_results(
         rows.append(Row(name, cells))
     rows.append(Row("resharding", {"duration": duration_metric("took", took)}))
     lost = f"acknowledged writes lost: {verification.lost}; keys missing: {missing}"
-    notes = (f"ops/s: puts from {WRITERS} closed-loop threads", lost)
+    notes = (f"ops/s: puts from {RESHARDING_WRITER_THREADS} closed-loop threads", lost)
     details: dict[str, Any] = {"groups": groups, "keys": keys, "seconds": took, "before": rates[0], "during": rates[1]}
     details |= {
         "latency_before": waits[0],

@@ -22,12 +22,12 @@ from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE,
 from rayraft.machine.calls import encode_call
 
 MAX_CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches
-TRANSPORTS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
-ROUNDS: Final = 4  # alternating rounds per transport
+TRANSPORT_LABELS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
+ROUNDS_PER_TRANSPORT: Final = 4  # alternating rounds per transport
 
 
 @dataclass(frozen=True, slots=True)
-class Throughput:
+class ThroughputResult:
     """The results of one load."""
 
     workload: str
@@ -47,11 +47,11 @@ class Throughput:
     pipe: float | None = None  # ops/s of the pipe baseline, with calls of the same size
 
     @property
-    def intact(self) -> bool:
+    def data_intact(self) -> bool:
         return self.verification.intact and not self.stale_reads
 
     @property
-    def lost(self) -> str:
+    def lost_write_count(self) -> str:
         """The number of acknowledged writes that are missing, corrupted, or were not visible to a read."""
         lost = self.verification.lost + self.verification.damaged + self.stale_reads
         return f"{lost} of {self.commands:,}"
@@ -67,13 +67,16 @@ class Throughput:
 
     def results(self) -> Results:
         rows = [Row("all operations", {"ops/s": rate_metric("rate", self.rate)}), *self.operation_rows()]
-        notes = [f"acknowledged writes lost: {self.lost}", f"history linearizable: {self.verification.history}"]
+        notes = [
+            f"acknowledged writes lost: {self.lost_write_count}",
+            f"history linearizable: {self.verification.history}",
+        ]
         if self.pipe is not None:
             rows.append(Row("baseline: pipe", {"ops/s": rate_metric("pipe", self.pipe)}))
             rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
             notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.PIPE_BASELINE_FOOTNOTE} (same call size)"]
         title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
-        return Results(title, rows, notes, details=asdict(self), intact=self.intact)
+        return Results(title, rows, notes, details=asdict(self), intact=self.data_intact)
 
     def operation_rows(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
         """Yield one row per operation type, then one per error type."""
@@ -85,7 +88,7 @@ class Throughput:
         for error, number in self.errors.items():
             yield Row(f"{indent}failed: {error}", {"ops/s": count_metric(number)})
 
-    def put_cells(self, name: str) -> dict[str, Metric | str]:
+    def batched_put_table_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
         cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.latency["update"].p50_p99_cells(name)}
         return (
@@ -93,9 +96,9 @@ class Throughput:
         )
 
 
-def measure(
+def measure_throughput(
     plan: Plan, stage: ProgressDisplay, load: Load, title: str, packed: tuple[int, int] | None = None
-) -> Throughput:
+) -> ThroughputResult:
     """Run a load against a key-value store, then verify every key.
 
     If ``packed`` is given as (commands per call, calls in flight), also measure the same calls replicated without Raft,
@@ -106,7 +109,7 @@ def measure(
             _run_with_pipe_baseline(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
         )
         verification, recorder = target.verify(), result.recorder
-    return Throughput(
+    return ThroughputResult(
         load.workload.name,
         load.style.value,
         load.width,
@@ -132,7 +135,7 @@ def _run_with_pipe_baseline(
 
     The baseline is averaged over runs before and after the load, because machine speed drifts.
     """
-    payload, stage = commands * _put_size(plan), target.progress_display
+    payload, stage = commands * _encoded_put_size(plan), target.progress_display
     with (
         plan.disks.directory() as directory,
         baselines.replicated_write_baseline(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
@@ -145,18 +148,18 @@ def _run_with_pipe_baseline(
             return result, commands * (before + pipe.throughput(payload, calls, plan.seconds / 4)) / 2
 
 
-def _put_size(plan: Plan) -> int:
+def _encoded_put_size(plan: Plan) -> int:
     """Return the size of one encoded put, as a client sends it."""
     return len(encode_call("put", (key_name(0), bytes(plan.put_value_bytes)), {}))
 
 
-def _put_load(plan: Plan, style: ClientStyle, width: int) -> Load:
+def _put_only_load(plan: Plan, style: ClientStyle, width: int) -> Load:
     return Load(PUT_ONLY_WORKLOAD, plan.record_count, style, width, plan.batch, plan.seconds, seed=plan.seed)
 
 
-def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> Throughput:
-    load, shape = _put_load(plan, ClientStyle.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
-    return measure(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
+def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> ThroughputResult:
+    load, shape = _put_only_load(plan, ClientStyle.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
+    return measure_throughput(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
 
 
 def packed(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -166,17 +169,17 @@ def packed(plan: Plan, stage: ProgressDisplay) -> Results:
 
 def single(plan: Plan, stage: ProgressDisplay) -> Results:
     """Pipelined puts from one thread, batched by the client."""
-    client, each = plan.settings.client, _put_size(plan)
+    client, each = plan.settings.client, _encoded_put_size(plan)
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
     shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
-    load, title = _put_load(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
-    return measure(plan, stage, load, title, shape).results()
+    load, title = _put_only_load(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
+    return measure_throughput(plan, stage, load, title, shape).results()
 
 
 def callers(plan: Plan, stage: ProgressDisplay) -> Results:
     """Closed-loop puts from many threads."""
     title = f"{plan.callers} threads, closed loop"
-    return measure(plan, stage, _put_load(plan, ClientStyle.CLOSED, plan.callers), title).results()
+    return measure_throughput(plan, stage, _put_only_load(plan, ClientStyle.CLOSED, plan.callers), title).results()
 
 
 def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -185,7 +188,7 @@ def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
     Waking a coroutine is much cheaper in Python than waking a thread.
     """
     title = f"{plan.callers} coroutines, closed loop"
-    return measure(plan, stage, _put_load(plan, ClientStyle.AWAITED, plan.callers), title).results()
+    return measure_throughput(plan, stage, _put_only_load(plan, ClientStyle.AWAITED, plan.callers), title).results()
 
 
 # --- parameter sweeps -------------------------------------------------------------------------------------------------
@@ -199,11 +202,11 @@ def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
     ]
     rows = []
     for one in measured:
-        cells = {"batch": count_metric(one.batch), **one.put_cells(f"{one.value_size}")}
+        cells = {"batch": count_metric(one.batch), **one.batched_put_table_cells(f"{one.value_size}")}
         rows.append(
             Row(format_size(one.value_size), {**cells, "bandwidth": f"{format_size(one.rate * one.value_size)}/s"})
         )
-    intact = all(one.intact for one in measured)
+    intact = all(one.data_intact for one in measured)
     title = "Batched puts by value size"
     return Results(
         title, rows, (baselines.PIPE_BASELINE_FOOTNOTE,), "value size", details={"rows": measured}, intact=intact
@@ -222,10 +225,10 @@ def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
     )
 
 
-def group_size_results(measured: dict[int, Throughput]) -> Results:
+def group_size_results(measured: dict[int, ThroughputResult]) -> Results:
     rows, base, written = [], measured.get(3), "write bandwidth"
     for count, one in measured.items():
-        cells = one.put_cells(f"{count}")
+        cells = one.batched_put_table_cells(f"{count}")
         if base is not None:  # above 1, this group writes more bytes per second in total
             cells[written] = throughput_ratio(
                 f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3)
@@ -235,7 +238,7 @@ def group_size_results(measured: dict[int, Throughput]) -> Results:
         baselines.PIPE_BASELINE_FOOTNOTE,
         f"{written}: bytes/s written by all nodes, relative to a three-node group",
     )
-    intact = all(one.intact for one in measured.values())
+    intact = all(one.data_intact for one in measured.values())
     title = "Batched puts by group size"
     return Results(title, rows, notes, "nodes", details={"rows": measured}, intact=intact)
 
@@ -248,11 +251,11 @@ def workload(plan: Plan, stage: ProgressDisplay) -> Results:
     """
     with contextlib.nullcontext(plan.shared) if plan.shared else contextlib.closing(SharedGroup()) as shared:
         return workload_results(
-            {one.name: _workload(replace(plan, shared=shared), stage, one) for one in plan.workloads}
+            {one.name: _measure_workload(replace(plan, shared=shared), stage, one) for one in plan.workloads}
         )
 
 
-def _workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> Throughput:
+def _measure_workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> ThroughputResult:
     style, width = (ClientStyle.CLOSED, plan.clients) if plan.clients else (ClientStyle.PIPELINED, plan.outstanding)
     plan = replace(
         plan,
@@ -260,20 +263,20 @@ def _workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> Throughpu
         or (DEFAULT_PUT_VALUE_BYTES if chosen.name == PUT_ONLY_WORKLOAD.name else VALUE_SIZE),
     )
     load = Load(chosen, plan.record_count, style, width, seconds=plan.seconds, seed=plan.seed)
-    return measure(plan, stage, load, f"Workload {chosen.name}: {chosen.description}")
+    return measure_throughput(plan, stage, load, f"Workload {chosen.name}: {chosen.description}")
 
 
-def workload_results(measured: dict[str, Throughput]) -> Results:
+def workload_results(measured: dict[str, ThroughputResult]) -> Results:
     rows = []
     for name, one in measured.items():
         about = f"{name} ({ALL_WORKLOADS[name].description}), {one.value_size} bytes"
         rows += [Row(about, {"ops/s": rate_metric(f"{name}.rate", one.rate)}), *one.operation_rows(f"{name}.", "  ")]
     notes = (
-        f"acknowledged writes lost: {', '.join(f'{name} {one.lost}' for name, one in measured.items())}",
+        f"acknowledged writes lost: {', '.join(f'{name} {one.lost_write_count}' for name, one in measured.items())}",
         "history linearizable: "
         + ", ".join(f"{name} {one.verification.history.verdict.value}" for name, one in measured.items()),
     )
-    first, intact = next(iter(measured.values())), all(one.intact for one in measured.values())
+    first, intact = next(iter(measured.values())), all(one.data_intact for one in measured.values())
     title = f"YCSB, {first.records:,} records: {first.client_description}"
     return Results(title, rows, notes, details={"rows": measured}, intact=intact)
 
@@ -284,28 +287,32 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
     Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
     """
     records = max(plan.callers, plan.record_count)
-    latencies = {(name, width): array("d") for name in TRANSPORTS for width in (1, plan.callers)}
+    latencies = {(name, width): array("d") for name in TRANSPORT_LABELS for width in (1, plan.callers)}
     seconds = dict.fromkeys(latencies, 0.0)
     with (
         plan.with_settings(links=True).preloaded_group(stage, records) as linked,
         plan.with_settings(links=False).preloaded_group(stage, records) as unlinked,
     ):
-        targets = dict(zip(TRANSPORTS, (linked, unlinked), strict=True))
-        for turn, (name, width) in stage.track("Alternating rounds", [*product(range(ROUNDS), latencies)]):
+        targets = dict(zip(TRANSPORT_LABELS, (linked, unlinked), strict=True))
+        for turn, (name, width) in stage.track(
+            "Alternating rounds", [*product(range(ROUNDS_PER_TRANSPORT), latencies)]
+        ):
             target = targets[name]
-            load = target.put_only_load(ClientStyle.CLOSED, width, seconds=plan.seconds / ROUNDS, seed=turn)
+            load = target.put_only_load(
+                ClientStyle.CLOSED, width, seconds=plan.seconds / ROUNDS_PER_TRANSPORT, seed=turn
+            )
             result = run_load(target.handle, load, target.verifier)
             latencies[name, width] += result.latencies()
             seconds[name, width] += result.seconds
         intact = linked.verify().intact and unlinked.verify().intact
     rows, raw_rows = [], []
-    for name in TRANSPORTS:
+    for name in TRANSPORT_LABELS:
         one, many = (Latency.from_samples(latencies[name, width]) for width in (1, plan.callers))
         per_second, figure = many.count / seconds[name, plan.callers], name.replace(" ", "_")
         cells = {**one.p50_p99_cells(f"{figure}.one", "1 thread "),
                  f"{plan.callers} threads ops/s": rate_metric(f"{figure}.many.rate", per_second),
                  **many.p50_p99_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
-        rows.append(Row(TRANSPORTS[name], cells))
+        rows.append(Row(TRANSPORT_LABELS[name], cells))
         raw_rows.append({"name": name, "one": one, "many": many, "rate": per_second})
     details = {"value_size": plan.put_value_bytes, "callers": plan.callers, "rows": raw_rows, "whole": intact}
     title = f"Links compared with Ray remote calls, {plan.put_value_bytes}-byte puts"

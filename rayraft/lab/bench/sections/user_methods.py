@@ -15,14 +15,14 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 
 LOAD_FRACTIONS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
-NOTES: Final = (
+TABLE_FOOTNOTES: Final = (
     "callers: closed loop; each caller waits for a reply before its next call",
     "open loop: calls are sent on a schedule, at a percentage of the closed-loop throughput; latency is measured "
     "from the scheduled send time",
 )
 
 
-def _row(title: str, name: str, calls: CallStats) -> Row:
+def _call_stats_row(title: str, name: str, calls: CallStats) -> Row:
     failed = {"failed": count_metric(calls.error_count)} if calls.errors else {}
     return Row(title, {"ops/s": rate_metric(f"{name}.rate", calls.rate), **calls.latency.table_cells(name), **failed})
 
@@ -47,10 +47,13 @@ def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDi
             with stage.phase(f"{name}: open loop at {part:.0%}", each) as phase:
                 calls = measure_open_loop(lambda _: send().result, part * together.rate, each, plan.seed, phase)
             scheduled[f"{part * 100:.0f}"] = calls
-        rows = [_row("one caller", "alone", alone), _row(f"{plan.callers} callers", "callers", together)]
-        rows += [_row(f"open loop at {part}%", part, calls) for part, calls in scheduled.items()]
+        rows = [
+            _call_stats_row("one caller", "alone", alone),
+            _call_stats_row(f"{plan.callers} callers", "callers", together),
+        ]
+        rows += [_call_stats_row(f"open loop at {part}%", part, calls) for part, calls in scheduled.items()]
         errors = sum((Counter(one.errors) for one in (alone, together, *scheduled.values())), Counter[str]())
-        notes = [*NOTES, *(f"failed: {number:,} {error}" for error, number in errors.items())]
+        notes = [*TABLE_FOOTNOTES, *(f"failed: {number:,} {error}" for error, number in errors.items())]
         details = {"method": name, "callers": plan.callers, "alone": alone, "together": together}
         return Results(name, rows, notes, details={**details, "scheduled": scheduled})
 

@@ -24,10 +24,10 @@ from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.stats import clock
 
 RAYRAFT, PEER = "rayraft", "DBOS"
-STEP_ROUNDS: Final = 10
-RUN_ROUNDS: Final = 3
+STEP_LATENCY_ROUNDS: Final = 10
+RUN_THROUGHPUT_ROUNDS: Final = 3
 WARM_UP_RUNS: Final = 100
-RATIO: Final = f"{RAYRAFT} / {PEER}"
+RATIO_ROW_LABEL: Final = f"{RAYRAFT} / {PEER}"
 
 
 @step
@@ -47,11 +47,11 @@ def three_steps(number: int) -> int:
     return int(echo(echo(echo(number))))
 
 
-def _steps(coord: Handle, count: int) -> list[float]:
+def _time_steps(coord: Handle, count: int) -> list[float]:
     return list(Flow(coord, f"steps/{secrets.token_hex(8)}", timed_steps, count).result())
 
 
-def _runs(coord: Handle, count: int) -> tuple[float, list[int]]:
+def _time_runs(coord: Handle, count: int) -> tuple[float, list[int]]:
     prefix, begin = f"runs/{secrets.token_hex(8)}", clock()
     runs = [Flow(coord, f"{prefix}/{number}", three_steps, number).start() for number in range(count)]
     results = [run.result() for run in runs]
@@ -69,7 +69,7 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
         plan.disks.directory() as directory,
         contextlib.ExitStack() as stack,
     ):
-        engines = {RAYRAFT: WorkflowEngine("this", partial(_steps, coord), partial(_runs, coord))}
+        engines = {RAYRAFT: WorkflowEngine("this", partial(_time_steps, coord), partial(_time_runs, coord))}
         try:
             engines[PEER] = stack.enter_context(
                 stage.enter_with_progress("Starting Postgres and DBOS", start_dbos(directory))
@@ -78,12 +78,14 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
         except NotInstalled as missing:
             peer = str(missing)
         p50s, rates = ({name: list[float]() for name in engines} for _ in range(2))
-        for _ in stage.track("Steps of one workflow, in alternating rounds", range(STEP_ROUNDS)):
+        for _ in stage.track("Steps of one workflow, in alternating rounds", range(STEP_LATENCY_ROUNDS)):
             for name, engine in engines.items():
-                times = engine.time_steps(WARM_UP_CALLS + plan.sequential // STEP_ROUNDS)[WARM_UP_CALLS:]
+                times = engine.time_steps(WARM_UP_CALLS + plan.sequential // STEP_LATENCY_ROUNDS)[WARM_UP_CALLS:]
                 p50s[name].append(median(later - earlier for earlier, later in pairwise(times)))
         # The first round is discarded: one worker can finish a warm-up while the other is still starting.
-        for number in stage.track(f"{plan.runs:,} started runs, in alternating rounds", range(1 + RUN_ROUNDS)):
+        for number in stage.track(
+            f"{plan.runs:,} started runs, in alternating rounds", range(1 + RUN_THROUGHPUT_ROUNDS)
+        ):
             for name, engine in engines.items():
                 throughput(name, engine, min(plan.runs, WARM_UP_RUNS))  # idle workers may have exited
                 measured = throughput(name, engine, plan.runs)
@@ -115,10 +117,10 @@ def workflow_results(
         cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
         if PEER in rounds:
             ratios = (ours / theirs for ours, theirs in zip(rounds[RAYRAFT], rounds[PEER], strict=True))
-            cells[RATIO] = ratio(f"of_dbos.{key}", median(ratios))
+            cells[RATIO_ROW_LABEL] = ratio(f"of_dbos.{key}", median(ratios))
         else:
             cells[PEER] = "not measured"
         rows.append(Row(title, cells))
-    notes = [peer, f"{RATIO}: the median of the per-round ratios"] if PEER in rates else [peer]
+    notes = [peer, f"{RATIO_ROW_LABEL}: the median of the per-round ratios"] if PEER in rates else [peer]
     details = {"runs": runs, "p50s": p50s, "rates": rates, "peer": peer}
     return Results("Workflows: rayraft with 3 replicas, DBOS with one Postgres", rows, notes, details=details)
