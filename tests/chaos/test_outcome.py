@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from rayraft.lab.chaos.nemesis import Injection
-from rayraft.lab.chaos.report import draw_timeline, leader_rows, outage_table, summary_table, write_json
-from rayraft.lab.chaos.run import NO_FAULT, ChaosPlan, Outcome, gaps_by_kind
+from rayraft.lab.chaos.report import draw_timeline, leader_plot_row_labels, outage_table, summary_table, write_json
+from rayraft.lab.chaos.run import NO_FAULT_LABEL, ChaosPlan, Outcome, outages_by_fault_kind
 from rayraft.lab.chaos.schedule import FaultKind
 
 
@@ -28,7 +28,7 @@ def outcome() -> Outcome:
         violation="",
         errors={"CommandTimeout": 3},
         injections=[
-            Injection(FaultKind.LEADER_CUT, 5.0, "node 1 on m1", 9.0, 11.0),
+            Injection(FaultKind.LEADER_ISOLATED, 5.0, "node 1 on m1", 9.0, 11.0),
             Injection(FaultKind.LEADER_KILLED, 15.0, "node 2 on m2", 16.0, 18.0),
             Injection(FaultKind.DISK_FULL, 20.0, failed="BedError: no"),
         ],
@@ -66,10 +66,12 @@ def test_times_without_service_at_faults_and_between_them() -> None:
         Injection(FaultKind.LEADER_KILLED, 4.0, healed=4.1),  # not whole in time, so no time without faults follows
         Injection(FaultKind.DISK_FULL, 5.5, failed="BedError: no"),
     ]
-    gaps = gaps_by_kind(times, done)
+    gaps = outages_by_fault_kind(times, done)
     assert gaps[FaultKind.LEADER_KILLED.value] == pytest.approx([1.5, 1.0])
-    assert gaps[NO_FAULT] == pytest.approx([0.6])  # from 3.4 until the next fault, to which the gap after it belongs
-    assert set(gaps) == {FaultKind.LEADER_KILLED.value, NO_FAULT}
+    assert gaps[NO_FAULT_LABEL] == pytest.approx(
+        [0.6]
+    )  # from 3.4 until the next fault, to which the gap after it belongs
+    assert set(gaps) == {FaultKind.LEADER_KILLED.value, NO_FAULT_LABEL}
 
 
 def test_only_a_clean_run_is_good(outcome: Outcome) -> None:
@@ -111,7 +113,7 @@ def test_the_timeline_is_a_picture(outcome: Outcome, tmp_path: Path) -> None:
 
 
 def test_a_spread_object_has_a_row_for_each_group(outcome: Outcome) -> None:
-    assert leader_rows(outcome) == ["m1", "m2", "m3", "m4", "m5"]
+    assert leader_plot_row_labels(outcome) == ["m1", "m2", "m3", "m4", "m5"]
     leaders = [(0.0, 1, 1, 1, 0), (0.0, 1, 2, 3, 1), (9.0, 2, 1, 2, 1)]
     spread = replace(outcome, plan=replace(outcome.plan, shards=2), leaders=leaders)
-    assert leader_rows(spread) == ["shard 0", "shard 1"]
+    assert leader_plot_row_labels(spread) == ["shard 0", "shard 1"]

@@ -59,7 +59,7 @@ def test_only_the_old_node_may_come_back(
 ) -> None:
     monkeypatch.setattr(nemesis, "RECOVERY_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(nemesis, "FRESH_SECONDS", 0.0)
-    fault = Fault(1, FaultKind.MACHINE_REPLACED, delay=0.0, seconds=0.0, pick=0)
+    fault = Fault(1, FaultKind.MACHINE_REPLACED, delay=0.0, seconds=0.0, target_selection_seed=0)
     injection = nemesis.Nemesis(ScriptedGroup(tmp_path, successor)).run_fault(fault)
     assert not injection.failed
     assert injection.recovery_error.startswith(error)

@@ -36,10 +36,10 @@ def test_what_cannot_be_done_here_is_left_out_of_the_schedule(monkeypatch: pytes
     plan = ChaosPlan(seed=7)
     assert plan.unavailable_faults() == {FaultKind.SYNC_FAILED: "strace is not installed"}
     drawn = list(islice(plan.faults(), 2 * len(UNSHARDED_FAULTS)))
-    possible = list(islice(plan.possible_faults(), 2 * len(UNSHARDED_FAULTS) - 2))
+    possible = list(islice(plan.injectable_faults(), 2 * len(UNSHARDED_FAULTS) - 2))
     assert possible == [fault for fault in drawn if fault.kind is not FaultKind.SYNC_FAILED]
     with pytest.raises(BedError, match="'sync failed': strace is not installed"):
-        ChaosPlan(kinds=(FaultKind.SYNC_FAILED,)).possible_faults()
+        ChaosPlan(kinds=(FaultKind.SYNC_FAILED,)).injectable_faults()
 
 
 class EachKindOnce(ChaosPlan):
@@ -54,7 +54,12 @@ class EachKindOnce(ChaosPlan):
 @pytest.mark.timeout(900)
 def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
     need_machines()
-    kinds = FaultKind.KEYS_MOVED, FaultKind.HOST_KILLED, FaultKind.NODES_MOVED, FaultKind.LEADER_MACHINE_KILLED
+    kinds = (
+        FaultKind.RESHARDED,
+        FaultKind.HOST_ACTOR_KILLED,
+        FaultKind.NODES_REBALANCED,
+        FaultKind.LEADER_MACHINE_KILLED,
+    )
     outcome = run_chaos(EachKindOnce(seed=5, minutes=15, machines=4, kinds=kinds, shards=2), Console())
     assert outcome.passed, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
     assert set(outcome.by_kind) >= {kind.value for kind in kinds}
@@ -85,7 +90,12 @@ def test_a_group_recovers_when_its_machines_change(kind: FaultKind) -> None:
 @pytest.mark.timeout(900)
 def test_a_short_run_is_clean() -> None:
     need_machines()
-    kinds = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_CUT, FaultKind.LEADER_PAUSED, FaultKind.LEADER_MOVED)
+    kinds = (
+        FaultKind.LEADER_KILLED,
+        FaultKind.FOLLOWER_ISOLATED,
+        FaultKind.LEADER_PAUSED,
+        FaultKind.LEADERSHIP_TRANSFERRED,
+    )
     outcome = run_chaos(ChaosPlan(seed=1, machines=3, kinds=kinds, repeats=1, election_timeout=2.0), Console())
     assert outcome.passed, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
     assert outcome.by_kind == {kind.value: 1 for kind in kinds}, outcome.injections

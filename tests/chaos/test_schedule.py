@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from rayraft.cli import app
 from rayraft.lab.chaos.schedule import (
-    EXCLUSIVE_FAULTS,
     FAULTS_DURING_RESHARDING,
+    NON_OVERLAPPING_FAULTS,
     UNSHARDED_FAULTS,
     FaultKind,
     random_schedule,
@@ -27,22 +27,20 @@ def test_the_same_seed_is_the_same_schedule() -> None:
 def test_every_kind_has_its_turn() -> None:
     faults = list(islice(random_schedule(1), 10 * len(UNSHARDED_FAULTS)))
     assert set(Counter(fault.kind for fault in faults).values()) == {10}
-    assert any(fault.overlapping for fault in faults)
+    assert any(fault.overlapping_fault for fault in faults)
     for fault in faults:
         low, high = fault.kind.duration_range
         assert low <= fault.seconds <= high
-        assert fault.overlapping is None or fault.kind not in EXCLUSIVE_FAULTS
+        assert fault.overlapping_fault is None or fault.kind not in NON_OVERLAPPING_FAULTS
 
 
 def test_keys_never_move_in_peace() -> None:
-    moves = [
-        fault for fault in islice(random_schedule(1, tuple(FaultKind)), 2000) if fault.kind is FaultKind.KEYS_MOVED
-    ]
-    assert {fault.overlapping for fault in moves} == set(FAULTS_DURING_RESHARDING)
+    moves = [fault for fault in islice(random_schedule(1, tuple(FaultKind)), 2000) if fault.kind is FaultKind.RESHARDED]
+    assert {fault.overlapping_fault for fault in moves} == set(FAULTS_DURING_RESHARDING)
 
 
 def test_only_the_kinds_asked_for() -> None:
-    kinds = [FaultKind.BRIDGE, FaultKind.LEADER_CUT]
+    kinds = [FaultKind.PARTIAL_PARTITION, FaultKind.LEADER_ISOLATED]
     assert {fault.kind for fault in islice(random_schedule(3, kinds), 10)} == set(kinds)
     assert [fault.kind for fault in repeated_schedule(3, kinds, 2)] == kinds * 2
 

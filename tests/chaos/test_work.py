@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rayraft.lab.chaos.records import WorkRecord
-from rayraft.lab.chaos.work import work_problems
+from rayraft.lab.chaos.work import find_worker_violations
 
 GOOD = [
     WorkRecord(1.0, "a", "puts", "a.1"),
@@ -24,7 +24,7 @@ LEFT = ["a.2"]
 
 
 def problems(*more: WorkRecord, left: list[str] = LEFT) -> list[str]:
-    return work_problems([*GOOD, *more], left)
+    return find_worker_violations([*GOOD, *more], left)
 
 
 def test_good_work_has_no_problem() -> None:

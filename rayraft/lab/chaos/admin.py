@@ -14,7 +14,7 @@ from typing import Any, Final
 import rayraft
 from rayraft.errors import CommandTimeout, RayraftError, StateDiverged
 from rayraft.lab.chaos.machines import wait_for
-from rayraft.lab.chaos.store import VERSIONS
+from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS
 from rayraft.ray.cluster import Cluster, find_cluster
 from rayraft.ray.names import list_groups, shard_number_of, shards_in
 from rayraft.ray.placement import PlacementLike
@@ -22,23 +22,23 @@ from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 
-NAME: Final = "chaos"
-RESHARD_SECONDS: Final = 200.0
+OBJECT_NAME: Final = "chaos"
+RESHARD_TIMEOUT_SECONDS: Final = 200.0
 
 
 def _find_cluster() -> Cluster | ShardedCluster:
-    return ShardedCluster(NAME) if shards_in(list_groups(), NAME) else find_cluster(NAME)
+    return ShardedCluster(OBJECT_NAME) if shards_in(list_groups(), OBJECT_NAME) else find_cluster(OBJECT_NAME)
 
 
 def _groups() -> list[Cluster]:
     running = list_groups()
-    return [find_cluster(name, running) for name in groups_of(NAME, running)]
+    return [find_cluster(name, running) for name in groups_of(OBJECT_NAME, running)]
 
 
 def start_group(placement: PlacementLike, nodes: int, shards: int | None, data: Path, settings: Settings) -> None:
     rayraft.start(
-        VERSIONS[0],
-        name=NAME,
+        STORE_CLASS_VERSIONS[0],
+        name=OBJECT_NAME,
         nodes=nodes,
         shards=shards,
         data_dir=data,
@@ -89,16 +89,16 @@ def restart_nodes() -> None:
 def upgrade_class() -> str:
     """Switch the replicated object to the other of its two class versions, and return the class name and version."""
     reports = [report for group in _groups() for report in group.reports().values() if isinstance(report, NodeReport)]
-    other = VERSIONS[(max(report.version for report in reports) + 1) % len(VERSIONS)]
+    other = STORE_CLASS_VERSIONS[(max(report.version for report in reports) + 1) % len(STORE_CLASS_VERSIONS)]
     return f"{other.__name__}, version {_find_cluster().upgrade(other)}"
 
 
 def reshard(shards: int) -> None:
     """Reshard the object to ``shards`` shards, retrying if a fault interrupts the operation."""
-    deadline = time.monotonic() + RESHARD_SECONDS
+    deadline = time.monotonic() + RESHARD_TIMEOUT_SECONDS
     while True:
         try:
-            return ShardedCluster(NAME).reshard(shards, timeout_s=deadline - time.monotonic())
+            return ShardedCluster(OBJECT_NAME).reshard(shards, timeout_s=deadline - time.monotonic())
         except RayraftError:
             if time.monotonic() > deadline:
                 raise
@@ -106,7 +106,7 @@ def reshard(shards: int) -> None:
 
 
 def rebalance() -> int:
-    return ShardedCluster(NAME).rebalance(timeout_s=RESHARD_SECONDS)
+    return ShardedCluster(OBJECT_NAME).rebalance(timeout_s=RESHARD_TIMEOUT_SECONDS)
 
 
 def wait_until_no_leftovers() -> None:
@@ -131,5 +131,5 @@ def digests() -> dict[int, dict[int, tuple[int, str]]]:
 
 
 def read_final_state() -> dict[str, Any]:
-    with rayraft.connect(NAME, timeout_s=60) as handle:
+    with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
         return dict(handle.scan())

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from rayraft.errors import RayraftError
-from rayraft.lab.chaos.admin import NAME, read_final_state, start_group, transfer_leadership
+from rayraft.lab.chaos.admin import OBJECT_NAME, read_final_state, start_group, transfer_leadership
 from rayraft.lab.chaos.machines import HEAD, BedError, Machines, Process, selector, wait_for
 from rayraft.lab.chaos.records import (
     JournalReader,
@@ -20,8 +20,8 @@ from rayraft.lab.chaos.records import (
     duplicated_commands,
     lost_commands,
 )
-from rayraft.lab.chaos.station import STOP_FILE, ClientPlan, Station, start_on_each_machine
-from rayraft.lab.chaos.work import finish_work, start_workers, work_problems
+from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, ClientPlan, Station, start_on_each_machine
+from rayraft.lab.chaos.work import find_worker_violations, finish_work, start_workers
 from rayraft.lab.history import Kind, Limits, Operation, Report, check
 from rayraft.lab.history import Verdict as Judgement
 from rayraft.lab.history.models import KeyValueEntry
@@ -80,10 +80,10 @@ class Group:
         self.worked: list[WorkRecord] = []
         self.seen: list[NodeObservation] = []
         self._latest_reports: dict[tuple[int, int], NodeObservation] = {}  # by (shard, machine)
-        self._journals = machines.shared / "journals"
-        self._journals.mkdir(exist_ok=True)
+        self._journal_directory = machines.shared / "journals"
+        self._journal_directory.mkdir(exist_ok=True)
         self._poll_lock = threading.Lock()  # the status line and the nemesis can call `poll` concurrently
-        self._tail = JournalReader(self._journals)
+        self._journal_reader = JournalReader(self._journal_directory)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -97,12 +97,14 @@ class Group:
 
     def start_stations(self, plan: ClientPlan) -> None:
         """Start a station (clients and an observer) on every machine."""
-        self.order(start_on_each_machine, sorted(self.machines.machines), Station, NAME, self._journals, plan)
+        self.order(
+            start_on_each_machine, sorted(self.machines.machines), Station, OBJECT_NAME, self._journal_directory, plan
+        )
         wait_for(self.leader, EVERYTHING_SECONDS, "no observer reports a leader")
 
     def start_workers(self) -> None:
         """Start a Coordinator group, and one worker on every machine."""
-        self.order(start_workers, sorted(self.machines.machines), self.machines.data, self._journals)
+        self.order(start_workers, sorted(self.machines.machines), self.machines.data, self._journal_directory)
 
     def finish_work(self) -> list[str]:
         """Finish the remaining work, and return any violations. The stations must have stopped."""
@@ -111,16 +113,16 @@ class Group:
         except (BedError, RayraftError) as error:
             return [f"the remaining work could not be finished: {error}"]
         self.poll()
-        return work_problems(self.worked, left)
+        return find_worker_violations(self.worked, left)
 
     def stop_stations(self) -> None:
-        (self._journals / STOP_FILE).touch()
+        (self._journal_directory / STOP_SIGNAL_FILE).touch()
 
     # --- observation --------------------------------------------------------------------------------------------------
 
     def poll(self) -> None:
         with self._poll_lock:
-            for record in self._tail.poll():
+            for record in self._journal_reader.poll():
                 if isinstance(record, WorkRecord):
                     self.worked.append(record)
                 elif isinstance(record, NodeObservation):
@@ -131,7 +133,7 @@ class Group:
 
     @property
     def name(self) -> str:
-        return NAME if self.shards is None else shard_name(NAME, self.chosen)
+        return OBJECT_NAME if self.shards is None else shard_name(OBJECT_NAME, self.chosen)
 
     @property
     def numbers(self) -> range:
@@ -216,9 +218,12 @@ class Group:
         machines = sorted(self.machines.machines)
         if self.shards is None:
             now = self.now()
-            return "; ".join(f"m{each}: {_describe(now[each]) if each in now else 'no response'}" for each in machines)
+            return "; ".join(
+                f"m{each}: {_describe_node_report(now[each]) if each in now else 'no response'}" for each in machines
+            )
         return "; ".join(
-            f"shard {group}: " + (", ".join(f"m{at}: {_describe(seen)}" for at, seen in now.items()) or "no response")
+            f"shard {group}: "
+            + (", ".join(f"m{at}: {_describe_node_report(seen)}" for at, seen in now.items()) or "no response")
             for group, now in ((group, self.now(group)) for group in self.numbers)
         )
 
@@ -270,6 +275,6 @@ class Group:
             raise BedError(f"{error}: {self.explain()}") from None
 
 
-def _describe(seen: NodeObservation) -> str:
+def _describe_node_report(seen: NodeObservation) -> str:
     leads = f" (voters: {', '.join(map(str, seen.voters))})" if seen.role == "leader" else ""
     return f"node {seen.node} {seen.state} {seen.role} in term {seen.term}{leads}, applied {seen.applied} {seen.error}"

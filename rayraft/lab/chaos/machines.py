@@ -62,7 +62,7 @@ while True:
         time.sleep(0.2)
 """
 # A sitecustomize module. Changing PYTHONPATH is not enough: Ray adds the driver's directories to a worker's path.
-_HIDE_RAYRAFT: Final = "import sys\nsys.modules['rayraft'] = None\n"
+_HIDE_RAYRAFT_SCRIPT: Final = "import sys\nsys.modules['rayraft'] = None\n"
 
 
 class BedError(Exception):
@@ -167,10 +167,10 @@ class Machines:
         """
         if reason := why_not() or (cpu_limits.unavailable_reason() if ray is not None and ray.cores else None):
             raise BedError(reason)
-        self._ray = ray
+        self._ray_options = ray
         self.network = f"rr{secrets.token_hex(4)}"
-        self._token = secrets.token_hex(32)
-        self._cuts: set[tuple[int, int]] = set()
+        self._ray_auth_token = secrets.token_hex(32)
+        self._network_cuts: set[tuple[int, int]] = set()
         self.small_disks = dict(disk_bytes or {})
         self.base = Path(tempfile.mkdtemp(prefix="rrbed-"))  # short, because socket paths are limited in length
         self.data = self.base / "data"
@@ -215,7 +215,7 @@ class Machines:
         for machine in (*self.machines.values(), self._machine_without_rayraft):
             machine.disk.mkdir(parents=True)
             (machine.room / "ray").mkdir()
-        (self._machine_without_rayraft.room / "sitecustomize.py").write_text(_HIDE_RAYRAFT)
+        (self._machine_without_rayraft.room / "sitecustomize.py").write_text(_HIDE_RAYRAFT_SCRIPT)
         for i, size in self.small_disks.items():
             _run("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(self.machines[i].disk))
         for loop in self.loop_disks.values():
@@ -270,7 +270,7 @@ class Machines:
         """Kill the machine if it is up, and start a replacement with a new name and address on the same disk."""
         self.kill_machine(i)
         self.machines[i].rename()
-        for source, target in self._cuts:
+        for source, target in self._network_cuts:
             if source == i and self.machines[target].up:
                 self._drop_packets(source, target)
         for other in self.up:  # if the address is reused, their ARP caches still hold the old MAC address
@@ -288,7 +288,7 @@ class Machines:
         finally:
             self.stop_machine(i)
             del self.machines[i]
-            self._cuts = {cut for cut in self._cuts if i not in cut}
+            self._network_cuts = {cut for cut in self._network_cuts if i not in cut}
 
     def lose_power(self, i: int) -> None:
         """Power off the machine and discard its unsynced writes. The machine must be listed in ``loop_disks``."""
@@ -304,10 +304,10 @@ class Machines:
         if machine.up:
             raise BedError(f"{machine.name} is already up")
         self._power_on(machine)
-        for source, target in self._cuts:
+        for source, target in self._network_cuts:
             if target == machine.index:
                 self._drop_packets(source, target)
-        return self._start_ray(machine, self._ray) if self._ray is not None else None
+        return self._start_ray(machine, self._ray_options) if self._ray_options is not None else None
 
     def _power_on(self, machine: Machine) -> None:
         mounts = [
@@ -340,9 +340,9 @@ class Machines:
         )
         wait_for(ready.exists, 20.0, f"the namespaces of {machine.name} did not become ready")
         machine.init = int(Path(f"/proc/{machine.holder.pid}/task/{machine.holder.pid}/children").read_text())
-        self._connect(machine)
+        self._connect_to_bridge(machine)
 
-    def _connect(self, machine: Machine) -> None:
+    def _connect_to_bridge(self, machine: Machine) -> None:
         """Connect the machine to the bridge. Its veth pair is removed along with the machine."""
         cable = f"{self.network}{machine.index}b{machine.boots}"[:15]
         _run("ip", "link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", str(machine.init))
@@ -376,7 +376,7 @@ class Machines:
 
     def _wait_for_ray(self, machine: Machine, process: subprocess.Popen[bytes] | None, attempt: int = 1) -> None:
         """Wait until Ray is running. Reboot the machine if startup fails, which can happen on a busy computer."""
-        if process is None or self._ray is None:
+        if process is None or self._ray_options is None:
             return
         try:
             code = process.wait(START_SECONDS)
@@ -386,9 +386,9 @@ class Machines:
         if code == 0:
             while any(map(_reset_priority, self.processes(machine.index))):
                 pass  # a process may have just started another one
-            if self._ray.cores and machine.index != HEAD:
+            if self._ray_options.cores and machine.index != HEAD:
                 processes = [each.id for each in self.processes(machine.index)]
-                cpu_limits.limit(f"{self.network}-{machine.name}", self._ray.cores, processes)
+                cpu_limits.limit(f"{self.network}-{machine.name}", self._ray_options.cores, processes)
         elif attempt < START_ATTEMPTS:
             self.kill_machine(machine.index)
             self._wait_for_ray(machine, self._boot(machine), attempt + 1)
@@ -407,12 +407,12 @@ class Machines:
             "PYTHONPATH": os.pathsep.join(dict.fromkeys(entry for entry in path if entry)),
             "RAY_ADDRESS": self.head,
             "RAY_AUTH_MODE": "token",
-            "RAY_AUTH_TOKEN": self._token,
+            "RAY_AUTH_TOKEN": self._ray_auth_token,
             "RAY_enable_worker_prestart": "0",
             "RAY_worker_niceness": "0",  # Ray's default of 15 would starve the actors on a shared computer
             "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
             "RAY_USAGE_STATS_ENABLED": "0",
-            **(self._ray.environment if self._ray is not None else {}),
+            **(self._ray_options.environment if self._ray_options is not None else {}),
         }
 
     def popen(
@@ -510,14 +510,14 @@ class Machines:
 
     def heal(self) -> None:
         """Undo all network cuts."""
-        self._cuts.clear()
+        self._network_cuts.clear()
         for machine in self.machines.values():
             if machine.up:
                 _run(*machine.enter(processes=False), "iptables", "-w", "-F", "INPUT")
 
     def _cut_one_way(self, source: int, target: int) -> None:
-        if (source, target) not in self._cuts:
-            self._cuts.add((source, target))
+        if (source, target) not in self._network_cuts:
+            self._network_cuts.add((source, target))
             if self.machines[target].up:
                 self._drop_packets(source, target)
 

@@ -26,7 +26,7 @@ from rayraft.storage.identity import read_identity
 T = TypeVar("T")
 
 RECOVERY_TIMEOUT_SECONDS: Final = 240.0  # the timeout for a group to become healthy after a fault
-ADMIN_OPERATION_SECONDS: Final = 4.0  # the approximate duration of an admin operation
+TYPICAL_ADMIN_OPERATION_SECONDS: Final = 4.0  # the approximate duration of an admin operation
 LEADER_TIMEOUT_SECONDS: Final = 20.0  # the timeout for finding a leader to target, even during another fault
 MAX_SHARDS: Final = 4  # the largest shard count to reshard to
 
@@ -60,10 +60,10 @@ class Injection:
         )
 
 
-Call: TypeAlias = tuple[Any, ...]  # a function and its arguments
+FunctionWithArguments: TypeAlias = tuple[Any, ...]  # a function and its arguments
 # Injects a fault, yields the name of its target, and undoes it. An interrupted run skips the undo, because its machines
 # are destroyed.
-FaultSteps: TypeAlias = Iterator[str]
+FaultGenerator: TypeAlias = Iterator[str]
 
 
 class Nemesis:
@@ -72,20 +72,20 @@ class Nemesis:
     def __init__(self, group: Group) -> None:
         self._group, self._machines = group, group.machines
         self.injections: list[Injection] = []
-        self.current: Injection | None = None
-        self._pick = 0  # selects the target of the current fault
-        self._injectors: dict[FaultKind, Callable[[], FaultSteps]] = {
+        self.current_injection: Injection | None = None
+        self._target_selection_seed = 0  # selects the target of the current fault
+        self._injectors: dict[FaultKind, Callable[[], FaultGenerator]] = {
             FaultKind.LEADER_KILLED: lambda: self._kill_process(self._leader()),
-            FaultKind.FOLLOWER_KILLED: lambda: self._kill_process(self._follower()),
-            FaultKind.LEADER_MACHINE_KILLED: lambda: self._kill_machine(self._leader_off_head().machine),
-            FaultKind.MACHINE_KILLED: lambda: self._kill_machine(self._machine()),
+            FaultKind.FOLLOWER_KILLED: lambda: self._kill_process(self._pick_follower()),
+            FaultKind.LEADER_MACHINE_KILLED: lambda: self._kill_machine(self._leader_not_on_head_machine().machine),
+            FaultKind.MACHINE_KILLED: lambda: self._kill_machine(self._pick_non_head_machine()),
             FaultKind.HEAD_KILLED: lambda: self._kill_machine(HEAD),
-            FaultKind.LEADER_CUT: lambda: self._isolate(self._leader(), Direction.BOTH),
-            FaultKind.LEADER_NOT_HEARD: lambda: self._isolate(self._leader(), Direction.FORTH),
-            FaultKind.LEADER_HEARS_NOTHING: lambda: self._isolate(self._leader(), Direction.BACK),
-            FaultKind.FOLLOWER_CUT: lambda: self._isolate(self._follower(), Direction.BOTH),
-            FaultKind.BRIDGE: self._bridge,
-            FaultKind.HEAD_CUT: self._cut_from_head,
+            FaultKind.LEADER_ISOLATED: lambda: self._isolate(self._leader(), Direction.BOTH),
+            FaultKind.LEADER_OUTBOUND_DROPPED: lambda: self._isolate(self._leader(), Direction.FORTH),
+            FaultKind.LEADER_INBOUND_DROPPED: lambda: self._isolate(self._leader(), Direction.BACK),
+            FaultKind.FOLLOWER_ISOLATED: lambda: self._isolate(self._pick_follower(), Direction.BOTH),
+            FaultKind.PARTIAL_PARTITION: self._partition_with_bridge_machine,
+            FaultKind.MACHINE_DISCONNECTED_FROM_HEAD: self._disconnect_machine_from_head,
             FaultKind.LEADER_PAUSED: self._pause_leader,
             FaultKind.DISK_FULL: self._fill_disk,
             FaultKind.BITS_FLIPPED: self._flip_bits,
@@ -93,36 +93,36 @@ class Nemesis:
             FaultKind.SYNC_FAILED: self._fail_sync,
             FaultKind.POWER_LOST: self._lose_power,
             FaultKind.MEMBER_REPLACED: self._replace_member,
-            FaultKind.SCALED: self._rescale,
-            FaultKind.LEADER_MOVED: self._transfer_leadership,
+            FaultKind.SCALED_DOWN_AND_UP: self._scale_down_and_up,
+            FaultKind.LEADERSHIP_TRANSFERRED: self._transfer_leadership,
             FaultKind.ROLLING_RESTART: self._rolling_restart,
             FaultKind.CLASS_UPGRADED: self._upgrade,
             FaultKind.OPERATOR_KILLED: self._kill_operator,
             FaultKind.MACHINE_REPLACED: self._replace_machine,
             FaultKind.ALL_MACHINES_REPLACED: self._replace_all_machines,
             FaultKind.MACHINE_WITHOUT_RAYRAFT: self._add_machine_without_rayraft,
-            FaultKind.HOST_KILLED: self._kill_host,
-            FaultKind.KEYS_MOVED: self._reshard,
-            FaultKind.NODES_MOVED: self._rebalance,
+            FaultKind.HOST_ACTOR_KILLED: self._kill_host_actor,
+            FaultKind.RESHARDED: self._reshard,
+            FaultKind.NODES_REBALANCED: self._rebalance,
         }
 
     def run_fault(self, fault: Fault) -> Injection:
         """Inject the fault for its duration, undo it, and wait until the group is healthy."""
         time.sleep(fault.delay)
-        self._pick = fault.pick
-        self._group.chosen = self._choose(self._group.numbers)
-        injection = self._inject(fault.kind, fault.seconds, fault.overlapping)
+        self._target_selection_seed = fault.target_selection_seed
+        self._group.chosen = self._choose_target(self._group.numbers)
+        injection = self._inject(fault.kind, fault.seconds, fault.overlapping_fault)
         self._clean_up()
         try:
             self._group.wait_until_whole(RECOVERY_TIMEOUT_SECONDS)
             injection.whole = time.monotonic()
         except BedError as error:
             injection.missing = str(error)
-        self.current = None
+        self.current_injection = None
         return injection
 
     def _inject(self, kind: FaultKind, seconds: float, companion: FaultKind | None = None) -> Injection:
-        injection = self.current = Injection(kind, time.monotonic())
+        injection = self.current_injection = Injection(kind, time.monotonic())
         self.injections.append(injection)
         try:
             with contextlib.contextmanager(self._injectors[kind])() as injection.target:
@@ -149,15 +149,15 @@ class Nemesis:
 
     # --- target selection ---------------------------------------------------------------------------------------------
 
-    def _choose(self, among: Sequence[T], otherwise: str = "no node is responding") -> T:
+    def _choose_target(self, among: Sequence[T], otherwise: str = "no node is responding") -> T:
         if not among:
             raise BedError(otherwise)
-        return among[self._pick % len(among)]
+        return among[self._target_selection_seed % len(among)]
 
     def _leader(self) -> NodeObservation:
         return self._group.wait_for_leader(timeout_s=LEADER_TIMEOUT_SECONDS)
 
-    def _leader_off_head(self) -> NodeObservation:
+    def _leader_not_on_head_machine(self) -> NodeObservation:
         """Return the leader, first transferring leadership if it is on the head machine."""
         leader = self._leader()
         if leader.machine != HEAD:
@@ -168,53 +168,53 @@ class Nemesis:
         leader = self._leader()
         return [seen for seen in self._group.now().values() if seen.node != leader.node]
 
-    def _follower(self) -> NodeObservation:
-        return self._choose(self._followers())
+    def _pick_follower(self) -> NodeObservation:
+        return self._choose_target(self._followers())
 
-    def _machine(self) -> int:
-        return self._choose([machine for machine in self._machines.up if machine != HEAD])
+    def _pick_non_head_machine(self) -> int:
+        return self._choose_target([machine for machine in self._machines.up if machine != HEAD])
 
-    def _leader_or_follower(self) -> NodeObservation:
-        return self._follower() if self._pick % 2 else self._leader()
+    def _pick_leader_or_follower(self) -> NodeObservation:
+        return self._pick_follower() if self._target_selection_seed % 2 else self._leader()
 
     def _host_name(self, seen: NodeObservation) -> str:
         return self._machines.machines[seen.machine].name
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    def _kill_process(self, seen: NodeObservation) -> FaultSteps:
+    def _kill_process(self, seen: NodeObservation) -> FaultGenerator:
         os.kill(self._group.process(seen.machine).id, signal.SIGKILL)
         yield _describe_node(seen)
 
-    def _pause_leader(self) -> FaultSteps:
+    def _pause_leader(self) -> FaultGenerator:
         seen = self._leader()
         with paused(self._group.process(seen.machine)):
             yield _describe_node(seen)
 
-    def _kill_machine(self, machine: int) -> FaultSteps:
+    def _kill_machine(self, machine: int) -> FaultGenerator:
         self._machines.kill_machine(machine)
         yield f"m{machine}"
         self._machines.start_machine(machine)
 
-    def _replace_machine(self) -> FaultSteps:
-        self._preempt_balancer()
-        machine = self._machine()
-        with self._expect_same_nodes(machine):
+    def _replace_machine(self) -> FaultGenerator:
+        self._rebalance_before_fault()
+        machine = self._pick_non_head_machine()
+        with self._expect_membership_unchanged(machine):
             self._machines.kill_machine(machine)
             yield f"m{machine}"
             self._machines.replace_machine(machine)
 
-    def _replace_all_machines(self) -> FaultSteps:
+    def _replace_all_machines(self) -> FaultGenerator:
         """Replace every machine in turn, including the head, as a Kubernetes node upgrade does."""
-        self._preempt_balancer()
-        order = random.Random(self._pick).sample(self._machines.up, len(self._machines.up))
+        self._rebalance_before_fault()
+        order = random.Random(self._target_selection_seed).sample(self._machines.up, len(self._machines.up))
         yield _describe_machines(order)
         for machine in order:
-            with self._expect_same_nodes(machine):
+            with self._expect_membership_unchanged(machine):
                 self._machines.stop_machine(machine)
                 self._machines.replace_machine(machine)
 
-    def _preempt_balancer(self) -> None:
+    def _rebalance_before_fault(self) -> None:
         """Rebalance the shards before a machine is replaced.
 
         Otherwise the new machine would trigger rebalancing, which the test would mistake for a node being rebuilt.
@@ -223,7 +223,7 @@ class Nemesis:
             self._group.order(admin.rebalance)
 
     @contextlib.contextmanager
-    def _expect_same_nodes(self, machine: int) -> Iterator[None]:
+    def _expect_membership_unchanged(self, machine: int) -> Iterator[None]:
         """Raise RecoveryError unless the machine's nodes resume after the block and no group has a new member."""
         group = self._group
         group.wait_until_whole(RECOVERY_TIMEOUT_SECONDS)
@@ -241,13 +241,13 @@ class Nemesis:
                     f"a node was rebuilt although its disk is intact: voters changed from {voters} to {now}"
                 )
 
-    def _add_machine_without_rayraft(self) -> FaultSteps:
+    def _add_machine_without_rayraft(self) -> FaultGenerator:
         """Add a machine that cannot import rayraft, then kill the supervisor and delete a follower's data.
 
         The supervisor must restart on another machine and rebuild the follower.
         """
         with self._machines.machine_without_rayraft():
-            seen = self._follower()
+            seen = self._pick_follower()
             for i in self._machines.up:
                 for supervisor in self._machines.processes(i, "ray::Supervisor"):
                     os.kill(supervisor.id, signal.SIGKILL)
@@ -256,132 +256,134 @@ class Nemesis:
             with _timeout_as_recovery_error():
                 self._group.wait_until_replaced(seen.node, RECOVERY_TIMEOUT_SECONDS)
 
-    def _isolate(self, seen: NodeObservation, direction: Direction) -> FaultSteps:
+    def _isolate(self, seen: NodeObservation, direction: Direction) -> FaultGenerator:
         self._machines.isolate(seen.machine, direction)
         yield _describe_node(seen)
         self._machines.heal()
 
-    def _bridge(self) -> FaultSteps:
+    def _partition_with_bridge_machine(self) -> FaultGenerator:
         """Partition the machines into two halves, with one machine that can still reach both."""
         machines = list(self._machines.machines)
-        turn = self._pick % len(machines)
+        turn = self._target_selection_seed % len(machines)
         middle, *others = machines[turn:] + machines[:turn]
         left, right = others[: len(others) // 2], others[len(others) // 2 :]
         self._machines.bridge(left, right)
         yield f"{_describe_machines(left)} | m{middle} | {_describe_machines(right)}"
         self._machines.heal()
 
-    def _cut_from_head(self) -> FaultSteps:
-        machine = self._machine()
+    def _disconnect_machine_from_head(self) -> FaultGenerator:
+        machine = self._pick_non_head_machine()
         self._machines.cut(HEAD, machine)
         yield f"m{machine}"
         self._machines.heal()
 
-    def _fill_disk(self) -> FaultSteps:
-        machine = self._choose(sorted(self._machines.small_disks))
+    def _fill_disk(self) -> FaultGenerator:
+        machine = self._choose_target(sorted(self._machines.small_disks))
         self._machines.fill(machine)
         yield f"m{machine}"
         self._machines.make_room(machine)
 
-    def _flip_bits(self) -> FaultSteps:
+    def _flip_bits(self) -> FaultGenerator:
         """Corrupt the log, hard state or a snapshot, then kill the process so that its restart reads the damage."""
-        seen, part = self._follower(), self._choose(list(Part))
+        seen, part = self._pick_follower(), self._choose_target(list(Part))
         flip(self._group.disk_of(seen), part)
         os.kill(self._group.process(seen.machine).id, signal.SIGKILL)
         yield f"{part.value} of {_describe_node(seen)}"
         self._group.wait_until_replaced(seen.node)
 
-    def _delete_directory(self) -> FaultSteps:
-        seen = self._leader_or_follower()
+    def _delete_directory(self) -> FaultGenerator:
+        seen = self._pick_leader_or_follower()
         shutil.rmtree(self._group.disk_of(seen), ignore_errors=True)
         yield _describe_node(seen)
         self._group.wait_until_replaced(seen.node)
 
-    def _fail_sync(self) -> FaultSteps:
-        seen = self._leader_or_follower()
+    def _fail_sync(self) -> FaultGenerator:
+        seen = self._pick_leader_or_follower()
         self._machines.fail_sync(seen.machine, self._group.process(seen.machine))
         yield _describe_node(seen)
 
-    def _lose_power(self) -> FaultSteps:
-        machine = self._choose(sorted(self._machines.loop_disks), f"no disk here can lose power: {disks.why_not()}")
+    def _lose_power(self) -> FaultGenerator:
+        machine = self._choose_target(
+            sorted(self._machines.loop_disks), f"no disk here can lose power: {disks.why_not()}"
+        )
         self._machines.lose_power(machine)
         yield f"m{machine}"
         self._machines.start_machine(machine)
 
-    def _replace_member(self) -> FaultSteps:
-        old = self._follower()
+    def _replace_member(self) -> FaultGenerator:
+        old = self._pick_follower()
         new = self._group.order(admin.replace_member, self._group.name, old.node, self._host_name(old))
         yield f"node {old.node} replaced by node {new} on m{old.machine}"
 
-    def _rescale(self) -> FaultSteps:
+    def _scale_down_and_up(self) -> FaultGenerator:
         """Remove two nodes, then add two on the same machines: a group of 5 shrinks to 3 and grows back to 5."""
         followers = self._followers()
-        turn = self._pick % len(followers)
+        turn = self._target_selection_seed % len(followers)
         leaving = [followers[turn], followers[turn - 1]]
         self._group.order(admin.rescale, self._group.name, [(seen.node, self._host_name(seen)) for seen in leaving])
         yield " and ".join(map(_describe_node, leaving))
 
-    def _transfer_leadership(self) -> FaultSteps:
-        to = self._follower()
+    def _transfer_leadership(self) -> FaultGenerator:
+        to = self._pick_follower()
         self._group.transfer_to(to.machine)
         yield f"to {_describe_node(to)}"
 
-    def _rolling_restart(self) -> FaultSteps:
+    def _rolling_restart(self) -> FaultGenerator:
         """Perform a rolling restart, transferring leadership before the leader restarts."""
         self._group.order(admin.restart_nodes)
         yield "all nodes"
 
-    def _upgrade(self) -> FaultSteps:
+    def _upgrade(self) -> FaultGenerator:
         yield self._group.order(admin.upgrade_class)
 
-    def _kill_operator(self) -> FaultSteps:
+    def _kill_operator(self) -> FaultGenerator:
         """Kill the process that is running an admin operation, then complete the operation from a new process."""
-        size, old, shards = self._group.nodes, self._follower(), self._other_shard_count()
+        size, old, shards = self._group.nodes, self._pick_follower(), self._pick_new_shard_count()
         replaced = self._group.name, old.node, self._host_name(old)
-        calls: dict[str, tuple[Call, Call]] = {
+        calls: dict[str, tuple[FunctionWithArguments, FunctionWithArguments]] = {
             "scaling down": ((admin.scale_to, size - 2), (admin.scale_to, size)),
             "scaling up": ((admin.scale_to, size), (admin.scale_to, size)),
             "replacing": ((admin.replace_member, *replaced), (admin.replace_if_member, *replaced)),
         }
         if self._group.shards is not None:
             calls["resharding"] = (admin.reshard, shards), (admin.reshard, shards)
-        what, (operation, remedy) = self._choose(list(calls.items()))
+        what, (operation, remedy) = self._choose_target(list(calls.items()))
         if what == "resharding":
             self._group.shards = shards
         if what == "scaling up":
             self._group.order(admin.scale_to, size - 2)
         operator = self._machines.begin_call(HEAD, *operation)
-        after = self._pick % 1000 / 1000 * ADMIN_OPERATION_SECONDS
+        after = self._target_selection_seed % 1000 / 1000 * TYPICAL_ADMIN_OPERATION_SECONDS
         time.sleep(after)
         operator.kill()
         yield f"{what}, after {after:.1f} s"
         self._group.order(*remedy)
         self._group.order(admin.wait_until_no_leftovers)
 
-    def _kill_host(self) -> FaultSteps:
+    def _kill_host_actor(self) -> FaultGenerator:
         """Kill a Host actor, the process that runs the nodes of several shards on one machine."""
         hosts = [(i, host) for i in self._machines.up for host in self._machines.processes(i, "ray::Host")]
-        machine, host = self._choose(hosts, "no Host actor is left; every node has its own actor")
+        machine, host = self._choose_target(hosts, "no Host actor is left; every node has its own actor")
         os.kill(host.id, signal.SIGKILL)
         yield f"m{machine}"
 
-    def _other_shard_count(self) -> int:
+    def _pick_new_shard_count(self) -> int:
         """Return a shard count that differs from the current one."""
         others = [number for number in range(1, MAX_SHARDS + 1) if number != self._group.shards]
-        return others[self._pick // MAX_SHARDS % len(others)]
+        return others[self._target_selection_seed // MAX_SHARDS % len(others)]
 
-    def _reshard(self) -> FaultSteps:
-        before, shards = self._group.shards, self._other_shard_count()
+    def _reshard(self) -> FaultGenerator:
+        before, shards = self._group.shards, self._pick_new_shard_count()
         operator = self._machines.begin_call(HEAD, admin.reshard, shards)
         yield f"from {before} to {shards} shards"
         self._group.shards = shards
         try:
-            operator.wait(admin.RESHARD_SECONDS + 60)
+            operator.wait(admin.RESHARD_TIMEOUT_SECONDS + 60)
         finally:
             operator.kill()
         self._group.order(admin.reshard, shards)  # in case the operator failed
 
-    def _rebalance(self) -> FaultSteps:
+    def _rebalance(self) -> FaultGenerator:
         """Rebalance the nodes, which earlier faults have concentrated on fewer machines."""
         yield f"{self._group.order(admin.rebalance)} nodes"
 

@@ -83,7 +83,7 @@ class JournalReader:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._offsets: dict[Path, int] = {}
-        self._held_back: list[Record] = []
+        self._deferred_records: list[Record] = []
 
     def poll(self) -> Iterator[Record]:
         """Yield the records completed since the last call, holding back any written after this call began.
@@ -92,12 +92,12 @@ class JournalReader:
         yet appeared in the first one.
         """
         now = time.monotonic()
-        records, self._held_back = [*self._held_back, *self._read()], []
+        records, self._deferred_records = [*self._deferred_records, *self._read()], []
         for record in records:
             if record.at <= now:
                 yield record
             else:
-                self._held_back.append(record)
+                self._deferred_records.append(record)
 
     def _read(self) -> Iterator[Record]:
         for path in sorted(self._directory.glob("*.jsonl")):

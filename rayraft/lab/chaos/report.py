@@ -30,8 +30,8 @@ from rayraft.lab.chaos.schedule import FaultKind
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-_WIDTH: Final = 13.0
-_ROW_HEIGHT: Final = 0.24  # inches per machine and per fault kind
+_PLOT_WIDTH_INCHES: Final = 13.0
+_PLOT_ROW_HEIGHT_INCHES: Final = 0.24  # inches per machine and per fault kind
 _MAX_TERM_LABELS: Final = 60  # with more terms than this, the labels are omitted
 
 
@@ -105,12 +105,16 @@ def _colored_result(good: bool, text: str) -> str:
 def draw_timeline(outcome: Outcome, path: Path) -> None:
     """Plot the throughput, the leader of each term and the faults. Raise ImportError without matplotlib."""
     kinds = sorted({injection.kind.label for injection in outcome.injections}, reverse=True)
-    heights = [2.2, _ROW_HEIGHT * len(leader_rows(outcome)) + 0.3, _ROW_HEIGHT * max(1, len(kinds)) + 0.3]
+    heights = [
+        2.2,
+        _PLOT_ROW_HEIGHT_INCHES * len(leader_plot_row_labels(outcome)) + 0.3,
+        _PLOT_ROW_HEIGHT_INCHES * max(1, len(kinds)) + 0.3,
+    ]
     title = (
         f"Chaos, seed {outcome.plan.seed}: {outcome.commands:,} commands acknowledged, {len(outcome.lost)} lost; "
         f"linearizable: {outcome.linearizable}; longest outage {outcome.longest_gap:.2f} s"
     )
-    drawing = new_figure(_WIDTH, sum(heights) + 1.3, title)
+    drawing = new_figure(_PLOT_WIDTH_INCHES, sum(heights) + 1.3, title)
     throughput, leaders, faults = drawing.subplots(3, 1, sharex=True, height_ratios=heights)
     for axes in (throughput, leaders, faults):
         style_axes(axes, grid="x")
@@ -124,7 +128,7 @@ def draw_timeline(outcome: Outcome, path: Path) -> None:
     path.write_bytes(figure_to_png(drawing))
 
 
-def leader_rows(outcome: Outcome) -> list[str]:
+def leader_plot_row_labels(outcome: Outcome) -> list[str]:
     """Return the row labels of the leader plot: machines, or shards if the object is sharded."""
     if outcome.plan.shards is None:
         return [f"m{machine}" for machine in range(1, outcome.plan.machines + 1)]
@@ -132,7 +136,7 @@ def leader_rows(outcome: Outcome) -> list[str]:
 
 
 def _draw_leaders(axes: Axes, outcome: Outcome) -> None:
-    rows, spread = leader_rows(outcome), outcome.plan.shards is not None
+    rows, spread = leader_plot_row_labels(outcome), outcome.plan.shards is not None
     for index, (at, term, _, machine, group) in enumerate(outcome.leaders):
         end = next((later[0] for later in outcome.leaders[index + 1 :] if later[4] == group), outcome.seconds)
         row, text = (group, f" m{machine}") if spread else (machine - 1, f" {term}")

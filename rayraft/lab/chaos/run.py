@@ -25,8 +25,8 @@ from rayraft.lab.chaos.machines import HEAD, BedError, Machines, RayOptions
 from rayraft.lab.chaos.nemesis import Injection, Nemesis
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import UNSHARDED_FAULTS, Fault, FaultKind, random_schedule, repeated_schedule
-from rayraft.lab.chaos.station import ClientPlan, in_thread
-from rayraft.lab.chaos.work import work_counts
+from rayraft.lab.chaos.station import ClientPlan, start_daemon_thread
+from rayraft.lab.chaos.work import count_worker_actions
 from rayraft.ray.settings import Settings
 
 SMALL_DISK_BYTES: Final = 256 << 20
@@ -40,10 +40,10 @@ RAY_ENVIRONMENT: Final = {
     "RAY_health_check_failure_threshold": "25",
 }
 WARM_UP_SECONDS: Final = 2.0
-POLL_SECONDS: Final = 0.25
-RATE_WINDOW_SECONDS: Final = 5.0  # the window for the throughput in the status line
+JOURNAL_POLL_SECONDS: Final = 0.25
+THROUGHPUT_WINDOW_SECONDS: Final = 5.0  # the window for the throughput in the status line
 CLIENT_MACHINES: Final = frozenset({1, 2})  # the machines that run clients in a measurement; no fault affects both
-NO_FAULT: Final = "no fault"  # the key in `Outcome.gaps` for the intervals between faults
+NO_FAULT_LABEL: Final = "no fault"  # the key in `Outcome.gaps` for the intervals between faults
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class ChaosPlan:
             else repeated_schedule(self.seed, self.kinds, self.repeats)
         )
 
-    def possible_faults(self) -> Iterable[Fault]:
+    def injectable_faults(self) -> Iterable[Fault]:
         """Return the schedule without faults that cannot be injected here. Raise BedError if none remain."""
         left_out = self.unavailable_faults()
         if left_out.keys() >= set(self.kinds):
@@ -134,7 +134,7 @@ class Outcome:
     injections: list[Injection]
     longest_gap: float
     longest_gap_at: float
-    gaps: dict[str, list[float]]  # see `gaps_by_kind`
+    gaps: dict[str, list[float]]  # see `outages_by_fault_kind`
     leaders: list[tuple[float, int, int, int, int]]  # (start time, term, node, machine, shard)
     throughput: list[tuple[float, float]]
     digests: dict[str, tuple[int, str]]  # by node; "0.1" is node 1 of shard 0
@@ -167,7 +167,7 @@ class Outcome:
 def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
     """Execute the plan and print its progress. Raise BedError if the machines or the group fail to start."""
     say = partial(console.print, highlight=False, soft_wrap=True)
-    faults = plan.possible_faults()
+    faults = plan.injectable_faults()
     for kind, reason in plan.unavailable_faults().items():
         say(f"[yellow]skipping {kind.value!r}: {reason}[/]")
     with plan.make_machines() as machines:
@@ -181,7 +181,7 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
         nemesis, origin = Nemesis(group), time.monotonic()
         if plan.repeats is None:
             faults = takewhile(lambda _: time.monotonic() - origin < plan.minutes * 60, faults)
-        with _polling(group, console, lambda: _status_line(plan, group, nemesis, origin)):
+        with _poll_journals_in_background(group, console, lambda: _status_line(plan, group, nemesis, origin)):
             time.sleep(WARM_UP_SECONDS)
             for fault in faults:
                 say(f"[dim]{fault}[/]")
@@ -193,17 +193,17 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
 
 
 @contextlib.contextmanager
-def _polling(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
+def _poll_journals_in_background(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
     """Poll the clients' and nodes' records in a background thread. On a terminal, show ``line()`` as a live status."""
     stop, status = threading.Event(), console.status("Starting")
 
     def poll() -> None:
-        while not stop.wait(POLL_SECONDS):
+        while not stop.wait(JOURNAL_POLL_SECONDS):
             group.poll()
             status.update(line())
 
     with status if console.is_terminal else contextlib.nullcontext():
-        thread = in_thread(poll)
+        thread = start_daemon_thread(poll)
         try:
             yield
         finally:
@@ -212,9 +212,11 @@ def _polling(group: Group, console: Console, line: Callable[[], str]) -> Iterato
 
 
 def _status_line(plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float) -> str:
-    now, acknowledged, fault = time.monotonic(), group.books.acknowledged, nemesis.current
+    now, acknowledged, fault = time.monotonic(), group.books.acknowledged, nemesis.current_injection
     total = "" if plan.repeats is not None else f" of {plan.minutes * 60:.0f}"
-    recent = sum(1 for at, _ in acknowledged[-10_000:] if at > now - RATE_WINDOW_SECONDS) / RATE_WINDOW_SECONDS
+    recent = (
+        sum(1 for at, _ in acknowledged[-10_000:] if at > now - THROUGHPUT_WINDOW_SECONDS) / THROUGHPUT_WINDOW_SECONDS
+    )
     struck = f"[red]{fault.kind.label}[/] {fault.target}" if fault is not None else "[green]no fault[/]"
     return (
         f"[bold]{now - origin:.0f}{total} s[/]   {len(acknowledged):,} commands   {recent:,.0f}/s   "
@@ -249,8 +251,8 @@ def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], ori
         injections=relative,
         longest_gap=gap,
         longest_gap_at=gap_at - origin,
-        gaps=gaps_by_kind(times, done),
-        leaders=_leaders(group, origin),
+        gaps=outages_by_fault_kind(times, done),
+        leaders=_leader_timeline(group, origin),
         throughput=stats.rates_per_bucket([*times, end], origin, 1.0)[:-1],
         digests={
             f"{node}" if plan.shards is None else f"{number}.{node}": state
@@ -258,7 +260,7 @@ def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], ori
             for node, state in nodes.items()
         },
         not_whole=sum(bool(each.missing) for each in done),
-        work=work_counts(group.worked) if plan.has_workers else {},
+        work=count_worker_actions(group.worked) if plan.has_workers else {},
         wrong_work=wrong_work,
     )
 
@@ -269,10 +271,10 @@ def longest_gap(times: Sequence[float], begin: float, end: float) -> tuple[float
     return stats.longest_gap(times, times[first - 1] if first else begin, times[last] if last < len(times) else end)
 
 
-def gaps_by_kind(times: Sequence[float], done: Sequence[Injection]) -> dict[str, list[float]]:
+def outages_by_fault_kind(times: Sequence[float], done: Sequence[Injection]) -> dict[str, list[float]]:
     """Return each fault's longest outage, measured until the group was healthy again, by fault kind.
 
-    `NO_FAULT` holds the longest gaps between faults, as a baseline for the other values.
+    `NO_FAULT_LABEL` holds the longest gaps between faults, as a baseline for the other values.
     """
     gaps: dict[str, list[float]] = defaultdict(list)
     for injection in done:
@@ -282,11 +284,11 @@ def gaps_by_kind(times: Sequence[float], done: Sequence[Injection]) -> dict[str,
     for earlier, later in pairwise(done):
         if 0.0 < earlier.whole < later.began:
             peace = times[: bisect_right(times, later.began)]  # the following gap belongs to the fault
-            gaps[NO_FAULT].append(longest_gap(peace, earlier.whole, later.began)[0])
+            gaps[NO_FAULT_LABEL].append(longest_gap(peace, earlier.whole, later.began)[0])
     return dict(gaps)
 
 
-def _leaders(group: Group, origin: float) -> list[tuple[float, int, int, int, int]]:
+def _leader_timeline(group: Group, origin: float) -> list[tuple[float, int, int, int, int]]:
     """Return (time, term, node, machine, shard) for the first observation of each term's leader."""
     first: dict[tuple[int, int], NodeObservation] = {}
     for seen in sorted(group.seen, key=lambda seen: seen.at):

@@ -32,12 +32,12 @@ class FaultKind(enum.Enum):
     LEADER_MACHINE_KILLED = "leader machine killed", 3, 10
     MACHINE_KILLED = "machine killed", 3, 10
     HEAD_KILLED = "head machine killed", 3, 15
-    LEADER_CUT = "leader cut off", 3, 12
-    LEADER_NOT_HEARD = "leader not heard", 3, 12
-    LEADER_HEARS_NOTHING = "leader hears nothing", 3, 12
-    FOLLOWER_CUT = "follower cut off", 3, 12
-    BRIDGE = "bridge", 3, 12
-    HEAD_CUT = "machine cut from head", 3, 12
+    LEADER_ISOLATED = "leader cut off", 3, 12
+    LEADER_OUTBOUND_DROPPED = "leader not heard", 3, 12
+    LEADER_INBOUND_DROPPED = "leader hears nothing", 3, 12
+    FOLLOWER_ISOLATED = "follower cut off", 3, 12
+    PARTIAL_PARTITION = "bridge", 3, 12
+    MACHINE_DISCONNECTED_FROM_HEAD = "machine cut from head", 3, 12
     LEADER_PAUSED = "leader paused", 3, 8
     DISK_FULL = "disk full", 3, 10
     BITS_FLIPPED = "bits flipped", 1, 3
@@ -45,57 +45,57 @@ class FaultKind(enum.Enum):
     SYNC_FAILED = "sync failed", 1, 3
     POWER_LOST = "power lost", 3, 10
     MEMBER_REPLACED = "member replaced", 1, 2
-    SCALED = "scaled down and up", 1, 2
-    LEADER_MOVED = "leadership transferred", 1, 2
+    SCALED_DOWN_AND_UP = "scaled down and up", 1, 2
+    LEADERSHIP_TRANSFERRED = "leadership transferred", 1, 2
     ROLLING_RESTART = "rolling restart", 1, 2
     CLASS_UPGRADED = "class upgraded", 1, 2
     OPERATOR_KILLED = "operator killed", 0, 2
     MACHINE_REPLACED = "machine replaced", 3, 10
     ALL_MACHINES_REPLACED = "all machines replaced", 1, 2
     MACHINE_WITHOUT_RAYRAFT = "machine without rayraft", 1, 3
-    HOST_KILLED = "host killed", 1, 3
-    KEYS_MOVED = "keys moved", 1, 6
-    NODES_MOVED = "nodes moved", 1, 2
+    HOST_ACTOR_KILLED = "host killed", 1, 3
+    RESHARDED = "keys moved", 1, 6
+    NODES_REBALANCED = "nodes moved", 1, 2
 
     @property
     def label(self) -> str:
         """The ``--faults`` name, followed by an explanation if the name is not self-explanatory."""
-        return f"{self.value} ({_EXPLANATIONS[self]})" if self in _EXPLANATIONS else self.value
+        return f"{self.value} ({_FAULT_NAME_EXPLANATIONS[self]})" if self in _FAULT_NAME_EXPLANATIONS else self.value
 
 
-_EXPLANATIONS: Final = {
-    FaultKind.LEADER_NOT_HEARD: "outbound packets dropped",
-    FaultKind.LEADER_HEARS_NOTHING: "inbound packets dropped",
-    FaultKind.BRIDGE: "partial partition",
-    FaultKind.HOST_KILLED: "multi-node actor",
-    FaultKind.KEYS_MOVED: "resharding",
-    FaultKind.NODES_MOVED: "rebalancing",
+_FAULT_NAME_EXPLANATIONS: Final = {
+    FaultKind.LEADER_OUTBOUND_DROPPED: "outbound packets dropped",
+    FaultKind.LEADER_INBOUND_DROPPED: "inbound packets dropped",
+    FaultKind.PARTIAL_PARTITION: "partial partition",
+    FaultKind.HOST_ACTOR_KILLED: "multi-node actor",
+    FaultKind.RESHARDED: "resharding",
+    FaultKind.NODES_REBALANCED: "rebalancing",
 }
 
 
 # Only a sharded object has keys that move between groups, and actors that host several nodes.
-SHARDED_FAULTS: Final = (FaultKind.HOST_KILLED, FaultKind.KEYS_MOVED, FaultKind.NODES_MOVED)
+SHARDED_FAULTS: Final = (FaultKind.HOST_ACTOR_KILLED, FaultKind.RESHARDED, FaultKind.NODES_REBALANCED)
 UNSHARDED_FAULTS: Final = tuple(kind for kind in FaultKind if kind not in SHARDED_FAULTS)
 # These can be injected during another fault, because a majority of five nodes remains.
 OVERLAPPING_FAULTS: Final = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_KILLED, FaultKind.LEADER_PAUSED)
-EXCLUSIVE_FAULTS: Final = (
+NON_OVERLAPPING_FAULTS: Final = (
     FaultKind.HEAD_KILLED,
     FaultKind.MEMBER_REPLACED,
-    FaultKind.SCALED,
-    FaultKind.LEADER_MOVED,
+    FaultKind.SCALED_DOWN_AND_UP,
+    FaultKind.LEADERSHIP_TRANSFERRED,
     FaultKind.ROLLING_RESTART,
     FaultKind.CLASS_UPGRADED,
     FaultKind.OPERATOR_KILLED,
     FaultKind.ALL_MACHINES_REPLACED,
     FaultKind.MACHINE_WITHOUT_RAYRAFT,
-    FaultKind.NODES_MOVED,
+    FaultKind.NODES_REBALANCED,
 )
 # One of these is always injected during resharding.
 FAULTS_DURING_RESHARDING: Final = (
     *OVERLAPPING_FAULTS,
-    FaultKind.HOST_KILLED,
-    FaultKind.LEADER_CUT,
-    FaultKind.FOLLOWER_CUT,
+    FaultKind.HOST_ACTOR_KILLED,
+    FaultKind.LEADER_ISOLATED,
+    FaultKind.FOLLOWER_ISOLATED,
     FaultKind.MACHINE_KILLED,
 )
 OVERLAP_PROBABILITY: Final = 0.25
@@ -107,11 +107,11 @@ class Fault:
     kind: FaultKind
     delay: float  # seconds without faults before this one
     seconds: float  # duration
-    pick: int
-    overlapping: FaultKind | None = None
+    target_selection_seed: int
+    overlapping_fault: FaultKind | None = None
 
     def __str__(self) -> str:
-        also = f", overlapping with {self.overlapping.label}" if self.overlapping else ""
+        also = f", overlapping with {self.overlapping_fault.label}" if self.overlapping_fault else ""
         return f"{self.number}. after {self.delay:.1f} s: {self.kind.label} for {self.seconds:.1f} s{also}"
 
 
@@ -124,8 +124,8 @@ def random_schedule(seed: int, kinds: Sequence[FaultKind] = UNSHARDED_FAULTS) ->
             rest, seconds, pick = rng.uniform(1, 4), rng.uniform(*kind.duration_range), rng.randrange(1 << 30)
             accompanied = rng.random() < OVERLAP_PROBABILITY
             companion = rng.choice(OVERLAPPING_FAULTS)
-            chosen = companion if accompanied and kind not in EXCLUSIVE_FAULTS else None
-            if kind is FaultKind.KEYS_MOVED:
+            chosen = companion if accompanied and kind not in NON_OVERLAPPING_FAULTS else None
+            if kind is FaultKind.RESHARDED:
                 chosen = rng.choice(FAULTS_DURING_RESHARDING)
             yield Fault(next(numbers), kind, rest, seconds, pick, chosen)
 

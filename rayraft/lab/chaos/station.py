@@ -26,13 +26,15 @@ from rayraft.ray.names import backoff_delays, shard_number_of
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import groups_of
 
-STOP_FILE: Final = "stop"  # the clients stop when a file with this name exists
-KEYS_PER_TYPE: Final = 3  # keys of each type in use at a time
-ROTATION_SECONDS: Final = 2.0  # how long a key is used; histories are checked per key, and long ones are slow to check
-REPORT_SECONDS: Final = 0.1  # the interval between node reports
-LOOKUP_INTERVAL_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
+STOP_SIGNAL_FILE: Final = "stop"  # the clients stop when a file with this name exists
+ACTIVE_KEYS_PER_VALUE_TYPE: Final = 3  # keys of each type in use at a time
+KEY_ROTATION_SECONDS: Final = (
+    2.0  # how long a key is used; histories are checked per key, and long ones are slow to check
+)
+NODE_REPORT_INTERVAL_SECONDS: Final = 0.1  # the interval between node reports
+NODE_LOOKUP_INTERVAL_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
 RETRY_DELAY_SECONDS: Final = 0.1  # the delay after a failed call
-LOOKUP_BACKOFF: Final = 0.1, 1.0  # the initial and maximum backoff between lookups of the group at the Ray head
+GROUP_LOOKUP_BACKOFF: Final = 0.1, 1.0  # the initial and maximum backoff between lookups of the group at the Ray head
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +65,7 @@ def start_on_each_machine(machines: Sequence[int], kind: type, *arguments: Any) 
 
 def connect(group: str, timeout_s: float) -> rayraft.Handle:
     """Connect to a group, retrying until the Ray head and the group respond."""
-    waits = backoff_delays(*LOOKUP_BACKOFF)
+    waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
     while True:
         try:
             return rayraft.connect(group, timeout_s=timeout_s)
@@ -71,7 +73,7 @@ def connect(group: str, timeout_s: float) -> rayraft.Handle:
             time.sleep(next(waits))
 
 
-def in_thread(target: Callable[..., None], *arguments: Any) -> threading.Thread:
+def start_daemon_thread(target: Callable[..., None], *arguments: Any) -> threading.Thread:
     thread = threading.Thread(target=target, args=arguments, daemon=True)
     thread.start()
     return thread
@@ -84,24 +86,29 @@ class Station:
     """
 
     def __init__(self, machine: int, group: str, directory: Path, plan: ClientPlan) -> None:
-        self._group, self._machine, self._stop, self._plan = group, machine, directory / STOP_FILE, plan
+        self._group, self._machine, self._stop_signal_file, self._plan = (
+            group,
+            machine,
+            directory / STOP_SIGNAL_FILE,
+            plan,
+        )
         name = f"m{machine}-{secrets.token_hex(3)}"
         self._journal = Journal(directory / f"{name}.jsonl")
         for index in range(plan.clients_on(machine)):
-            in_thread(self._run_client, f"{name}-{index}", bool(index % 2))
-        in_thread(self._observe)
+            start_daemon_thread(self._run_client, f"{name}-{index}", bool(index % 2))
+        start_daemon_thread(self._observe_local_nodes)
 
     # --- clients ------------------------------------------------------------------------------------------------------
 
     def _run_client(self, client: str, reads: bool) -> None:
-        """Make sequential calls until the `STOP_FILE` exists. Unless ``reads`` is set, send only commands."""
+        """Make sequential calls until the `STOP_SIGNAL_FILE` exists. Unless ``reads`` is set, send only commands."""
         rng, numbers = random.Random(client), count(1)
         with connect(self._group, self._plan.timeout_s) as handle:
-            while not self._stop.exists():
-                self._record(client, *_choose_call(handle, f"{client}.{next(numbers)}", rng, reads))
+            while not self._stop_signal_file.exists():
+                self._call_and_record(client, *_choose_call(handle, f"{client}.{next(numbers)}", rng, reads))
                 time.sleep(self._plan.pause_s)
 
-    def _record(self, client: str, kind: Kind, key: str, given: Any, call: Callable[[], Any]) -> None:
+    def _call_and_record(self, client: str, kind: Kind, key: str, given: Any, call: Callable[[], Any]) -> None:
         begun = time.monotonic()
         operation = Operation(client, kind, key, given, None, begun)
         self._journal.write(Call(begun, operation))
@@ -117,30 +124,30 @@ class Station:
 
     # --- observer -----------------------------------------------------------------------------------------------------
 
-    def _observe(self) -> None:
+    def _observe_local_nodes(self) -> None:
         """Run one observer thread per group, including groups that start later."""
         watched: dict[str, threading.Thread] = {}
-        while not self._stop.exists():
+        while not self._stop_signal_file.exists():
             with contextlib.suppress(Exception):  # the Ray head is unreachable
                 for group in groups_of(self._group):
                     if group not in watched or not watched[group].is_alive():
-                        watched[group] = in_thread(self._observe_node, group)
-            time.sleep(LOOKUP_INTERVAL_SECONDS)
+                        watched[group] = start_daemon_thread(self._observe_node, group)
+            time.sleep(NODE_LOOKUP_INTERVAL_SECONDS)
 
     def _observe_node(self, group: str) -> None:
         actor: Any = None
-        waits = backoff_delays(*LOOKUP_BACKOFF)
-        while not self._stop.exists():
+        waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
+        while not self._stop_signal_file.exists():
             started = time.monotonic()
             try:
                 actor = actor or _find_local_node(group)
                 if actor is None:
-                    time.sleep(LOOKUP_INTERVAL_SECONDS if "#" in group else next(waits))
+                    time.sleep(NODE_LOOKUP_INTERVAL_SECONDS if "#" in group else next(waits))
                     continue
                 report = ray.get(actor.report.remote(), timeout=2.0)
                 self._journal.write(_to_observation(report, self._machine, shard_number_of(group)))
-                waits = backoff_delays(*LOOKUP_BACKOFF)
-                time.sleep(max(0.0, REPORT_SECONDS - (time.monotonic() - started)))
+                waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
+                time.sleep(max(0.0, NODE_REPORT_INTERVAL_SECONDS - (time.monotonic() - started)))
             except NoSuchGroup:
                 return
             except Exception:  # the node is dead, stalled or missing; look it up again
@@ -168,8 +175,8 @@ def _choose_call(
     handle: rayraft.Handle, token: str, rng: random.Random, reads: bool
 ) -> tuple[Kind, str, Any, Callable[[], Any]]:
     """Choose a random operation on one of the keys in use. All clients switch to fresh keys at the same time."""
-    epoch = int(time.monotonic() / ROTATION_SECONDS)
-    which = f"{epoch}.{rng.randrange(KEYS_PER_TYPE)}"
+    epoch = int(time.monotonic() / KEY_ROTATION_SECONDS)
+    which = f"{epoch}.{rng.randrange(ACTIVE_KEYS_PER_VALUE_TYPE)}"
     register, number, items = f"register-{which}", f"number-{which}", f"list-{which}"
     match rng.choices(("append", "increment", "put", "swap", "read"), (4, 2, 1, reads, 3 * reads))[0]:
         case "append":

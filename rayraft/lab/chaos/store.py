@@ -61,4 +61,7 @@ class CountingStore(Store):
         self._changes.update(changes)
 
 
-VERSIONS: Final = (Store, CountingStore)  # a group starts with the first version; each upgrade switches to the other
+STORE_CLASS_VERSIONS: Final = (
+    Store,
+    CountingStore,
+)  # a group starts with the first version; each upgrade switches to the other

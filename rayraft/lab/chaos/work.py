@@ -24,16 +24,19 @@ import rayraft
 from rayraft.errors import CommandTimeout, RayraftError
 from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Journal, WorkRecord
-from rayraft.lab.chaos.station import STOP_FILE, connect, in_thread, start_on_each_machine
+from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, connect, start_daemon_thread, start_on_each_machine
 
-GROUP: Final = "chaos-coordinator"
-NODES: Final = 3
-LOCK, JOBS, LEDGER = "one", "jobs", "ledger"
+COORDINATOR_GROUP_NAME: Final = "chaos-coordinator"
+COORDINATOR_NODE_COUNT: Final = 3
+LOCK_NAME, QUEUE_NAME, BATCH_JOB_NAME = "one", "jobs", "ledger"
 PARTS_PER_BATCH: Final = 20  # batch parts registered at a time
 CRASH_PROBABILITY: Final = 0.01  # the probability that a worker crashes in the middle of a task
-STEPS, RUN_EVERY = 4, 5.0  # steps per run, and seconds between the runs that a worker starts
-TTL: Final = 20.0  # keeps a powered-off machine from blocking all the others
-PAUSE_SECONDS: Final = 0.05
+STEPS_PER_WORKFLOW, WORKFLOW_START_INTERVAL_SECONDS = (
+    4,
+    5.0,
+)  # steps per run, and seconds between the runs that a worker starts
+LOCK_AND_JOB_TTL_SECONDS: Final = 20.0  # keeps a powered-off machine from blocking all the others
+PAUSE_BETWEEN_ACTIONS_SECONDS: Final = 0.05
 TIMEOUT_SECONDS: Final = 10.0
 DRAIN_TIMEOUT_SECONDS: Final = 180.0  # the timeout for the remaining work; the claims of dead workers expire within it
 ACTION_LABELS: Final = {
@@ -59,8 +62,8 @@ def _journal_in(directory: Path) -> Journal:
 
 
 def run_steps(name: str, directory: Path) -> None:
-    for number in range(STEPS):
-        if number == STEPS // 2:
+    for number in range(STEPS_PER_WORKFLOW):
+        if number == STEPS_PER_WORKFLOW // 2:
             rayraft.sleep(2)
         drawn = draw(number)
         _journal_in(directory).write(WorkRecord(time.monotonic(), "", "saw", f"step {number} of {name}", drawn))
@@ -71,26 +74,26 @@ class Worker:
 
     def __init__(self, machine: int, directory: Path) -> None:
         self._name = f"work-m{machine}-{secrets.token_hex(3)}"
-        self._journal, self._stop = Journal(directory / f"{self._name}.jsonl"), directory / STOP_FILE
+        self._journal, self._stop_signal_file = Journal(directory / f"{self._name}.jsonl"), directory / STOP_SIGNAL_FILE
         self._rng = random.Random(self._name)
-        self._count, self._next_run = 0, 0.0
-        in_thread(self._work)
+        self._job_and_run_counter, self._next_workflow_start_at = 0, 0.0
+        start_daemon_thread(self._work)
 
     def _work(self) -> None:
-        coord = connect(GROUP, TIMEOUT_SECONDS)
+        coord = connect(COORDINATOR_GROUP_NAME, TIMEOUT_SECONDS)
         deeds: list[Callable[[rayraft.Handle], None]] = [
-            self._lock,
-            self._put,
+            self._acquire_and_release_lock,
+            self._enqueue_job,
             self._do_job,
-            self._do_part,
-            self._start_run,
+            self._process_batch_part,
+            self._start_workflow_run,
         ]
-        while not self._stop.exists():
+        while not self._stop_signal_file.exists():
             try:
                 self._rng.choice(deeds)(coord)
             except (RayraftError, queue.Empty) as error:
                 self._record("error", type(error).__name__)
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(PAUSE_BETWEEN_ACTIONS_SECONDS)
 
     def _record(self, deed: str, what: str = "", token: int = 0, began: float = 0.0) -> None:
         self._journal.write(WorkRecord(time.monotonic(), self._name, deed, what, token, began))
@@ -100,8 +103,8 @@ class Worker:
             self._record("died")
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def _lock(self, coord: rayraft.Handle) -> None:
-        held = rayraft.Lock(coord, LOCK, ttl=TTL).acquire(timeout=TIMEOUT_SECONDS)
+    def _acquire_and_release_lock(self, coord: rayraft.Handle) -> None:
+        held = rayraft.Lock(coord, LOCK_NAME, ttl=LOCK_AND_JOB_TTL_SECONDS).acquire(timeout=TIMEOUT_SECONDS)
         if held is None:
             return
         with held:
@@ -109,37 +112,43 @@ class Worker:
             self._maybe_crash()
             time.sleep(self._rng.uniform(0.0, 0.01))
             if not held.lost.is_set():
-                self._record("locked", LOCK, held.token, began)
+                self._record("locked", LOCK_NAME, held.token, began)
 
-    def _put(self, coord: rayraft.Handle) -> None:
-        self._count += 1
-        job = f"{self._name}.{self._count}"
+    def _enqueue_job(self, coord: rayraft.Handle) -> None:
+        self._job_and_run_counter += 1
+        job = f"{self._name}.{self._job_and_run_counter}"
         self._record("puts", job)
-        rayraft.Queue(coord, JOBS).put(job)
+        rayraft.Queue(coord, QUEUE_NAME).put(job)
         self._record("put", job)
 
     def _do_job(self, coord: rayraft.Handle) -> None:
-        job = rayraft.Queue(coord, JOBS, ttl=TTL).take(timeout=1.0)
+        job = rayraft.Queue(coord, QUEUE_NAME, ttl=LOCK_AND_JOB_TTL_SECONDS).take(timeout=1.0)
         self._maybe_crash()
-        self._finish(job, f"job {job.value}")
+        self._acknowledge_task(job, f"job {job.value}")
 
-    def _do_part(self, coord: rayraft.Handle) -> None:
+    def _process_batch_part(self, coord: rayraft.Handle) -> None:
         epoch = int(time.monotonic() / 5.0)
         work = rayraft.Progress(
-            coord, LEDGER, items=[f"{epoch}.{number}" for number in range(PARTS_PER_BATCH)], ttl=TTL
+            coord,
+            BATCH_JOB_NAME,
+            items=[f"{epoch}.{number}" for number in range(PARTS_PER_BATCH)],
+            ttl=LOCK_AND_JOB_TTL_SECONDS,
         )
         if work.counts()["todo"] and (part := work.take()) is not None:
             self._maybe_crash()
-            self._finish(part, f"part {part.key}")
+            self._acknowledge_task(part, f"part {part.key}")
 
-    def _start_run(self, coord: rayraft.Handle) -> None:
-        if time.monotonic() >= self._next_run:
-            self._count, self._next_run = self._count + 1, time.monotonic() + RUN_EVERY
-            name = f"{self._name}.{self._count}"
-            rayraft.Flow(coord, name, run_steps, name, self._stop.parent).start()
+    def _start_workflow_run(self, coord: rayraft.Handle) -> None:
+        if time.monotonic() >= self._next_workflow_start_at:
+            self._job_and_run_counter, self._next_workflow_start_at = (
+                self._job_and_run_counter + 1,
+                time.monotonic() + WORKFLOW_START_INTERVAL_SECONDS,
+            )
+            name = f"{self._name}.{self._job_and_run_counter}"
+            rayraft.Flow(coord, name, run_steps, name, self._stop_signal_file.parent).start()
             self._record("started", name)
 
-    def _finish(self, task: Any, what: str) -> None:
+    def _acknowledge_task(self, task: Any, what: str) -> None:
         self._record("finishes", what)
         try:
             done = task.done()
@@ -148,12 +157,12 @@ class Worker:
         self._record("done" if done else "lost", what)
 
 
-def work_counts(records: Sequence[WorkRecord]) -> dict[str, int]:
+def count_worker_actions(records: Sequence[WorkRecord]) -> dict[str, int]:
     counts = Counter(record.deed for record in records)
     return {name: counts[deed] for deed, name in ACTION_LABELS.items()}
 
 
-def work_problems(records: Sequence[WorkRecord], remaining: Sequence[str]) -> list[str]:
+def find_worker_violations(records: Sequence[WorkRecord], remaining: Sequence[str]) -> list[str]:
     """Describe each lock, queue or workflow guarantee that the workers' ``records`` show to be violated.
 
     ``remaining`` lists the jobs that were still queued when the workers stopped.
@@ -168,7 +177,11 @@ def work_problems(records: Sequence[WorkRecord], remaining: Sequence[str]) -> li
     problems += [f"{job} was lost" for job in sorted(lost)]
     results = Counter(what for what, _ in {(each.what, each.token) for each in records if each.deed == "saw"})
     problems += [f"{what} had {count} results" for what, count in results.items() if count > 1]
-    problems += [f"run {run} did not finish" for run in deeds["started"] if not results[f"step {STEPS - 1} of {run}"]]
+    problems += [
+        f"run {run} did not finish"
+        for run in deeds["started"]
+        if not results[f"step {STEPS_PER_WORKFLOW - 1} of {run}"]
+    ]
     locked = sorted((record for record in records if record.deed == "locked"), key=lambda each: each.token)
     for earlier, later in pairwise(locked):
         if earlier.token == later.token or earlier.at > later.began:
@@ -182,9 +195,9 @@ def work_problems(records: Sequence[WorkRecord], remaining: Sequence[str]) -> li
 def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
     rayraft.start(
         rayraft.Coordinator,
-        name=GROUP,
-        nodes=NODES,
-        data_dir=data / GROUP,
+        name=COORDINATOR_GROUP_NAME,
+        nodes=COORDINATOR_NODE_COUNT,
+        data_dir=data / COORDINATOR_GROUP_NAME,
         placement=selector(machines),
         settings=rayraft.Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
         start_timeout_s=300,
@@ -194,8 +207,8 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
 
 def finish_work() -> list[str]:
     """Drain the remaining work, and return the jobs that were still queued. Raise RayraftError on timeout."""
-    coord = rayraft.connect(GROUP, timeout_s=60)
-    jobs, remaining = rayraft.Queue(coord, JOBS), list[str]()
+    coord = rayraft.connect(COORDINATOR_GROUP_NAME, timeout_s=60)
+    jobs, remaining = rayraft.Queue(coord, QUEUE_NAME), list[str]()
     deadline = time.monotonic() + DRAIN_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         try:
@@ -204,14 +217,14 @@ def finish_work() -> list[str]:
         except queue.Empty:
             if not jobs.taken():
                 break
-    for part in rayraft.Progress(coord, LEDGER):
+    for part in rayraft.Progress(coord, BATCH_JOB_NAME):
         with part:
             pass
     while runs := {run: told["state"] for run, told in coord.runs(limit=0).items() if told["state"] != "done"}:
         if time.monotonic() > deadline:
             raise RayraftError(f"some runs did not finish: {runs}")
         time.sleep(1.0)
-    counts = rayraft.Progress(coord, LEDGER).counts()
+    counts = rayraft.Progress(coord, BATCH_JOB_NAME).counts()
     if jobs.qsize() or jobs.taken() or counts["todo"] or counts["doing"]:
         raise RayraftError(f"work remains: {jobs.qsize()} jobs queued, {jobs.taken()} in progress, parts {counts}")
     return remaining
