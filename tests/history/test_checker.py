@@ -48,16 +48,16 @@ def test_a_violation_is_explained() -> None:
     report = check(history, Register())
     assert str(report) == "no (6 operations, 2 keys)"
     one, two = report.violations
-    assert (one.key, one.prefix, one.state, one.unplaced) == (
+    assert (one.key, one.linearized_prefix, one.state, one.unlinearized_count) == (
         "x",
         (*history.operations[:3], history.operations[4]),
         2,
         1,
     )
-    assert [str(stuck) for stuck in one.stuck] == ["client 6: read => 1  [6 .. 7]"]
-    assert one.possible == (2,)
+    assert [str(stuck) for stuck in one.blocked_operations] == ["client 6: read => 1  [6 .. 7]"]
+    assert one.expected_outputs == (2,)
     assert two.key == "y"
-    assert two.possible == (None,)
+    assert two.expected_outputs == (None,)
     text = report.explain()
     assert "key 'x': client 6: read => 1  [6 .. 7]\n  cannot be linearized; expected 2\n" in text
     assert "longest linearization: 4 operations (1 remaining)" in text
@@ -67,7 +67,7 @@ def test_a_violation_is_explained() -> None:
 def test_an_explanation_names_every_value_that_was_possible() -> None:
     history = History([write(1, 0, 5), write(2, 0, 6), read(3, 7, 8)])
     (violation,) = check(history, Register()).violations
-    assert sorted(violation.possible) == [1, 2]
+    assert sorted(violation.expected_outputs) == [1, 2]
 
 
 def test_only_so_many_violations_are_told() -> None:
@@ -87,19 +87,19 @@ def crowd(clients: int, wrong: bool) -> History:
     return History([*writes, read(-1 if wrong else clients - 1, 2, 3)])
 
 
-@pytest.mark.parametrize("limits", [Limits(steps=1000), Limits(configurations=100)])
+@pytest.mark.parametrize("limits", [Limits(max_transitions=1000), Limits(max_configurations=100)])
 def test_a_search_that_is_too_long_is_undecided(limits: Limits) -> None:
     report = check(crowd(20, wrong=True), Register(), limits)
     assert report.verdict is Verdict.UNDECIDED
-    assert report.undecided == ["x"]
+    assert report.undecided_keys == ["x"]
     assert "key 'x': undecided because the search reached its limits" in report.explain()
     assert check(crowd(8, wrong=True), Register()).verdict is Verdict.VIOLATED
-    assert check(crowd(20, wrong=False), Register(), Limits(steps=1000)).verdict is Verdict.LINEARIZABLE
+    assert check(crowd(20, wrong=False), Register(), Limits(max_transitions=1000)).verdict is Verdict.LINEARIZABLE
 
 
 def test_a_violation_counts_more_than_what_is_undecided() -> None:
     history = History([*crowd(20, wrong=True).operations, read(1, 0, 1, "y")])
-    assert check(history, Register(), Limits(steps=1000)).verdict is Verdict.VIOLATED
+    assert check(history, Register(), Limits(max_transitions=1000)).verdict is Verdict.VIOLATED
 
 
 def long_history(operations: int, clients: int, unknown: float) -> History:
@@ -121,17 +121,17 @@ def test_the_work_grows_with_the_length_of_a_history_no_faster() -> None:
     """This counts steps, not seconds. Ten times the history needs about ten times the steps."""
     short, long = (check(long_history(length, 10, 0.0), Register()) for length in (2_000, 20_000))
     assert short.verdict is long.verdict is Verdict.LINEARIZABLE
-    assert long.steps < 30 * short.steps
+    assert long.transitions_tried < 30 * short.transitions_tried
 
 
 def test_many_unknown_writes_do_not_make_it_slow() -> None:
     """Two hundred writes never end. The checker tries only those that may explain something."""
     history = long_history(1_000, 5, 0.4)
     assert sum(one.is_open for one in history.operations) > 150
-    report = check(history, Register(), Limits(steps=20_000))
+    report = check(history, Register(), Limits(max_transitions=20_000))
     assert report.verdict is Verdict.LINEARIZABLE
     spoilt = History([*history.operations, read(77, 2_000, 2_001)])
-    assert check(spoilt, Register(), Limits(steps=20_000)).verdict is not Verdict.LINEARIZABLE
+    assert check(spoilt, Register(), Limits(max_transitions=20_000)).verdict is not Verdict.LINEARIZABLE
 
 
 def test_an_operation_that_the_model_does_not_know_is_an_error() -> None:

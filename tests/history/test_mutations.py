@@ -29,7 +29,7 @@ def every_pair() -> None:
 @settings(max_examples=800, deadline=None, derandomize=True, database=None, phases=[Phase.generate])
 @given(histories(5))
 def many_histories(history: History) -> None:
-    found = check(history, KeyValueEntry(), Limits(steps=2_000)).verdict
+    found = check(history, KeyValueEntry(), Limits(max_transitions=2_000)).verdict
     assert found is (Verdict.LINEARIZABLE if brute_force(history) else Verdict.VIOLATED)
 
 
@@ -38,8 +38,8 @@ def many_histories(history: History) -> None:
 
 def real_time_is_ignored(patch: Patch) -> None:
     def mutant(self: _Search, here: _Configuration) -> Iterator[tuple[int, Operation]]:
-        rest = enumerate(self._completed[here.prefix_length :])
-        return ((place, one) for place, one in rest if not here.done >> place & 1)
+        rest = enumerate(self._completed_operations[here.prefix_length :])
+        return ((place, one) for place, one in rest if not here.linearized_bitset >> place & 1)
 
     patch.setattr(_Search, "_candidates", mutant)
 
@@ -62,7 +62,7 @@ def the_cache_forgets_the_operations(patch: Patch) -> None:
 
 def the_cache_forgets_what_was_used(patch: Patch) -> None:
     is_new = _Search._is_new
-    patch.setattr(_Search, "_is_new", lambda self, here: is_new(self, here._replace(used_unknown=0)))
+    patch.setattr(_Search, "_is_new", lambda self, here: is_new(self, here._replace(linearized_indeterminate_bitset=0)))
 
 
 def unknown_operations_certainly_happened(patch: Patch) -> None:
@@ -93,7 +93,10 @@ def unknown_operations_happen_again_and_again(patch: Patch) -> None:
     with_unknown = _Search._unknown_successors
 
     def mutant(self: _Search, here: _Configuration, bound: float) -> Iterator[_Configuration]:
-        return (found._replace(used_unknown=here.used_unknown) for found in with_unknown(self, here, bound))
+        return (
+            found._replace(linearized_indeterminate_bitset=here.linearized_indeterminate_bitset)
+            for found in with_unknown(self, here, bound)
+        )
 
     patch.setattr(_Search, "_unknown_successors", mutant)
 
@@ -196,7 +199,7 @@ def test_the_anomalies_catch(plant: Callable[[Patch], None], monkeypatch: Patch)
 def test_a_limit_that_is_taken_for_a_verdict_is_caught(monkeypatch: Patch) -> None:
     monkeypatch.setattr(checker.Report, "verdict", property(lambda self: Verdict.LINEARIZABLE))
     with pytest.raises(AssertionError):
-        test_checker.test_a_search_that_is_too_long_is_undecided(checker.Limits(steps=1000))
+        test_checker.test_a_search_that_is_too_long_is_undecided(checker.Limits(max_transitions=1000))
 
 
 # --- the readers ------------------------------------------------------------------------------------------------------

@@ -82,7 +82,7 @@ def test_a_hot_key_is_decided_where_the_search_gives_up() -> None:
         found += [read(last, stall * 10 + 9.6, stall * 10 + 9.9) for _ in range(20)]
         found += [read(stall * 1000 + rng.randrange(300), stall * 10, stall * 10 + 9) for _ in range(8)]
     history = History(found)
-    limits = Limits(steps=20_000)
+    limits = Limits(max_transitions=20_000)
     assert _Search(found, Register(), limits).run() is Verdict.UNDECIDED
     report = check(history, Register(), limits)
     assert report.verdict is Verdict.LINEARIZABLE
@@ -97,8 +97,8 @@ def test_a_hot_key_is_decided_where_the_search_gives_up() -> None:
 
 def forward_zones_may_overlap(patch: pytest.MonkeyPatch) -> None:
     def fit(clusters: list[_Cluster]) -> bool:
-        backward = [each for each in clusters if each.returned >= each.invoked]
-        forward = [each for each in clusters if each.returned < each.invoked]
+        backward = [each for each in clusters if each.earliest_return >= each.latest_invocation]
+        forward = [each for each in clusters if each.earliest_return < each.latest_invocation]
         return all(_zones_are_consistent([one, *backward]) for one in forward) if forward else True
 
     patch.setattr(zones, "_zones_are_consistent", fit)

@@ -68,7 +68,7 @@ def test_the_histories_are_worth_something_and_small(monkeypatch: pytest.MonkeyP
         history = record.history()
         assert all(not one.is_open for one in history.operations)  # a run ends when all is answered
         assert max(map(len, history.by_key().values()), default=0) <= OPERATIONS_PER_KEY
-        assert report.steps < 100 * max(report.operations, 100)
+        assert report.transitions_tried < 100 * max(report.operations, 100)
         kinds |= {one.kind for one in history.operations}
     assert len(kinds) == 5
     assert sum(report.operations for _, report in found) > 500

@@ -102,7 +102,7 @@ def check_history(
     """
     from rayraft.lab.history import Limits, Verdict
 
-    limits = Limits() if steps is None else Limits(steps=steps)
+    limits = Limits() if steps is None else Limits(max_transitions=steps)
     verdicts = {_check_history(path, limits) for path in files}
     if verdicts != {Verdict.LINEARIZABLE}:
         raise typer.Exit(1 if Verdict.VIOLATED in verdicts else 2)

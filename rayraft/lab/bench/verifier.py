@@ -22,7 +22,7 @@ from rayraft.lab.history.models import Register
 
 HISTORY_SAMPLE_INTERVAL: Final = 16
 # A few seconds of search. A hot key with many indeterminate writes may need more.
-LINEARIZABILITY_CHECK_LIMITS: Final = Limits(steps=100_000)
+LINEARIZABILITY_CHECK_LIMITS: Final = Limits(max_transitions=100_000)
 ABSENT_KEY_VERSION: Final = -1  # the version of a key that does not exist
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_IN_FLIGHT: Final = 4

@@ -250,7 +250,7 @@ class Group:
         lost = lost_commands(history, final, begun)
         for key in history.by_key():
             history.operations.append(Operation("final", Kind.READ, key, None, final.get(key), begun, ended))
-        report = check(history, KeyValueEntry(), Limits(steps=5_000_000))
+        report = check(history, KeyValueEntry(), Limits(max_transitions=5_000_000))
         return Verdict(len(self.books.acknowledged), report, lost, duplicated_commands(final))
 
     def transfer_to(self, machine: int) -> NodeObservation:

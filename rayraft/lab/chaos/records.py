@@ -18,7 +18,7 @@ from typing import Any, ClassVar, TypeAlias
 import msgspec
 
 from rayraft.lab.history import History, Kind, Operation
-from rayraft.lab.history.formats import hashable
+from rayraft.lab.history.formats import with_hashable_values
 from rayraft.lab.history.operations import Client
 
 
@@ -126,7 +126,7 @@ class OperationLog:
         if call.certain:
             del self._operations[key]
         elif not call.error:
-            self._operations[key] = hashable(operation)
+            self._operations[key] = with_hashable_values(operation)
             if not operation.is_open and operation.kind is not Kind.READ:
                 self.acknowledged.append((call.at, operation.client))
 

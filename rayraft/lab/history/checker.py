@@ -31,9 +31,9 @@ from rayraft.lab.history.models import Model, State
 from rayraft.lab.history.operations import History, Operation, format_value
 from rayraft.lab.history.zones import check_zones
 
-MAX_SHOWN_PREFIX: Final = 8  # trailing operations of the longest prefix that an explanation shows
+MAX_SHOWN_LINEARIZED_OPERATIONS: Final = 8  # trailing operations of the longest prefix that an explanation shows
 MAX_SHOWN_VIOLATIONS: Final = 3
-MAX_EXPECTED_OUTPUTS: Final = 6  # maximum number of expected outputs in an explanation
+MAX_SHOWN_EXPECTED_OUTPUTS: Final = 6  # maximum number of expected outputs in an explanation
 MAX_SCANNED_CONFIGURATIONS: Final = 100_000  # maximum number of configurations scanned for those outputs
 
 
@@ -47,8 +47,8 @@ class Verdict(enum.Enum):
 class Limits:
     """The maximum work and memory that the linearizability search may spend on one key."""
 
-    steps: int = 1_000_000  # operations tried on a state
-    configurations: int = 500_000  # kept in memory
+    max_transitions: int = 1_000_000  # operations tried on a state
+    max_configurations: int = 500_000  # kept in memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,20 +56,22 @@ class Violation:
     """The longest linearization found for a key, and why it cannot be extended."""
 
     key: str
-    prefix: tuple[Operation, ...]
+    linearized_prefix: tuple[Operation, ...]
     state: State
-    stuck: tuple[Operation, ...]  # candidates for the next position; the first must precede all later invocations
-    possible: tuple[Any, ...]  # outputs that the first candidate could have returned, in any order tried
-    unplaced: int  # completed operations that are not in the prefix
+    blocked_operations: tuple[
+        Operation, ...
+    ]  # candidates for the next position; the first must precede all later invocations
+    expected_outputs: tuple[Any, ...]  # outputs that the first candidate could have returned, in any order tried
+    unlinearized_count: int  # completed operations that are not in the prefix
 
     def __str__(self) -> str:
-        first, *others = self.stuck
-        last = self.prefix[-MAX_SHOWN_PREFIX:]
+        first, *others = self.blocked_operations
+        last = self.linearized_prefix[-MAX_SHOWN_LINEARIZED_OPERATIONS:]
         lines = [
             f"key {self.key!r}: {first}",
-            f"  cannot be linearized; expected {' or '.join(map(format_value, self.possible))}",
-            f"  longest linearization: {len(self.prefix)} operations ({self.unplaced} remaining)",
-            *(["    ..."] if len(last) < len(self.prefix) else []),
+            f"  cannot be linearized; expected {' or '.join(map(format_value, self.expected_outputs))}",
+            f"  longest linearization: {len(self.linearized_prefix)} operations ({self.unlinearized_count} remaining)",
+            *(["    ..."] if len(last) < len(self.linearized_prefix) else []),
             *(f"    {operation}" for operation in last),
             f"  after which the value is {format_value(self.state)}",
         ]
@@ -84,15 +86,15 @@ class Report:
 
     operations: int = 0
     keys: int = 0
-    steps: int = 0
+    transitions_tried: int = 0
     violations: list[Violation] = field(default_factory=list)
-    undecided: list[str] = field(default_factory=list)  # keys
+    undecided_keys: list[str] = field(default_factory=list)  # keys
 
     @property
     def verdict(self) -> Verdict:
         if self.violations:
             return Verdict.VIOLATED
-        return Verdict.UNDECIDED if self.undecided else Verdict.LINEARIZABLE
+        return Verdict.UNDECIDED if self.undecided_keys else Verdict.LINEARIZABLE
 
     def __str__(self) -> str:
         return f"{self.verdict.value} ({self.operations:,} operations, {self.keys:,} keys)"
@@ -102,7 +104,7 @@ class Report:
         lines = [str(violation) for violation in self.violations[:MAX_SHOWN_VIOLATIONS]]
         if len(self.violations) > len(lines):
             lines.append(f"and {len(self.violations) - len(lines)} more keys that are not linearizable")
-        lines += (f"key {key!r}: undecided because the search reached its limits" for key in self.undecided)
+        lines += (f"key {key!r}: undecided because the search reached its limits" for key in self.undecided_keys)
         return "\n".join(lines)
 
 
@@ -116,26 +118,26 @@ def check(history: History, model: Model, limits: Limits | None = None) -> Repor
             continue
         search = _Search(operations, model, limits)
         verdict = search.run()
-        report.steps += search.steps
+        report.transitions_tried += search.transitions_tried
         # If ``linearizable`` is False, the search ran only to produce an explanation.
         if linearizable is False or verdict is Verdict.VIOLATED:
             report.violations.append(search.explain(key))
         elif verdict is Verdict.UNDECIDED:
-            report.undecided.append(key)
+            report.undecided_keys.append(key)
     return report
 
 
 class _Configuration(NamedTuple):
     prefix_length: int  # length of the fully linearized prefix
-    done: int  # bitset of the linearized operations after that prefix
-    used_unknown: int  # bitset of the linearized operations with unknown outcome
+    linearized_bitset: int  # bitset of the linearized operations after that prefix
+    linearized_indeterminate_bitset: int  # bitset of the linearized operations with unknown outcome
     state: State
     parent: _Configuration | None  # kept for the explanation
     last_operation: Operation | None
 
     @property
     def depth(self) -> int:
-        return self.prefix_length + self.done.bit_count()
+        return self.prefix_length + self.linearized_bitset.bit_count()
 
 
 class _Search:
@@ -144,39 +146,41 @@ class _Search:
     def __init__(self, operations: list[Operation], model: Model, limits: Limits) -> None:
         self._apply = model.apply
         self._limits = limits
-        self._completed = sorted((one for one in operations if not one.is_open), key=attrgetter("invoked"))
-        self._unknown = _group_identical(one for one in operations if one.is_open and not one.is_read_only)
-        self._seen: dict[tuple[int, int, State], list[int]] = {}
+        self._completed_operations = sorted((one for one in operations if not one.is_open), key=attrgetter("invoked"))
+        self._indeterminate_operations = _group_identical_operations(
+            one for one in operations if one.is_open and not one.is_read_only
+        )
+        self._visited_configurations: dict[tuple[int, int, State], list[int]] = {}
         self._cache_size = 0
-        self._deepest = _Configuration(0, 0, 0, model.initial, None, None)
-        self.steps = 0
+        self._deepest_configuration = _Configuration(0, 0, 0, model.initial, None, None)
+        self.transitions_tried = 0
 
     def run(self) -> Verdict:
-        goal, limits = len(self._completed), self._limits
-        stack = [self._deepest]
+        goal, limits = len(self._completed_operations), self._limits
+        stack = [self._deepest_configuration]
         while stack:
             here = stack.pop()
             if here.prefix_length == goal:
                 return Verdict.LINEARIZABLE
             if not self._is_new(here):
                 continue
-            if self.steps >= limits.steps or self._cache_size >= limits.configurations:
+            if self.transitions_tried >= limits.max_transitions or self._cache_size >= limits.max_configurations:
                 return Verdict.UNDECIDED
-            if here.depth > self._deepest.depth:
-                self._deepest = here
+            if here.depth > self._deepest_configuration.depth:
+                self._deepest_configuration = here
             stack.extend(self._successors(here))
         return Verdict.VIOLATED
 
     def _is_new(self, here: _Configuration) -> bool:
         """Record a search state as visited. Return False if an equivalent or more general state was already visited."""
-        key = here.prefix_length, here.done, here.state
-        seen = self._seen.get(key)
+        key = here.prefix_length, here.linearized_bitset, here.state
+        seen = self._visited_configurations.get(key)
         if seen is None:
-            self._seen[key] = [here.used_unknown]
-        elif any(used & here.used_unknown == used for used in seen):
+            self._visited_configurations[key] = [here.linearized_indeterminate_bitset]
+        elif any(used & here.linearized_indeterminate_bitset == used for used in seen):
             return False
         else:
-            seen.append(here.used_unknown)
+            seen.append(here.linearized_indeterminate_bitset)
         self._cache_size += 1
         return True
 
@@ -193,10 +197,10 @@ class _Search:
             assert operation.returned is not None
             if operation.returned < bound:
                 bound, urgent = operation.returned, operation
-            self.steps += 1
+            self.transitions_tried += 1
             state, output = self._apply(here.state, operation)
             if output == operation.output:
-                successor = _extend(here, position, state, operation)
+                successor = _extend_configuration(here, position, state, operation)
                 if operation.is_read_only:
                     return [successor]
                 successors.append((operation.returned, successor))
@@ -213,7 +217,7 @@ class _Search:
 
         These are the remaining operations that were invoked before any other remaining operation returned.
         """
-        closed, low, done = self._completed, here.prefix_length, here.done
+        closed, low, done = self._completed_operations, here.prefix_length, here.linearized_bitset
         bound = float("inf")
         for index in range(low, len(closed)):
             operation = closed[index]
@@ -225,19 +229,26 @@ class _Search:
                 yield index - low, operation
 
     def _unknown_successors(self, here: _Configuration, bound: float) -> Iterator[_Configuration]:
-        for first, equal in self._unknown:
-            used = (here.used_unknown >> first & (1 << len(equal)) - 1).bit_count()
+        for first, equal in self._indeterminate_operations:
+            used = (here.linearized_indeterminate_bitset >> first & (1 << len(equal)) - 1).bit_count()
             if used == len(equal) or equal[used].invoked > bound:
                 continue
-            self.steps += 1
+            self.transitions_tried += 1
             state, _ = self._apply(here.state, equal[used])
             if state != here.state:
                 bit = 1 << (first + used)
-                yield _Configuration(here.prefix_length, here.done, here.used_unknown | bit, state, here, equal[used])
+                yield _Configuration(
+                    here.prefix_length,
+                    here.linearized_bitset,
+                    here.linearized_indeterminate_bitset | bit,
+                    state,
+                    here,
+                    equal[used],
+                )
 
     def explain(self, key: str) -> Violation:
         """Explain why the longest linearization found cannot be extended by another operation."""
-        end = self._deepest
+        end = self._deepest_configuration
         stuck = sorted((operation for _, operation in self._candidates(end)), key=lambda one: one.returned or 0.0)
         prefix: list[Operation] = []
         here: _Configuration | None = end
@@ -245,13 +256,15 @@ class _Search:
             prefix.append(here.last_operation)
             here = here.parent
         possible = self._possible_outputs(stuck[0], end)
-        return Violation(key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._completed) - end.depth)
+        return Violation(
+            key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._completed_operations) - end.depth
+        )
 
     def _possible_outputs(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
         """Return the valid outputs of ``operation`` in the search state ``end`` or in other visited states."""
         outputs = [self._apply(end.state, operation)[1]]
-        for low, done, state in islice(self._seen, MAX_SCANNED_CONFIGURATIONS):
-            if len(outputs) == MAX_EXPECTED_OUTPUTS:
+        for low, done, state in islice(self._visited_configurations, MAX_SCANNED_CONFIGURATIONS):
+            if len(outputs) == MAX_SHOWN_EXPECTED_OUTPUTS:
                 break
             here = _Configuration(low, done, 0, state, None, None)
             if any(candidate is operation for _, candidate in self._candidates(here)):
@@ -261,13 +274,15 @@ class _Search:
         return tuple(outputs)
 
 
-def _extend(here: _Configuration, position: int, state: State, operation: Operation) -> _Configuration:
-    done = here.done | 1 << position
+def _extend_configuration(here: _Configuration, position: int, state: State, operation: Operation) -> _Configuration:
+    done = here.linearized_bitset | 1 << position
     leading = (~done & (done + 1)).bit_length() - 1  # number of trailing one bits
-    return _Configuration(here.prefix_length + leading, done >> leading, here.used_unknown, state, here, operation)
+    return _Configuration(
+        here.prefix_length + leading, done >> leading, here.linearized_indeterminate_bitset, state, here, operation
+    )
 
 
-def _group_identical(operations: Iterable[Operation]) -> list[tuple[int, list[Operation]]]:
+def _group_identical_operations(operations: Iterable[Operation]) -> list[tuple[int, list[Operation]]]:
     """Group operations with the same kind and input, in invocation order. Return each group with its bitset offset."""
     groups: dict[tuple[Any, Any], list[Operation]] = defaultdict(list)
     for operation in sorted(operations, key=attrgetter("invoked")):

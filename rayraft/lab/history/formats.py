@@ -61,7 +61,11 @@ def parse(text: str, name: str = "history") -> ParsedHistory:
     if not lines:
         raise BadHistory(f"{name} is empty")
     number, first = lines[0]
-    readers = {_LOG_PREFIX: _read_log, r"\{\s*:": _read_maps, r'\{\s*"': _read_native}  # keyed by first-line pattern
+    readers = {
+        _JEPSEN_LOG_PREFIX: _read_jepsen_log,
+        r"\{\s*:": _read_edn_maps,
+        r'\{\s*"': _read_native,
+    }  # keyed by first-line pattern
 
     def through() -> Iterator[str]:
         nonlocal number  # the current line, for error messages
@@ -81,11 +85,11 @@ def parse(text: str, name: str = "history") -> ParsedHistory:
 # --- Jepsen -----------------------------------------------------------------------------------------------------------
 
 
-class _Keyword(str):
+class _EdnKeyword(str):
     """A ``:name``, without its colon."""
 
 
-class _Event(NamedTuple):
+class _JepsenEvent(NamedTuple):
     """One line: an invocation or a completion."""
 
     process: Any
@@ -95,33 +99,33 @@ class _Event(NamedTuple):
     value: Any
 
 
-_LOG_PREFIX: Final = r"INFO\s+jepsen\.util\s+-\s+"
-_TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|[\[\]"]|[^\s,\[\]"]+')
-_KINDS: Final = {kind.value: kind for kind in Kind} | {"get": Kind.READ, "put": Kind.WRITE}
+_JEPSEN_LOG_PREFIX: Final = r"INFO\s+jepsen\.util\s+-\s+"
+_EDN_TOKEN_PATTERN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|[\[\]"]|[^\s,\[\]"]+')
+_OPERATION_KIND_BY_NAME: Final = {kind.value: kind for kind in Kind} | {"get": Kind.READ, "put": Kind.WRITE}
 
 
-def _read_log(lines: Iterator[str]) -> ParsedHistory:
-    def event(line: str) -> _Event:
-        if (begin := re.match(_LOG_PREFIX, line)) is None:
+def _read_jepsen_log(lines: Iterator[str]) -> ParsedHistory:
+    def event(line: str) -> _JepsenEvent:
+        if (begin := re.match(_JEPSEN_LOG_PREFIX, line)) is None:
             raise ValueError(f"not a Jepsen log line: {line!r}")
         values = _parse_edn(line[begin.end() :])
         if len(values) != 4:
             raise ValueError(f"expected a process, a type, a function and a value, not {line[begin.end() :]!r}")
         process, kind, function, value = values
-        return _Event(process, kind, function, "register", value)
+        return _JepsenEvent(process, kind, function, "register", value)
 
     return ParsedHistory(Register(), _pair_events(map(event, lines), {Kind.READ, Kind.WRITE, Kind.CAS}, absent=None))
 
 
-def _read_maps(lines: Iterator[str]) -> ParsedHistory:
-    def event(line: str) -> _Event:
+def _read_edn_maps(lines: Iterator[str]) -> ParsedHistory:
+    def event(line: str) -> _JepsenEvent:
         if not (line.startswith("{") and line.endswith("}")):
             raise ValueError(f"not an EDN map: {line!r}")
         values = _parse_edn(line[1:-1])
         fields = dict(zip(values[::2], values[1::2], strict=False))
         if len(values) != 2 * len(fields) or not {"process", "type", "f", "key", "value"} <= fields.keys():
             raise ValueError(f"expected a map of :process, :type, :f, :key and :value, not {line!r}")
-        return _Event(fields["process"], fields["type"], fields["f"], str(fields["key"]), fields["value"])
+        return _JepsenEvent(fields["process"], fields["type"], fields["f"], str(fields["key"]), fields["value"])
 
     return ParsedHistory(Text(), _pair_events(map(event, lines), {Kind.READ, Kind.WRITE, Kind.APPEND}, absent=""))
 
@@ -129,7 +133,7 @@ def _read_maps(lines: Iterator[str]) -> ParsedHistory:
 def _parse_edn(text: str) -> list[Any]:
     """Parse the EDN values in ``text``. Apart from keywords, nil and optional commas, the syntax is JSON."""
     json = ""
-    for token in _TOKEN.findall(text):
+    for token in _EDN_TOKEN_PATTERN.findall(text):
         json += "," if json and token != "]" and not json.endswith("[") else ""
         json += f'{{"":"{token[1:]}"}}' if token.startswith(":") else "null" if token == "nil" else token
     try:
@@ -140,24 +144,24 @@ def _parse_edn(text: str) -> list[Any]:
 
 def _from_json(value: Any) -> Any:
     if isinstance(value, dict):
-        return _Keyword(value[""])
+        return _EdnKeyword(value[""])
     return tuple(map(_from_json, value)) if isinstance(value, list) else value
 
 
-def _pair_events(events: Iterator[_Event], known: set[Kind], absent: Any) -> History:
+def _pair_events(events: Iterator[_JepsenEvent], known: set[Kind], absent: Any) -> History:
     """Pair invocations with completions. Line order serves as time, and a read of nil becomes ``absent``."""
     recording = Recording()
-    pending: dict[Any, tuple[int, _Event]] = {}
+    pending: dict[Any, tuple[int, _JepsenEvent]] = {}
     for event in events:
         if event.process == "nemesis":  # Jepsen's fault injector sends no requests to the store
             continue
-        kind = _KINDS.get(event.function)
+        kind = _OPERATION_KIND_BY_NAME.get(event.function)
         if kind not in known or kind is None:
             raise ValueError(f"this format does not support the function {event.function!r}")
         if event.type == "invoke":
             if event.process in pending:
                 raise ValueError(f"process {event.process} invokes an operation before its previous one has completed")
-            ticket = recording.begin(event.process, kind, event.key, _input(kind, event.value, type(absent)))
+            ticket = recording.begin(event.process, kind, event.key, _operation_input(kind, event.value, type(absent)))
             pending[event.process] = ticket, event
             continue
         if event.process not in pending:
@@ -171,22 +175,24 @@ def _pair_events(events: Iterator[_Event], known: set[Kind], absent: Any) -> His
     return recording.history()
 
 
-def _input(kind: Kind, value: Any, value_type: type) -> Any:
+def _operation_input(kind: Kind, value: Any, value_type: type) -> Any:
     if kind is Kind.READ:
         return None
     if kind is Kind.CAS and not (isinstance(value, tuple) and len(value) == 2):
         raise ValueError(f"a cas takes [expected new], not {value!r}")
     if kind is not Kind.CAS and (
-        isinstance(value, (_Keyword, tuple)) or (value_type is str and not isinstance(value, str))
+        isinstance(value, (_EdnKeyword, tuple)) or (value_type is str and not isinstance(value, str))
     ):
         raise ValueError(f"invalid value for {kind.value}: {value!r}")
     return value
 
 
-def _complete(recording: Recording, ticket: int, kind: Kind, begun: _Event, event: _Event, absent: Any) -> None:
+def _complete(
+    recording: Recording, ticket: int, kind: Kind, begun: _JepsenEvent, event: _JepsenEvent, absent: Any
+) -> None:
     match event.type:
         case "ok":
-            recording.end(ticket, _output(kind, event.value, absent))
+            recording.end(ticket, _operation_output(kind, event.value, absent))
         case "fail" if kind is Kind.CAS and event.value == begun.value:  # the comparison failed
             recording.end(ticket, False)
         case "fail":
@@ -197,10 +203,10 @@ def _complete(recording: Recording, ticket: int, kind: Kind, begun: _Event, even
             raise ValueError(f"unknown type {event.type!r}: use invoke, ok, fail or info")
 
 
-def _output(kind: Kind, value: Any, absent: Any) -> Any:
+def _operation_output(kind: Kind, value: Any, absent: Any) -> Any:
     if kind is not Kind.READ:
         return True if kind is Kind.CAS else None
-    if isinstance(value, (_Keyword, tuple)):
+    if isinstance(value, (_EdnKeyword, tuple)):
         raise ValueError(f"invalid read result: {value!r}")
     return absent if value is None else value
 
@@ -220,17 +226,17 @@ def _read_native(lines: Iterator[str]) -> ParsedHistory:
     if header.model not in MODELS:
         raise ValueError(f"unknown model {header.model!r}: use {', '.join(MODELS)}")
     decoder = msgspec.json.Decoder(Operation)
-    return ParsedHistory(MODELS[header.model], History([hashable(decoder.decode(line)) for line in lines]))
+    return ParsedHistory(MODELS[header.model], History([with_hashable_values(decoder.decode(line)) for line in lines]))
 
 
-def hashable(read: Operation) -> Operation:
+def with_hashable_values(read: Operation) -> Operation:
     if isinstance(read.input, (list, dict)) or isinstance(read.output, (list, dict)):
-        read = msgspec.structs.replace(read, input=_frozen(read.input), output=_frozen(read.output))
+        read = msgspec.structs.replace(read, input=_to_hashable(read.input), output=_to_hashable(read.output))
     read.check()
     return read
 
 
-def _frozen(value: Any) -> Any:
+def _to_hashable(value: Any) -> Any:
     if isinstance(value, dict):
         raise ValueError("a value cannot be a map")
-    return tuple(map(_frozen, value)) if isinstance(value, list) else value
+    return tuple(map(_to_hashable, value)) if isinstance(value, list) else value

@@ -110,23 +110,25 @@ class Recording:
     def __init__(self, clock: Callable[[], float] | None = None) -> None:
         """``clock`` must be monotonic. The default counts events, which requires a single thread."""
         self._clock = clock or count(1).__next__
-        self._tickets = count()
-        self._open: dict[int, Operation] = {}
-        self._done: list[Operation] = []
+        self._operation_ids = count()
+        self._pending_operations: dict[int, Operation] = {}
+        self._completed_operations: list[Operation] = []
 
     def begin(self, client: Client, kind: Kind, key: str, input: Any = None) -> int:
         """Record a request before it is sent. Return a ticket that identifies it for `end` and `drop`."""
-        ticket = next(self._tickets)
-        self._open[ticket] = Operation(client, kind, key, input, None, self._clock())
+        ticket = next(self._operation_ids)
+        self._pending_operations[ticket] = Operation(client, kind, key, input, None, self._clock())
         return ticket
 
     def end(self, ticket: int, output: Any = None) -> None:
         """Record a reply after it arrives."""
-        self._done.append(msgspec.structs.replace(self._open.pop(ticket), output=output, returned=self._clock()))
+        self._completed_operations.append(
+            msgspec.structs.replace(self._pending_operations.pop(ticket), output=output, returned=self._clock())
+        )
 
     def drop(self, ticket: int) -> None:
         """Discard an operation that definitely did not happen."""
-        del self._open[ticket]
+        del self._pending_operations[ticket]
 
     def history(self) -> History:
-        return History([*self._done, *self._open.values()])
+        return History([*self._completed_operations, *self._pending_operations.values()])

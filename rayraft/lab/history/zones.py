@@ -23,9 +23,9 @@ from rayraft.lab.history.operations import Kind, Operation
 
 @dataclass(slots=True)
 class _Cluster:
-    written: float  # when the write was invoked
-    returned: float  # the earliest return
-    invoked: float  # the latest invocation
+    write_invoked_at: float  # when the write was invoked
+    earliest_return: float  # the earliest return
+    latest_invocation: float  # the latest invocation
 
 
 def check_zones(operations: Sequence[Operation], initial: State) -> bool | None:
@@ -41,23 +41,30 @@ def check_zones(operations: Sequence[Operation], initial: State) -> bool | None:
             clusters[one.input] = _Cluster(one.invoked, _return_time(one), one.invoked)
     for one in reads:
         cluster = clusters.get(one.output)
-        if cluster is None or _return_time(one) < cluster.written:
+        if cluster is None or _return_time(one) < cluster.write_invoked_at:
             return False
-        cluster.returned, cluster.invoked = min(cluster.returned, _return_time(one)), max(cluster.invoked, one.invoked)
+        cluster.earliest_return, cluster.latest_invocation = (
+            min(cluster.earliest_return, _return_time(one)),
+            max(cluster.latest_invocation, one.invoked),
+        )
     # An unacknowledged write that no read saw has an unbounded backward zone, which lies inside no other zone.
     return _zones_are_consistent(list(clusters.values()))
 
 
 def _zones_are_consistent(clusters: list[_Cluster]) -> bool:
-    forward = sorted((each.returned, each.invoked) for each in clusters if each.returned < each.invoked)
+    forward = sorted(
+        (each.earliest_return, each.latest_invocation)
+        for each in clusters
+        if each.earliest_return < each.latest_invocation
+    )
     if any(end > begin for (_, end), (begin, _) in pairwise(forward)):
         return False
     begins = [begin for begin, _ in forward]
     for each in clusters:
-        if each.returned >= each.invoked:
+        if each.earliest_return >= each.latest_invocation:
             # The last forward zone that starts earlier. All previous ones end before it starts.
-            before = bisect_left(begins, each.invoked) - 1
-            if before >= 0 and each.returned < forward[before][1]:
+            before = bisect_left(begins, each.latest_invocation) - 1
+            if before >= 0 and each.earliest_return < forward[before][1]:
                 return False
     return True
 
