@@ -78,7 +78,7 @@ class Clock:
     def shows(self, t: float) -> float:
         return self.start + self.rate * t
 
-    def time_of_reading(self, shown: float) -> float:
+    def simulated_time_at_reading(self, shown: float) -> float:
         return (shown - self.start) / self.rate
 
 
@@ -235,7 +235,7 @@ class Group:
     def _next_deadline(self) -> float:
         return min(
             (
-                self.nodes[id].clock.time_of_reading(raft.next_deadline)
+                self.nodes[id].clock.simulated_time_at_reading(raft.next_deadline)
                 for id, raft in self.up()
                 if not self.nodes[id].paused
             ),
@@ -534,7 +534,7 @@ class Laws:
     def _check_freshness(self, id: NodeId) -> None:
         """Check that a node has applied all that was acknowledged before the time as of which it claims to be fresh."""
         raft = self._group[id]
-        moment = self._group.nodes[id].clock.time_of_reading(raft.fresh_as_of)
+        moment = self._group.nodes[id].clock.simulated_time_at_reading(raft.fresh_as_of)
         must_have = bisect_left(self._committed_at, moment - 1e-6) if self.trust_clocks else 0
         assert raft.log.applied >= must_have, f"node {id} is not as fresh as it says"
 

@@ -239,8 +239,8 @@ class Halted(Clock):
     def shows(self, t: float) -> float:
         return super().shows(t - min(max(0.0, t - self.at), self.seconds))
 
-    def time_of_reading(self, shown: float) -> float:
-        t = super().time_of_reading(shown)
+    def simulated_time_at_reading(self, shown: float) -> float:
+        t = super().simulated_time_at_reading(shown)
         return t + self.seconds if t > self.at else t
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from rayraft.lab.simulation.plan import draw_plan
+from rayraft.lab.simulation.plan import random_plan
 from rayraft.lab.simulation.run import Simulation
 from rayraft.machine.determinism import Evidence, first_difference
 from rayraft.machine.keyvalue import KeyValue
@@ -142,13 +142,13 @@ def test_with_any_trouble_a_healthy_group_reports_no_divergence(seed: int) -> No
 
 
 def check_simulated(seed: int) -> None:
-    plan = dataclasses.replace(draw_plan(seed, None, 10.0), digest_entries=3)
+    plan = dataclasses.replace(random_plan(seed, None, 10.0), digest_entries=3)
     simulation = Simulation(plan)
     simulation.run()  # a divergence breaks an invariant
     compared = [
         node.replica.divergence_check.verified_index for node in simulation.world.nodes.values() if node.replica
     ]
-    assert any(compared) or simulation.invariants.committed < 10
+    assert any(compared) or simulation.invariants.highest_commit_index < 10
 
 
 def test_digests_that_are_lost_are_told_again() -> None:

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from rayraft.lab.simulation.effects import Effect, Effects
-from rayraft.lab.simulation.plan import Plan, draw_plan
+from rayraft.lab.simulation.effects import SideEffect, SideEffectTracker
+from rayraft.lab.simulation.plan import Plan, random_plan
 from rayraft.lab.simulation.run import Simulation
 from rayraft.machine.requests import Status
 from rayraft.raft.leader import LeaderRole
@@ -249,36 +249,36 @@ STANDSTILL = 30.0
 def calm(seed: int, **changes: Any) -> Plan:
     """Return a plan without faults."""
     return replace(
-        draw_plan(seed, 3, 60.0), faults=(), operations=(), election_timeout=1.0, heartbeat_interval=0.1,
-        loss=0.0, duplicates=0.0, delay=0.001, delay_spread=0.2, sync_latency=0.001, drift=None,
+        random_plan(seed, 3, 60.0), faults=(), admin_operations=(), election_timeout=1.0, heartbeat_interval=0.1,
+        message_loss_probability=0.0, message_duplicate_probability=0.0, median_message_delay=0.001, message_delay_sigma=0.2, sync_latency=0.001, max_clock_drift=None,
         **changes,
     )  # fmt: skip
 
 
-def standstill(kind: Effect, patch: pytest.MonkeyPatch) -> None:
+def standstill(kind: SideEffect, patch: pytest.MonkeyPatch) -> None:
     """Run a whole simulation in which one effect of this kind takes the leader half a minute."""
     simulation = Simulation(calm(1, snapshot_entries=50))
     nodes, invariants, scheduler = simulation.world.nodes, simulation.invariants, simulation.scheduler
     scheduler.run_until(5.0)
     (old,) = [node for node in nodes.values() if node.is_leader]
     assert old.raft is not None
-    term, committed = old.raft.term, invariants.committed
-    point, stalled = Effects.fault_point, False
+    term, committed = old.raft.term, invariants.highest_commit_index
+    point, stalled = SideEffectTracker.fault_point, False
 
-    def stall(self: Effects, effect: Effect) -> None:
+    def stall(self: SideEffectTracker, effect: SideEffect) -> None:
         nonlocal stalled
         point(self, effect)
         if self is old.effects and effect is kind and not stalled:
             stalled = True
-            self.elapsed += STANDSTILL
+            self.iteration_seconds += STANDSTILL
 
-    patch.setattr(Effects, "fault_point", stall)
+    patch.setattr(SideEffectTracker, "fault_point", stall)
     scheduler.run_until(15.0)
     assert stalled
     (new,) = [node for node in nodes.values() if node.is_leader and node is not old]
     assert new.raft is not None
     assert new.raft.term > term, "the others have elected one of them,"
-    assert invariants.committed > committed + 5, "and serve,"
+    assert invariants.highest_commit_index > committed + 5, "and serve,"
     assert old.raft.is_leader, "while the one who sleeps takes itself for the leader"
     scheduler.run_until(5.0 + STANDSTILL + 2.0)
     assert not old.raft.is_leader, "it steps down as it wakes"
@@ -287,9 +287,9 @@ def standstill(kind: Effect, patch: pytest.MonkeyPatch) -> None:
     simulation.run()  # to the end: all have applied the same, and the clients' history is linearizable
 
 
-@pytest.mark.parametrize("kind", [Effect.SYNC, Effect.APPLY])
+@pytest.mark.parametrize("kind", [SideEffect.LOG_SYNC, SideEffect.APPLY_ENTRY])
 def test_when_a_turn_never_ends_the_others_elect_and_the_old_leader_steps_down_as_it_wakes(
-    kind: Effect, monkeypatch: pytest.MonkeyPatch
+    kind: SideEffect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     standstill(kind, monkeypatch)
 
@@ -306,12 +306,12 @@ def check_leadership_is_not_passed_on_and_on() -> None:
         nodes, scheduler = simulation.world.nodes, simulation.scheduler
         scheduler.run_until(5.0)
         old = next(node for node in nodes.values() if node.is_leader)
-        before = len(simulation.invariants.leaders)
+        before = len(simulation.invariants.leader_by_term)
         old.kill("an operator's kill")
         for node in nodes.values():
-            scheduler.after(0.01, partial(node.report_down, old.id))
+            scheduler.after(0.01, partial(node.report_peer_down, old.id))
         scheduler.run_until(35.0)
-        leaders += len(simulation.invariants.leaders) - before
+        leaders += len(simulation.invariants.leader_by_term) - before
     assert leaders <= 4
 
 
@@ -389,5 +389,5 @@ def test_an_old_leader_that_does_not_step_down_is_caught(monkeypatch: pytest.Mon
     monkeypatch.setattr(Replica, "receive", deaf)
     monkeypatch.setattr(LeaderRole, "_quorum_active", lambda self: True)
     with pytest.raises(AssertionError):
-        standstill(Effect.SYNC, monkeypatch)
+        standstill(SideEffect.LOG_SYNC, monkeypatch)
     assert awake

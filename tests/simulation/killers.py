@@ -12,7 +12,7 @@ from rayraft.lab.simulation.clients import Client
 from rayraft.lab.simulation.effects import Crash
 from rayraft.lab.simulation.model import Notebook
 from rayraft.lab.simulation.node import CheckedMachine, ClientCall, Node, RequestKind
-from rayraft.lab.simulation.plan import DISK_LOSS_FAULTS, Operation, Plan, draw_plan, random_stream
+from rayraft.lab.simulation.plan import DISK_LOSS_FAULTS, AdminOperation, Plan, random_plan, random_stream
 from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Report, Simulation
 from rayraft.machine.calls import decode_call
@@ -45,11 +45,11 @@ def with_killers(plan: Plan, killing: Killing) -> Plan:
     plan = replace(plan, with_timers=False, detects_poison_commands=True)
     if killing is Killing.ALL:
         return plan
-    calm = (Operation.TRANSFER, Operation.PREFER)
+    calm = (AdminOperation.TRANSFER, AdminOperation.PREFER)
     return replace(
         plan,
         faults=tuple(fault for fault in plan.faults if fault not in DISK_LOSS_FAULTS),
-        operations=tuple(one for one in plan.operations if one in calm),
+        admin_operations=tuple(one for one in plan.admin_operations if one in calm),
     )
 
 
@@ -116,7 +116,7 @@ class Deadly(Simulation):
             repair = Repair(stuck.index, skipped=stuck.place)
             if repair not in self._skipped:
                 self._skipped.add(repair)
-                self.last_intervention_at = self.scheduler.now
+                self.recovery_timeout_reset_at = self.scheduler.now
             self._order(leader, RepairEntry(repair))
             return
         statuses = {node.id: node.replica.status() for node in nodes if node.replica is not None}
@@ -128,8 +128,8 @@ class Deadly(Simulation):
         self.world.send(ADDRESS, node.id, ClientCall(encode_admin_request(order), RequestKind.ADMIN, self._answered))
 
     def _answered(self, data: bytes, at: float) -> None:
-        self.world.trace.counts[f"surgeon: {Status(data[0]).name.lower()}"] += 1
+        self.world.trace.event_counts[f"surgeon: {Status(data[0]).name.lower()}"] += 1
 
 
 def simulate(seed: int, killing: Killing, seconds: float = 20.0) -> Report:
-    return Deadly(draw_plan(seed, None, seconds), killing).run()
+    return Deadly(random_plan(seed, None, seconds), killing).run()

@@ -9,7 +9,7 @@ from rayraft.lab.history import Kind
 from rayraft.lab.simulation.clients import Client
 from rayraft.lab.simulation.model import Replies
 from rayraft.lab.simulation.node import CheckedMachine, Node
-from rayraft.lab.simulation.plan import Plan, draw_plan, random_stream
+from rayraft.lab.simulation.plan import Plan, random_plan, random_stream
 from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Report, Simulation
 from rayraft.machine.calls import encode_call
@@ -103,4 +103,4 @@ class Poor(Simulation):
 
 
 def simulate(seed: int, share: float, seconds: float = 20.0) -> Report:
-    return Poor(draw_plan(seed, None, seconds), share).run()
+    return Poor(random_plan(seed, None, seconds), share).run()

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft import cli
-from rayraft.lab.simulation.campaign import Failure, Setting, Totals, run_seed, run_seeds
+from rayraft.lab.simulation.campaign import CampaignTotals, Failure, Setting, run_seed, run_seeds
 from rayraft.lab.simulation.run import Simulation
 from tests.simulation.mutations import MUTATIONS
 
@@ -28,12 +28,12 @@ def test_worker_processes_find_what_one_process_finds() -> None:
 
 
 def test_totals_are_sums() -> None:
-    totals, outcomes = Totals(), [run_seed(seed, SHORT) for seed in range(3)]
+    totals, outcomes = CampaignTotals(), [run_seed(seed, SHORT) for seed in range(3)]
     for outcome in outcomes:
         totals.add(outcome)
     assert totals.runs == 3
-    assert totals.sums["acknowledged"] == sum(outcome.result.acknowledged for outcome in outcomes)  # type: ignore[union-attr]
-    assert totals.speed > 0
+    assert totals.report_field_sums["acknowledged"] == sum(outcome.result.acknowledged for outcome in outcomes)  # type: ignore[union-attr]
+    assert totals.simulated_seconds_per_cpu_second > 0
 
 
 def test_the_command_prints_speed_and_totals() -> None:

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from rayraft.lab.simulation.clients import Client
-from rayraft.lab.simulation.network import split
-from rayraft.lab.simulation.plan import draw_plan
+from rayraft.lab.simulation.network import links_between
+from rayraft.lab.simulation.plan import random_plan
 from rayraft.lab.simulation.run import Simulation
 from rayraft.machine.requests import Consistency
 from rayraft.raft.log import RaftLog
@@ -33,13 +33,13 @@ class Calm(Simulation):
 
     def __init__(self, nodes: int = 3, seed: int = 1, *, snapshot_entries: int = 1 << 30) -> None:
         plan = replace(
-            draw_plan(seed, nodes, 1e9),
+            random_plan(seed, nodes, 1e9),
             election_timeout=Settings().election_timeout,
             heartbeat_interval=HEARTBEAT,
-            loss=0.0,
-            duplicates=0.0,
-            delay=0.001,
-            delay_spread=0.1,
+            message_loss_probability=0.0,
+            message_duplicate_probability=0.0,
+            median_message_delay=0.001,
+            message_delay_sigma=0.1,
             wake_latency=0.0,
             sync_latency=0.001,
             snapshot_entries=snapshot_entries,
@@ -49,8 +49,8 @@ class Calm(Simulation):
             standby_delay=0.0,
             digest_entries=0,
             faults=(),
-            operations=(),
-            drift=None,
+            admin_operations=(),
+            max_clock_drift=None,
             clock_rates=(1.0, 1.0),
             witnesses=0,
             consistencies=(Consistency.LINEARIZABLE,),
@@ -102,7 +102,7 @@ class Calm(Simulation):
 
     def cut_off(self, *nodes: int) -> Callable[[], None]:
         """Cut nodes off from the others, and return what connects them again."""
-        return self.world.network.cut(split(nodes, [node for node in self.world.nodes if node not in nodes]))
+        return self.world.network.cut(links_between(nodes, [node for node in self.world.nodes if node not in nodes]))
 
     def kill(self, *nodes: int) -> None:
         """End these processes. They start again on what their disks have kept."""
@@ -146,11 +146,11 @@ def test_without_a_quorum_nothing_is_committed(seed: int) -> None:
     group.agree()
     connects = [group.cut_off(node) for node in (1, 2, 3)]
     group.rest(2.0)
-    before = group.invariants.committed
+    before = group.invariants.highest_commit_index
     group.client.send_command()
     group.rest(3.0)
     assert not group.client.idle
-    assert group.invariants.committed == before
+    assert group.invariants.highest_commit_index == before
     for connect in connects:
         connect()
     group.wait(lambda: group.client.idle)

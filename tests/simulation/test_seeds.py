@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rayraft.lab.simulation import simulate
-from rayraft.lab.simulation.campaign import Setting, Totals, run_seeds
-from rayraft.lab.simulation.plan import Fault, Operation, PartitionShape
+from rayraft.lab.simulation.campaign import CampaignTotals, Setting, run_seeds
+from rayraft.lab.simulation.plan import AdminOperation, Fault, PartitionShape
 from rayraft.machine.requests import Consistency
 
 QUICK = 100  # the known bugs of `tests/museum.md` need 42 at most
@@ -16,9 +16,9 @@ CHUNK = 1_000
 SETTING = Setting(seconds=15.0)
 
 
-def run(first: int, count: int) -> Totals:
+def run(first: int, count: int) -> CampaignTotals:
     """Run the seeds in worker processes, one per core, and print the first failures."""
-    totals = Totals()
+    totals = CampaignTotals()
     for outcome in run_seeds(range(first, first + count), SETTING):
         totals.add(outcome)
     for failure in totals.failures[:3]:
@@ -27,15 +27,15 @@ def run(first: int, count: int) -> Totals:
 
 
 @pytest.fixture(scope="module")
-def quick() -> Totals:
+def quick() -> CampaignTotals:
     return run(0, QUICK)
 
 
-def told(totals: Totals) -> str:
-    return f"{totals.sums['simulated_seconds']:,.0f} simulated seconds, {totals.speed:.0f} per second of one core"
+def told(totals: CampaignTotals) -> str:
+    return f"{totals.report_field_sums['simulated_seconds']:,.0f} simulated seconds, {totals.simulated_seconds_per_cpu_second:.0f} per second of one core"
 
 
-def test_seeds(quick: Totals) -> None:
+def test_seeds(quick: CampaignTotals) -> None:
     print(told(quick))
     assert [failure.seed for failure in quick.failures] == []
     assert quick.runs == QUICK
@@ -62,22 +62,22 @@ def test_groups_of_any_size(nodes: int) -> None:
         assert simulate(seed, nodes=nodes, seconds=10.0).nodes == nodes
 
 
-def test_the_runs_are_worth_something(quick: Totals) -> None:
+def test_the_runs_are_worth_something(quick: CampaignTotals) -> None:
     """The runs must contain every kind of fault, and much work in spite of them, or they prove nothing."""
-    faults = quick.faults
+    faults = quick.fault_counts
     assert {fault.value for fault in Fault} <= set(faults)
     assert {f"partition: {cut.value}" for cut in PartitionShape} <= set(faults)
     assert faults["lost messages"] > 10_000
     assert faults["duplicated messages"] > 10_000
-    assert {f"operator: {what.value}" for what in Operation} <= set(faults)
+    assert {f"operator: {what.value}" for what in AdminOperation} <= set(faults)
     for how in Consistency:
         assert faults[f"reads: {how.name.lower()}"] > 5 * QUICK
     assert faults["admin requests: ok"] > QUICK
     assert faults["sessions expired"] > QUICK
-    assert quick.sums["terms"] > 2 * QUICK
-    assert quick.sums["acknowledged"] > 80 * QUICK
-    assert quick.sums["reads"] > 35 * QUICK
-    assert quick.sums["snapshots_installed"] > QUICK
+    assert quick.report_field_sums["terms"] > 2 * QUICK
+    assert quick.report_field_sums["acknowledged"] > 80 * QUICK
+    assert quick.report_field_sums["reads"] > 35 * QUICK
+    assert quick.report_field_sums["snapshots_installed"] > QUICK
 
 
 def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:

@@ -17,13 +17,13 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.table import Table
 
-from rayraft.lab.simulation.plan import display_name, draw_plan, with_workers
+from rayraft.lab.simulation.plan import display_name, random_plan, with_workers
 from rayraft.lab.simulation.run import Report, Run, Simulation, SimulationFailed
 from rayraft.lab.simulation.sharded import ShardedSimulation
 
-MAX_TRACES = 3
+MAX_PRINTED_FAILURE_TRACES = 3
 # The `Report` fields that are summed over all runs, with their display names.
-SUMMED_METRICS = {
+SUMMED_REPORT_FIELDS = {
     "simulated_seconds": "simulated seconds",
     "commits": "commits",
     "acknowledged": "acknowledged commands",
@@ -45,8 +45,8 @@ class Setting:
 
     def create_run(self, seed: int) -> Run:
         if self.spread:
-            return ShardedSimulation(draw_plan(seed, 3, self.seconds))
-        plan = draw_plan(seed, self.nodes, self.seconds)
+            return ShardedSimulation(random_plan(seed, 3, self.seconds))
+        plan = random_plan(seed, self.nodes, self.seconds)
         return Simulation(with_workers(plan) if self.workers else plan)
 
     def replay_command(self, seed: int) -> str:
@@ -73,19 +73,19 @@ class Outcome:
 
 
 @dataclass(slots=True)
-class Totals:
+class CampaignTotals:
     """Totals over the runs that passed, and a list of the runs that failed."""
 
     runs: int = 0
     cpu_seconds: float = 0.0
-    sums: Counter[str] = field(default_factory=Counter)  # by `Report` field name
-    faults: Counter[str] = field(default_factory=Counter)
+    report_field_sums: Counter[str] = field(default_factory=Counter)  # by `Report` field name
+    fault_counts: Counter[str] = field(default_factory=Counter)
     failures: list[Failure] = field(default_factory=list)
 
     @property
-    def speed(self) -> float:
+    def simulated_seconds_per_cpu_second(self) -> float:
         """Simulated seconds per CPU second."""
-        return self.sums["simulated_seconds"] / self.cpu_seconds if self.cpu_seconds else 0.0
+        return self.report_field_sums["simulated_seconds"] / self.cpu_seconds if self.cpu_seconds else 0.0
 
     def add(self, outcome: Outcome) -> None:
         self.runs += 1
@@ -93,8 +93,8 @@ class Totals:
             self.failures.append(outcome.result)
             return
         self.cpu_seconds += outcome.cpu_seconds
-        self.sums.update({name: getattr(outcome.result, name) for name in SUMMED_METRICS})
-        self.faults.update(outcome.result.faults)
+        self.report_field_sums.update({name: getattr(outcome.result, name) for name in SUMMED_REPORT_FIELDS})
+        self.fault_counts.update(outcome.result.faults)
 
 
 def run_seed(seed: int, setting: Setting) -> Outcome:
@@ -139,9 +139,11 @@ def print_trace(seed: int, setting: Setting) -> int:
     return 0
 
 
-def run_with_progress(seeds: Sequence[int], setting: Setting, jobs: int | None, out: Console, err: Console) -> Totals:
+def run_with_progress(
+    seeds: Sequence[int], setting: Setting, jobs: int | None, out: Console, err: Console
+) -> CampaignTotals:
     """Run the seeds, showing progress on ``err`` and results on ``out``."""
-    totals = Totals()
+    totals = CampaignTotals()
     columns = "seeds", BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.fields[note]}"
     with (
         contextlib.suppress(KeyboardInterrupt),  # Ctrl-C ends the campaign and prints the totals so far
@@ -150,9 +152,9 @@ def run_with_progress(seeds: Sequence[int], setting: Setting, jobs: int | None, 
         task = progress.add_task("", total=len(seeds), note="")
         for outcome in run_seeds(seeds, setting, jobs=jobs):
             totals.add(outcome)
-            if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_TRACES:
+            if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_PRINTED_FAILURE_TRACES:
                 _print_plain(out, f"{outcome.result.story}\nto replay: {setting.replay_command(outcome.result.seed)}\n")
-            note = f"{totals.speed:.0f} simulated s per CPU second, {len(totals.failures)} failed"
+            note = f"{totals.simulated_seconds_per_cpu_second:.0f} simulated s per CPU second, {len(totals.failures)} failed"
             progress.update(task, advance=1, note=note)
     _print_totals(totals, out)
     return totals
@@ -162,16 +164,16 @@ def _print_plain(out: Console, text: str) -> None:
     out.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
-def _print_totals(totals: Totals, out: Console) -> None:
+def _print_totals(totals: CampaignTotals, out: Console) -> None:
     table = Table(title=f"{totals.runs} runs, {len(totals.failures)} failed")
     table.add_column("runs that passed")
     table.add_column("total", justify="right")
     table.add_row("CPU seconds", f"{totals.cpu_seconds:,.1f}")
-    table.add_row("simulated seconds per CPU second", f"{totals.speed:.1f}")
-    for name, title in SUMMED_METRICS.items():
-        table.add_row(title, f"{totals.sums[name]:,.0f}")
+    table.add_row("simulated seconds per CPU second", f"{totals.simulated_seconds_per_cpu_second:.1f}")
+    for name, title in SUMMED_REPORT_FIELDS.items():
+        table.add_row(title, f"{totals.report_field_sums[name]:,.0f}")
     table.add_section()
-    for fault, count in sorted((display_name(kind), count) for kind, count in totals.faults.items()):
+    for fault, count in sorted((display_name(kind), count) for kind, count in totals.fault_counts.items()):
         table.add_row(fault, f"{count:,}")
     out.print(table)
     if totals.failures:

@@ -26,7 +26,7 @@ from rayraft.machine.requests import (
 )
 from rayraft.raft.types import NodeId
 
-READ_SESSION = -1  # takes the place of the session ID in the request key of a read
+READ_PLACEHOLDER_SESSION_ID = -1  # takes the place of the session ID in the request key of a read
 MAX_STALE_READ_ATTEMPTS = 4  # attempts before the client abandons a stale read
 RETRYABLE_STATUSES = (Status.NOT_LEADER, Status.FAILED, Status.BUSY, Status.OUT_OF_ORDER, Status.TOO_STALE)
 
@@ -55,14 +55,14 @@ class SessionClient(ABC, Generic[Purpose]):
         self.acknowledged = self.read = 0
         self.stopped = False  # if set, send no new requests, but keep retrying the pending ones
         self._rng = random_stream(world.plan.seed, f"client {number}")
-        self._target = self._random_node()
+        self._target_node = self._random_node()
         self._last_read_number = 0
-        self._pending: dict[RequestKey, Request[Purpose]] = {}
+        self._pending_requests: dict[RequestKey, Request[Purpose]] = {}
         self._open_session()
 
     @property
     def idle(self) -> bool:
-        return not self._pending
+        return not self._pending_requests
 
     @abstractmethod
     def _on_results(self, purpose: Purpose, results: list[Any]) -> None:
@@ -80,34 +80,36 @@ class SessionClient(ABC, Generic[Purpose]):
     # --- sending and retrying -----------------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
-        self._session, self._last_number = NEW_SESSION, 0
+        self._session, self._last_sequence_number = NEW_SESSION, 0
         nonce = self._rng.getrandbits(63) or 1
         self._send((NEW_SESSION, nonce), Request(encode_open_session(nonce, self.world.plan.session_ttl_ms)))
 
     def _pending_commands(self) -> list[RequestKey]:
         """Return the keys of this session's pending commands."""
-        return [key for key in self._pending if key[0] == self._session]
+        return [key for key in self._pending_requests if key[0] == self._session]
 
     def _submit(self, calls: list[bytes], purpose: Purpose) -> None:
         """Send ``calls`` under the session's next sequence number.
 
         The request also acknowledges the replies to all requests older than the oldest pending one.
         """
-        self._last_number += 1
-        key = self._session, self._last_number
+        self._last_sequence_number += 1
+        key = self._session, self._last_sequence_number
         _, first_open = min([key, *self._pending_commands()])
         self._send(key, Request(encode_request(*key, first_open - 1, calls), purpose))
 
     def _query(self, call: bytes, how: Consistency, purpose: Purpose) -> None:
         self._last_read_number += 1
-        data = encode_queries(pack([call]), how, self.world.plan.max_age if how is Consistency.STALE else 0.0)
-        self._send((READ_SESSION, self._last_read_number), Request(data, purpose, how))
+        data = encode_queries(
+            pack([call]), how, self.world.plan.max_read_staleness if how is Consistency.STALE else 0.0
+        )
+        self._send((READ_PLACEHOLDER_SESSION_ID, self._last_read_number), Request(data, purpose, how))
 
     def _send(self, key: RequestKey, request: Request[Purpose]) -> None:
-        self._pending[key] = request
+        self._pending_requests[key] = request
         how = request.consistency
         kind, node = (
-            (RequestKind.COMMAND, self._target) if how is None else (RequestKind.READ, self._pick_read_target(how))
+            (RequestKind.COMMAND, self._target_node) if how is None else (RequestKind.READ, self._pick_read_target(how))
         )
         self.world.request(self.id, node, kind, request.data, partial(self._on_reply, key))
         self._schedule_retry(key, request, self._rng.uniform(0.5, 2.0), elsewhere=True)
@@ -119,7 +121,7 @@ class SessionClient(ABC, Generic[Purpose]):
             return self._random_node()
         if dice < 0.4 and (leaders := self.world.leaders):
             return min(leaders, key=lambda raft: raft.term).id
-        return self._random_node() if dice < 0.6 else self._target
+        return self._random_node() if dice < 0.6 else self._target_node
 
     def _schedule_retry(
         self, key: RequestKey, request: Request[Purpose], timeouts: float, *, elsewhere: bool = False
@@ -129,9 +131,9 @@ class SessionClient(ABC, Generic[Purpose]):
         attempt = request.attempt
 
         def again() -> None:
-            if self._pending.get(key) is request and request.attempt == attempt:
+            if self._pending_requests.get(key) is request and request.attempt == attempt:
                 if elsewhere:
-                    self._target = self._random_node()
+                    self._target_node = self._random_node()
                 self._send(key, request)
 
         self.world.scheduler.after(self.world.plan.election_timeout * timeouts, again)
@@ -139,21 +141,21 @@ class SessionClient(ABC, Generic[Purpose]):
     # --- replies ------------------------------------------------------------------------------------------------------
 
     def _on_reply(self, key: RequestKey, data: bytes) -> None:
-        request = self._pending.get(key)
+        request = self._pending_requests.get(key)
         if request is None:
             return
         status, body = Status(data[0]), data[1:]
         if status is Status.OK:
-            del self._pending[key]
+            del self._pending_requests[key]
             self.world.trace.hash_bytes(data)
             self._on_success(request, body)
         elif status is Status.TOO_STALE and request.attempt >= MAX_STALE_READ_ATTEMPTS:
-            del self._pending[key]
+            del self._pending_requests[key]
         elif status in RETRYABLE_STATUSES:
             if status is Status.NOT_LEADER:
-                self._target = decode_hint(body)[0] or self._random_node()
+                self._target_node = decode_hint(body)[0] or self._random_node()
             elif status is Status.FAILED:  # from a removed node or a witness
-                self._target = self._random_node()
+                self._target_node = self._random_node()
             self._schedule_retry(key, request, self._rng.uniform(0.02, 0.2))
         elif status is Status.SESSION_EXPIRED and key[0] not in self.world.invariants.model.sessions:
             self._on_session_expired()
@@ -168,31 +170,33 @@ class SessionClient(ABC, Generic[Purpose]):
             self.acknowledged += 1
         else:
             self.read += 1
-            self.world.trace.counts[f"reads: {request.consistency.name.lower()}"] += 1
+            self.world.trace.event_counts[f"reads: {request.consistency.name.lower()}"] += 1
         self._on_results(request.purpose, decode_results(body))
 
 
 class Client(SessionClient[list[int]]):
     """A simulated key-value client that sends random commands and reads, and records them in `ClientHistory`.
 
-    At most `Plan.window` requests are in flight. A request's ``purpose`` lists the IDs of its recorded operations.
+    At most `Plan.max_requests_in_flight` requests are in flight. A request's ``purpose`` lists the IDs of its recorded operations.
     """
 
     def __init__(self, world: World, record: ClientHistory, number: int) -> None:
         super().__init__(world, number)
         self.history = record
         self._session_end_rng = random_stream(world.plan.seed, f"client {number} leaves")
-        self._tick()
+        self._send_next_and_reschedule()
 
-    def _tick(self) -> None:
+    def _send_next_and_reschedule(self) -> None:
         if self.stopped:
             return
-        if self._session != NEW_SESSION and len(self._pending) < self.world.plan.window:
+        if self._session != NEW_SESSION and len(self._pending_requests) < self.world.plan.max_requests_in_flight:
             if self._rng.random() < 0.3:
                 self._begin_read()
             else:
                 self.send_command()
-        self.world.scheduler.after(self._rng.expovariate(1 / self.world.plan.think_time), self._tick)
+        self.world.scheduler.after(
+            self._rng.expovariate(1 / self.world.plan.think_time), self._send_next_and_reschedule
+        )
 
     def ensure_command_in_flight(self) -> None:
         """Send a command if this client is idle and none of its commands has succeeded yet."""
@@ -228,8 +232,8 @@ class Client(SessionClient[list[int]]):
             return
         if self._session_end_rng.random() < self.world.plan.session_end_probability and not self._pending_commands():
             ending = ClientCall(encode_close_session(self._session), RequestKind.COMMAND, lambda data, at: None)
-            self.world.send(self.id, self._target, ending)
-            self.world.trace.counts["sessions ended"] += 1
+            self.world.send(self.id, self._target_node, ending)
+            self.world.trace.event_counts["sessions ended"] += 1
             self._open_session()
 
     def _on_results(self, tickets: list[int], results: list[Any]) -> None:
@@ -246,10 +250,10 @@ class Client(SessionClient[list[int]]):
         Its pending requests were either applied before the expiry or never will be. A real client cannot tell which,
         but the model can, so the history stays exact.
         """
-        self.world.trace.counts["sessions expired"] += 1
+        self.world.trace.event_counts["sessions expired"] += 1
         replies = self.world.invariants.model.first_reply
         for key in self._pending_commands():
-            tickets = self._pending.pop(key).purpose or []
+            tickets = self._pending_requests.pop(key).purpose or []
             if key in replies:
                 self._on_results(tickets, decode_results(replies[key][1:]))
             else:

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from rayraft.lab.simulation.invariants import Invariants
 
 MAX_INDEX = 1 << 62
-MAX_WATERMARK_LAG = 30  # how many writes the sync watermark can lag behind
+MAX_SYNC_WATERMARK_LAG_WRITES = 30  # how many writes the sync watermark can lag behind
 
 
 class Drive:
     """The latency and injected faults of one simulated disk. I/O time is added to the node's current iteration."""
 
     def __init__(
-        self, scheduler: Scheduler, process_effects: effects.Effects, rng: random.Random, latency: float
+        self, scheduler: Scheduler, process_effects: effects.SideEffectTracker, rng: random.Random, latency: float
     ) -> None:
         self.effects = process_effects
         self.latency = latency
@@ -45,21 +45,23 @@ class Drive:
     def write(self) -> None:
         """Simulate the latency of one write, or raise DiskFailed."""
         if self._scheduler.now < self.slow_until:
-            self.effects.elapsed += self._rng.uniform(0.0, 1.0) ** 3
+            self.effects.iteration_seconds += self._rng.uniform(0.0, 1.0) ** 3
         if self._scheduler.now < self.full_until:
             raise DiskFailed("the simulated disk is full")
 
     def sync(self) -> None:
         """Simulate the latency of one sync, or raise DiskFailed."""
         slow = self._scheduler.now < self.slow_until
-        self.effects.elapsed += self._rng.uniform(0.1, 1.0) if slow else self.latency * self._rng.uniform(0.5, 2.0)
+        self.effects.iteration_seconds += (
+            self._rng.uniform(0.1, 1.0) if slow else self.latency * self._rng.uniform(0.5, 2.0)
+        )
         if self.fail_next_sync:
             self.fail_next_sync = False
             raise DiskFailed("the simulated disk failed a sync")
 
 
 class SimulatedLog(MemoryLogStore):
-    """A log that tracks what is synced. ``durable`` and the entries below ``dirty_from`` survive a crash.
+    """A log that tracks what is synced. ``durable`` and the entries below ``first_unsynced_index`` survive a crash.
 
     After a crash, the tail of the log is uncertain: any unsynced write may have survived, even one that follows a lost
     write, and the sync watermark may be out of date. The real recovery rules (`rayraft.storage.tail`) decide which
@@ -69,11 +71,11 @@ class SimulatedLog(MemoryLogStore):
     def __init__(self, node: NodeId, initial: Configuration, drive: Drive, invariants: Invariants) -> None:
         super().__init__(initial)
         self.node = node
-        self.durable = HardState()
-        self.dirty_from = MAX_INDEX
-        self.truncated = 0  # entries overwritten since the node's last iteration
+        self.durable_hard_state = HardState()
+        self.first_unsynced_index = MAX_INDEX
+        self.truncated_entry_count = 0  # entries overwritten since the node's last iteration
         self._synced_writes = 0  # total number of synced writes
-        self._synced_undo: list[Undo] = []  # undo records for the most recent synced writes
+        self._synced_undo_records: list[Undo] = []  # undo records for the most recent synced writes
         self._corrupt_record: tuple[bytes, bytes] | None = None
         self._drive = drive
         self._effects = drive.effects
@@ -81,43 +83,43 @@ class SimulatedLog(MemoryLogStore):
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         cut = max(0, self.last_index() + 1 - entries[0].index) if entries else 0
-        effect = effects.TRUNCATE if cut else effects.WRITE
+        effect = effects.LOG_TRUNCATE if cut else effects.LOG_WRITE
         self._effects.fault_point(effect)
         self._drive.write()
         self._invariants.before_write(self, entries)
         super().write(hard_state, entries)
-        self.truncated += cut
+        self.truncated_entry_count += cut
         if entries:
-            self.dirty_from = min(self.dirty_from, entries[0].index)
+            self.first_unsynced_index = min(self.first_unsynced_index, entries[0].index)
         self._effects.fault_point(effect)
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
-        self._effects.fault_point(effects.SYNC)
+        self._effects.fault_point(effects.LOG_SYNC)
         self._drive.sync()
         self._synced_writes += self.unsynced
-        self._synced_undo = [*self._synced_undo, *self._undo][-MAX_WATERMARK_LAG:]
+        self._synced_undo_records = [*self._synced_undo_records, *self._undo][-MAX_SYNC_WATERMARK_LAG_WRITES:]
         super().sync()
         self._mark_durable()
-        self._effects.fault_point(effects.SYNC)
+        self._effects.fault_point(effects.LOG_SYNC)
         if then is not None:
             then()
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
-        self._effects.fault_point(effects.COMPACT)
+        self._effects.fault_point(effects.LOG_COMPACT)
         self._drive.write()
         self._invariants.before_compact(self, snapshot)
         super().compact(snapshot, first_index)
-        self._synced_undo = []
-        self._effects.fault_point(effects.COMPACT)
+        self._synced_undo_records = []
+        self._effects.fault_point(effects.LOG_COMPACT)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
-        self._effects.fault_point(effects.INSTALL)
+        self._effects.fault_point(effects.SNAPSHOT_INSTALL)
         self._drive.write()
         self._invariants.before_compact(self, snapshot)
         super().install(snapshot, hard_state)
-        self._synced_undo = []
+        self._synced_undo_records = []
         self._mark_durable()
-        self._effects.fault_point(effects.INSTALL)
+        self._effects.fault_point(effects.SNAPSHOT_INSTALL)
 
     def crash(self, keep: int = 0, rng: random.Random | None = None) -> None:
         """Simulate a power loss. The first lost write may be torn, which its checksum must detect."""
@@ -131,7 +133,11 @@ class SimulatedLog(MemoryLogStore):
             else:
                 raise self._invariants.fail("damage", f"node {self.node} accepted a partially written record")
         kept = self._last_surviving_write(self._synced_writes + keep)
-        undone, self._undo, self._synced_undo = self._synced_undo, [*self._synced_undo, *self._undo], []
+        undone, self._undo, self._synced_undo_records = (
+            self._synced_undo_records,
+            [*self._synced_undo_records, *self._undo],
+            [],
+        )
         super().crash(kept - self._synced_writes + len(undone))
         self._synced_writes = kept
         self._mark_durable()
@@ -142,7 +148,7 @@ class SimulatedLog(MemoryLogStore):
         All writes up to number ``held`` reached the disk. The next write is lost, but later ones may have survived.
         """
         rng = random.Random(held)  # a separate generator, so these draws do not affect the rest of the run
-        watermark = self._synced_writes - rng.randint(0, len(self._synced_undo))
+        watermark = self._synced_writes - rng.randint(0, len(self._synced_undo_records))
         behind = [self._synced_writes] if held < self._synced_writes + self.unsynced and rng.random() < 0.5 else []
         return last_write_to_keep(held, watermark, behind)
 
@@ -164,7 +170,7 @@ class SimulatedLog(MemoryLogStore):
                 raise DamagedLog(str(error)) from error
 
     def _mark_durable(self) -> None:
-        self.durable, self.dirty_from = self.hard_state(), MAX_INDEX
+        self.durable_hard_state, self.first_unsynced_index = self.hard_state(), MAX_INDEX
         self._invariants.after_sync(self)
 
     def configurations(self) -> list[Configuration]:
@@ -176,7 +182,7 @@ class SimulatedLog(MemoryLogStore):
         """Return whether the entry of ``term`` at ``index`` is synced or covered by a snapshot."""
         if index < self.first_index():
             return True
-        return index < self.dirty_from and index <= self.last_index() and self.term(index) == term
+        return index < self.first_unsynced_index and index <= self.last_index() and self.term(index) == term
 
 
 class SimulatedSnapshots(MemorySnapshotStore):
@@ -187,42 +193,42 @@ class SimulatedSnapshots(MemorySnapshotStore):
 
     def __init__(self, drive: Drive, chunk_bytes: int) -> None:
         super().__init__()
-        self.loaded = SnapshotMeta()
+        self.last_loaded_snapshot = SnapshotMeta()
         self._chunk_bytes = chunk_bytes
         self._drive = drive
         self._effects = drive.effects
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
-        self._effects.fault_point(effects.SAVE)
+        self._effects.fault_point(effects.SNAPSHOT_SAVE)
         self._drive.write()
         self._drive.sync()
         size = super().save(meta, write)
-        self._effects.fault_point(effects.SAVE)
+        self._effects.fault_point(effects.SNAPSHOT_SAVE)
         return size
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
         return super().read(meta, offset, min(length, self._chunk_bytes))
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
-        self._effects.fault_point(effects.RESTORE)
-        self.loaded = meta
+        self._effects.fault_point(effects.SNAPSHOT_RESTORE)
+        self.last_loaded_snapshot = meta
         return super().load(meta)
 
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
-        self._effects.fault_point(effects.RECEIVE)
+        self._effects.fault_point(effects.SNAPSHOT_RECEIVE)
         self._drive.write()
         return super().receive(meta, offset, data, total)
 
     def finish(self, meta: SnapshotMeta) -> None:
-        self._effects.fault_point(effects.RECEIVE)
+        self._effects.fault_point(effects.SNAPSHOT_RECEIVE)
         self._drive.sync()
         super().finish(meta)
-        self._effects.fault_point(effects.RECEIVE)
+        self._effects.fault_point(effects.SNAPSHOT_RECEIVE)
 
     def discard_except(self, keep: SnapshotMeta) -> None:
-        self._effects.fault_point(effects.DISCARD)
+        self._effects.fault_point(effects.SNAPSHOT_DELETE)
         super().discard_except(keep)
-        self._effects.fault_point(effects.DISCARD)
+        self._effects.fault_point(effects.SNAPSHOT_DELETE)
 
     def flip_bit(self, meta: SnapshotMeta, rng: random.Random) -> bool:
         """Corrupt a saved snapshot. Return False if it does not exist."""
@@ -247,12 +253,12 @@ class DelayedSnapshotter:
     store: SimulatedSnapshots
     delay: float
     scheduler: Scheduler
-    _job: tuple[float, SnapshotMeta, bytes] | None = None
+    _pending_save: tuple[float, SnapshotMeta, bytes] | None = None
     _prepared_at: float | None = None
 
     @property
     def busy(self) -> bool:
-        return self._job is not None
+        return self._pending_save is not None
 
     def prepare(self) -> bool:
         """Simulate the setup before a snapshot, which takes ``delay`` seconds. Return whether it has finished."""
@@ -264,12 +270,12 @@ class DelayedSnapshotter:
         stream = io.BytesIO()
         save(stream)
         self._prepared_at = None
-        self._job = (self.scheduler.now + self.delay, meta, stream.getvalue())
+        self._pending_save = (self.scheduler.now + self.delay, meta, stream.getvalue())
 
     def poll(self) -> SnapshotMeta | None:
-        if self._job is None or self._job[0] > self.scheduler.now:
+        if self._pending_save is None or self._pending_save[0] > self.scheduler.now:
             return None
-        (_, meta, content), self._job = self._job, None
+        (_, meta, content), self._pending_save = self._pending_save, None
         try:
             self.store.save(meta, lambda stream: stream.writelines([content]))
         except DiskFailed as error:
@@ -277,4 +283,4 @@ class DelayedSnapshotter:
         return meta
 
     def close(self) -> None:
-        self._job = None
+        self._pending_save = None

@@ -6,8 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rayraft.lab.simulation.effects import Effect
-from rayraft.lab.simulation.network import Link, bridge, one_way, ring, split
+from rayraft.lab.simulation.effects import SideEffect
+from rayraft.lab.simulation.network import (
+    Link,
+    bridge_partition_links,
+    links_between,
+    one_way_links,
+    ring_partition_links,
+)
 from rayraft.lab.simulation.node import Node
 from rayraft.lab.simulation.plan import Fault, PartitionShape, random_stream
 from rayraft.lab.simulation.quorums import may_lose_disk
@@ -27,24 +33,24 @@ class FaultInjector:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = random_stream(world.plan.seed, "faults")
-        self._burst_until = 0.0
+        self._fault_burst_ends_at = 0.0
 
-    def schedule(self) -> None:
+    def schedule_next_fault(self) -> None:
         plan, now = self._world.plan, self._world.now
         delay = self._rng.expovariate(1 / plan.fault_interval)
-        if now + delay > self._burst_until:
-            delay += plan.quiet_seconds * self._rng.uniform(0.5, 1.5)
-            self._burst_until = now + delay + plan.burst_seconds * self._rng.uniform(0.5, 1.5)
+        if now + delay > self._fault_burst_ends_at:
+            delay += plan.seconds_between_fault_bursts * self._rng.uniform(0.5, 1.5)
+            self._fault_burst_ends_at = now + delay + plan.fault_burst_seconds * self._rng.uniform(0.5, 1.5)
         self._world.scheduler.after(delay, self._inject)
 
     def _inject(self) -> None:
-        if self._world.healed:
+        if self._world.faults_healed:
             return
         rng, timeout = self._rng, self._world.plan.election_timeout
         seconds = timeout * rng.choice((0.05, 0.3, 1.0, 3.0)) * rng.uniform(0.5, 1.5)
         inject: Callable[[Node, float], None] = getattr(self, f"_{rng.choice(self._world.plan.faults).name.lower()}")
         inject(self._pick_target(), seconds)
-        self.schedule()
+        self.schedule_next_fault()
 
     def _pick_target(self) -> Node:
         nodes = self._world.usable_nodes
@@ -63,12 +69,12 @@ class FaultInjector:
         node.kill(Fault.CRASH.value)
         if self._rng.random() < 0.5:  # the other nodes may be notified immediately, as in an actor system
             for other in self._world.nodes.values():
-                self._world.scheduler.after(self._rng.uniform(0.005, 0.05), partial(other.report_down, node.id))
+                self._world.scheduler.after(self._rng.uniform(0.005, 0.05), partial(other.report_peer_down, node.id))
 
     def _crash_in_turn(self, node: Node, seconds: float) -> None:
         node.restart_after = seconds
         if self._rng.random() < 0.5:
-            node.effects.crash_after(self._rng.randint(1, 3), self._rng.choice(list(Effect)))
+            node.effects.crash_after(self._rng.randint(1, 3), self._rng.choice(list(SideEffect)))
         else:
             node.effects.crash_after(self._rng.choice((1, 3, 10, 30)) + self._rng.randint(0, 9))
 
@@ -92,18 +98,18 @@ class FaultInjector:
         self._log(Fault.ALARM, "node {} reported as down", node.id)
         for other in self._world.nodes.values():
             if other is not node and self._rng.random() < 0.7:
-                other.report_down(node.id)
+                other.report_peer_down(node.id)
 
     def _clock(self, node: Node, _: float) -> None:
         rate = self._rng.uniform(*self._world.plan.clock_rates)
         self._log(Fault.CLOCK, "node {} runs at rate {:.2f}", node.id, rate)
-        self._world.invariants.log_time.advance()
+        self._world.invariants.log_time_checker.update_elapsed_time()
         node.clock.set_rate(self._world.now, rate)
 
     def _wall_clock(self, node: Node, seconds: float) -> None:
         jump = self._rng.choice((-1, 1)) * seconds * self._rng.choice((1, 10))
         self._log(Fault.WALL_CLOCK, "node {} by {:.2f} s", node.id, jump)
-        node.wall_skew += jump
+        node.wall_clock_skew += jump
 
     # --- network ------------------------------------------------------------------------------------------------------
 
@@ -111,7 +117,7 @@ class FaultInjector:
         cut = self._rng.choice(self._world.plan.partition_shapes)
         links = self._links_to_cut(cut, node.id)
         seconds *= self._rng.choice((1, 4, 8))
-        self._world.trace.counts[f"partition: {cut.value}"] += 1
+        self._world.trace.event_counts[f"partition: {cut.value}"] += 1
         self._log(Fault.PARTITION, "{}, around node {}, for {:.2f} s", cut.value, node.id, seconds)
         self._world.scheduler.after(seconds, self._world.network.cut(links))
 
@@ -122,19 +128,25 @@ class FaultInjector:
         middle = rng.randint(0, max(0, len(others) - 1))
         group, rest = [victim, *others[:middle]], others[middle:]
         if cut is PartitionShape.ISOLATE_NODE:
-            return split([victim], others)
+            return links_between([victim], others)
         if cut is PartitionShape.ISOLATE_LEADERS:
             leaders = [raft.id for raft in self._world.leaders]
-            return set().union(*(split([leader], [node for node in nodes if node != leader]) for leader in leaders))
+            return set().union(
+                *(links_between([leader], [node for node in nodes if node != leader]) for leader in leaders)
+            )
         if cut is PartitionShape.HALVES:
-            return split(group, rest)
+            return links_between(group, rest)
         if cut is PartitionShape.DROP_INBOUND:
-            return one_way(others, [victim])
+            return one_way_links(others, [victim])
         if cut is PartitionShape.DROP_OUTBOUND:
-            return one_way([victim], others)
+            return one_way_links([victim], others)
         if cut is PartitionShape.ONE_WAY:
-            return one_way(group, rest)
-        return bridge([victim, *others]) if cut is PartitionShape.BRIDGE else ring([victim, *others])
+            return one_way_links(group, rest)
+        return (
+            bridge_partition_links([victim, *others])
+            if cut is PartitionShape.HALVES_WITH_BRIDGE_NODE
+            else ring_partition_links([victim, *others])
+        )
 
     def _clog(self, node: Node, seconds: float) -> None:
         network, until = self._world.network, self._world.now + seconds * self._rng.choice((1, 3, 8))
@@ -177,7 +189,7 @@ class FaultInjector:
         if other is not node:
             self._log(Fault.WRONG_DISK, "node {} is started from node {}'s disk", node.id, other.id)
             node.restart_after = seconds
-            node.wrong_disk = other.identity
+            node.wrong_disk_identity = other.identity
             node.kill(Fault.CRASH.value)
 
     def _disk_failure(self, node: Node, seconds: float) -> None:

@@ -90,10 +90,10 @@ class InvariantViolated(AssertionError):
 
 
 @dataclass(slots=True)
-class ObservedState:
+class ObservedNodeState:
     """The last observed state of one node."""
 
-    disk: SimulatedLog  # the node's original disk
+    original_disk: SimulatedLog  # the node's original disk
     committed_configuration: Configuration  # the latest configuration that the node has seen committed
     configuration: Configuration
     term: int = 0
@@ -101,7 +101,7 @@ class ObservedState:
     applied: int = 0
     last_leader_term: int = 0  # the last term in which the node was leader
     current_leader_term: int = 0  # the node's term if it was leader at the end of its last iteration, otherwise 0
-    match: dict[NodeId, int] = field(default_factory=dict)  # as leader, the match index of each follower
+    match_indexes: dict[NodeId, int] = field(default_factory=dict)  # as leader, the match index of each follower
     synced_term: int = 0  # the highest synced term; a restart must not go below it
 
 
@@ -111,26 +111,26 @@ class Invariants:
     def __init__(self, world: World, initial_configuration: Configuration, model: ReferenceModel) -> None:
         self.model = model
         self.fail = world.fail
-        self.leaders: dict[int, NodeId] = {}
+        self.leader_by_term: dict[int, NodeId] = {}
         self._world = world
         self._nodes = world.nodes
-        self._observed: dict[NodeId, ObservedState] = {}
+        self._observed_node_states: dict[NodeId, ObservedNodeState] = {}
         self._configurations = [(0, initial_configuration)]  # committed configurations, with their indexes
-        self._candidates: dict[int, set[NodeId]] = {0: set()}  # the candidates in each term
+        self._candidates_by_term: dict[int, set[NodeId]] = {0: set()}  # the candidates in each term
         self._accepted_terms = {0}  # terms that some node accepted from a legitimate candidate
         self._votes: dict[tuple[NodeId, int], NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # (entry, previous term) by (index, term)
-        self._committed: list[int] = []  # the term of each committed entry
-        self._commit_terms: list[int] = []  # the term in which each entry was committed
+        self._committed_entry_terms: list[int] = []  # the term of each committed entry
+        self._terms_at_commit: list[int] = []  # the term in which each entry was committed
         self._commit_times: list[float] = []  # the time at which each entry was committed
-        self._applied: list[tuple[Entry, Replies]] = []  # entries applied by at least one node, in order
-        self._digests: dict[int, bytes] = {}
-        self.log_time = LogTimeChecker(world, self._committed)
+        self._applied_entries: list[tuple[Entry, Replies]] = []  # entries applied by at least one node, in order
+        self._state_digest_by_index: dict[int, bytes] = {}
+        self.log_time_checker = LogTimeChecker(world, self._committed_entry_terms)
 
-    def register(self, node: Node) -> None:
-        self.log_time.advance()
+    def register_node(self, node: Node) -> None:
+        self.log_time_checker.update_elapsed_time()
         configuration = node.store.snapshot().configuration
-        self._observed[node.id] = ObservedState(node.store, configuration, configuration)
+        self._observed_node_states[node.id] = ObservedNodeState(node.store, configuration, configuration)
 
     @property
     def configuration(self) -> Configuration:
@@ -138,9 +138,9 @@ class Invariants:
         return self._configurations[-1][1]
 
     @property
-    def committed(self) -> int:
+    def highest_commit_index(self) -> int:
         """The highest commit index that any node has reached."""
-        return len(self._committed)
+        return len(self._committed_entry_terms)
 
     # --- disk ---------------------------------------------------------------------------------------------------------
 
@@ -151,9 +151,12 @@ class Invariants:
         raft = node.raft
         if raft is not None and raft.is_leader and first <= log.last_index():
             raise self.fail("leader append-only", f"leader {log.node} overwrote its own entry at index {first}")
-        if first <= min(self.committed, log.last_index()) and log.term(first) == self._committed[first - 1]:
+        if (
+            first <= min(self.highest_commit_index, log.last_index())
+            and log.term(first) == self._committed_entry_terms[first - 1]
+        ):
             # This node is dropping a committed entry.
-            self._check_in_every_quorum(first, self.configuration, without=log.node)
+            self._check_entry_in_every_quorum(first, self.configuration, without=log.node)
         if node.witness:
             for entry in entries:
                 self._check_witness_entry(log.node, entry)
@@ -163,7 +166,7 @@ class Invariants:
             if entry.kind is EntryKind.CONFIGURATION and raft is not None and raft.is_leader:
                 self._check_configuration_change(raft, entry)
             if (entry.index, entry.term) not in self._entries:
-                self.log_time.before_write(node, entry, before)
+                self.log_time_checker.before_write(node, entry, before)
             known = self._entries.setdefault((entry.index, entry.term), (entry, before))
             if known[1] != before or (known[0] is not entry and known[0] != entry):
                 raise self.fail("log matching", f"node {log.node} wrote {entry} after term {before}; expected {known}")
@@ -197,8 +200,8 @@ class Invariants:
                 "configurations", f"quorums do not overlap: leader {raft.id} changed {known.at(before)} to {entry}"
             )
 
-    def _check_in_every_quorum(self, index: int, configuration: Configuration, without: NodeId = NO_NODE) -> None:
-        term = self._committed[index - 1]
+    def _check_entry_in_every_quorum(self, index: int, configuration: Configuration, without: NodeId = NO_NODE) -> None:
+        term = self._committed_entry_terms[index - 1]
         lacking = [
             node.id
             for node in self._nodes.values()
@@ -214,7 +217,7 @@ class Invariants:
             raise self.fail("configurations", f"node {log.node} stored {snapshot}, but the configuration is {expected}")
 
     def after_sync(self, log: SimulatedLog) -> None:
-        state, memory = log.durable, self._observed[log.node]
+        state, memory = log.durable_hard_state, self._observed_node_states[log.node]
         if state.term < memory.synced_term:
             raise self.fail("monotonic", f"node {log.node} stored term {state.term} after {memory.synced_term}")
         memory.synced_term = state.term
@@ -229,20 +232,20 @@ class Invariants:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def before_send(self, log: SimulatedLog, message: AnyMessage) -> None:
-        durable, src, term = log.durable, log.node, message.term
-        if log is not self._observed[src].disk:
+        durable, src, term = log.durable_hard_state, log.node, message.term
+        if log is not self._observed_node_states[src].original_disk:
             raise self.fail("lost disk", f"node {src} sent {message} while running from the wrong disk")
         if type(message) in _LEADER_MESSAGES:
-            if self.leaders.get(term) != src:
+            if self.leader_by_term.get(term) != src:
                 self._check_single_leader(src, term)
         elif isinstance(message, AppendResponse):
-            if message.success and message.index >= (dirty := min(log.dirty_from, log.last_index() + 1)):
+            if message.success and message.index >= (dirty := min(log.first_unsynced_index, log.last_index() + 1)):
                 raise self.fail("durable before ack", f"{message} was sent with only entries below {dirty} synced")
         elif isinstance(message, (RequestVote, VoteResponse)):
             if message.pre_vote:
                 return
             if isinstance(message, RequestVote):
-                self._candidates.setdefault(term, set()).add(src)
+                self._candidates_by_term.setdefault(term, set()).add(src)
                 self._check_vote_durable(log, message, src)
             elif message.granted:
                 self._check_vote_durable(log, message, message.dst)
@@ -251,13 +254,13 @@ class Invariants:
 
     def _check_vote_durable(self, log: SimulatedLog, message: AnyMessage, vote: NodeId) -> None:
         self._check_vote(log.node, message.term, vote)
-        if log.durable.term == message.term and log.durable.vote != vote:
-            raise self.fail("durable before ack", f"{message} was sent with only {log.durable} synced")
+        if log.durable_hard_state.term == message.term and log.durable_hard_state.vote != vote:
+            raise self.fail("durable before ack", f"{message} was sent with only {log.durable_hard_state} synced")
 
     def _check_single_leader(self, node: NodeId, term: int) -> None:
         if self._nodes[node].witness:
             raise self.fail("witness", f"witness {node} is leader in term {term}")
-        known = self.leaders.setdefault(term, node)
+        known = self.leader_by_term.setdefault(term, node)
         if known != node:
             raise self.fail("election safety", f"nodes {known} and {node} are both leader in term {term}")
 
@@ -265,8 +268,8 @@ class Invariants:
 
     def after_start(self, raft: Raft, stored: SimulatedLog) -> None:
         """Check that a restarted node uses its original disk and has restored its stored term and commit index."""
-        node, memory = raft.id, self._observed[raft.id]
-        if stored is not memory.disk:
+        node, memory = raft.id, self._observed_node_states[raft.id]
+        if stored is not memory.original_disk:
             raise self.fail("lost disk", f"node {node} started from a disk other than its original one")
         if raft.term < memory.synced_term:
             raise self.fail("monotonic", f"node {node} started in term {raft.term} after {memory.synced_term}")
@@ -284,7 +287,7 @@ class Invariants:
         memory.committed_configuration = raft.log.configurations.at(
             raft.log.commit
         )  # the stored commit index may be older
-        memory.match.clear()
+        memory.match_indexes.clear()
         self._check_active_configuration(raft, memory)
 
     def after_turn(self, raft: Raft, *, completed: bool) -> bool:
@@ -292,7 +295,7 @@ class Invariants:
 
         ``completed`` is False if the process crashed during the iteration.
         """
-        node, memory = raft.id, self._observed[raft.id]
+        node, memory = raft.id, self._observed_node_states[raft.id]
         term, log, leads = raft.term, raft.log, raft.is_leader
         if term < memory.term or log.commit < memory.commit:
             raise self.fail(
@@ -301,7 +304,7 @@ class Invariants:
             )
         if term > memory.term:
             self._check_new_term(raft, memory)
-            memory.match.clear()
+            memory.match_indexes.clear()
         memory.term = term
         if raft.configuration is not memory.configuration and completed:
             self._check_active_configuration(raft, memory)
@@ -323,10 +326,10 @@ class Invariants:
         self._check_single_leader(raft.id, raft.term)
         if raft.id not in raft.configuration.all_voters() | raft.log.configurations.at(raft.log.commit).all_voters():
             raise self.fail("configurations", f"node {raft.id} is leader in term {raft.term} but is not a voter")
-        self._check_leader_completeness(raft, bisect_left(self._commit_terms, raft.term))
+        self._check_leader_completeness(raft, bisect_left(self._terms_at_commit, raft.term))
 
     def _check_lease(self, raft: Raft, *, newly_elected: bool, completed: bool) -> None:
-        node, newest = raft.id, max(self.leaders)
+        node, newest = raft.id, max(self.leader_by_term)
         superseded = completed and raft.term < newest  # a process that crashed mid-iteration may have a stale time
         if superseded and raft.leading is not None and raft.leading.holds_lease(raft.now):
             raise self.fail("lease", f"leader {node} of term {raft.term} holds a lease, but term {newest} has a leader")
@@ -337,20 +340,20 @@ class Invariants:
                     f"node {node} is leader in term {raft.term} while node {old.id} holds a lease in term {old.term}",
                 )
 
-    def _check_match_monotonic(self, raft: Raft, memory: ObservedState) -> None:
-        known = memory.match
+    def _check_match_monotonic(self, raft: Raft, memory: ObservedNodeState) -> None:
+        known = memory.match_indexes
         for other, progress in raft.progress.items():
             match, before = progress.match, known.get(other, 0)
             if match < before:
                 raise self.fail("monotonic", f"leader {raft.id}'s match index for node {other} fell below {before}")
             known[other] = match
 
-    def _check_new_term(self, raft: Raft, memory: ObservedState) -> None:
+    def _check_new_term(self, raft: Raft, memory: ObservedNodeState) -> None:
         node, term = raft.id, raft.term
         if raft.vote == node:
-            self._candidates.setdefault(term, set()).add(node)
+            self._candidates_by_term.setdefault(term, set()).add(node)
             return
-        candidates = self._candidates.get(term)
+        candidates = self._candidates_by_term.get(term)
         if candidates is None:
             raise self.fail("terms", f"node {node} is in term {term}, which had no candidate")
         if term not in self._accepted_terms:
@@ -358,7 +361,7 @@ class Invariants:
                 raise self.fail("removed nodes", f"node {node} accepted term {term} from removed nodes {candidates}")
             self._accepted_terms.add(term)
 
-    def _check_active_configuration(self, raft: Raft, memory: ObservedState) -> None:
+    def _check_active_configuration(self, raft: Raft, memory: ObservedNodeState) -> None:
         """Check that the configuration a node has switched to is the latest one on its disk."""
         newest = self._nodes[raft.id].store.configurations()[-1]
         if raft.configuration != newest:
@@ -367,22 +370,22 @@ class Invariants:
 
     def _check_leader_completeness(self, raft: Raft, upto: int) -> None:
         """Check that a leader has all committed entries up to ``upto``. By log matching, the last one suffices."""
-        if upto and upto >= raft.log.first_index() - 1 and raft.log.term(upto) != self._committed[upto - 1]:
+        if upto and upto >= raft.log.first_index() - 1 and raft.log.term(upto) != self._committed_entry_terms[upto - 1]:
             raise self.fail(
                 "leader completeness",
-                f"leader {raft.id} of term {raft.term} lacks entry {upto} of term {self._committed[upto - 1]}",
+                f"leader {raft.id} of term {raft.term} lacks entry {upto} of term {self._committed_entry_terms[upto - 1]}",
             )
 
     def _check_commit(self, raft: Raft) -> None:
         """Check that a node's new commit index follows Raft's commit rule and agrees with the other nodes."""
-        node, memory = raft.id, self._observed[raft.id]
-        index, known = raft.log.commit, len(self._committed)
+        node, memory = raft.id, self._observed_node_states[raft.id]
+        index, known = raft.log.commit, len(self._committed_entry_terms)
         memory.commit = index
         term = raft.log.term(index)
         if term is None:
             raise self.fail("commit rule", f"node {node} committed index {index}, which is not in its log")
         if index <= known:
-            if self._committed[index - 1] != term:
+            if self._committed_entry_terms[index - 1] != term:
                 raise self.fail("state machine safety", f"node {node} committed a different entry at index {index}")
             return
         # In one iteration, a node can commit, see a later term and, if its own vote is a quorum, be reelected.
@@ -393,15 +396,15 @@ class Invariants:
             of_entry = raft.log.term(i)
             if of_entry is None:
                 raise self.fail("snapshot", f"node {node} has a snapshot covering uncommitted index {i}")
-            self._committed.append(of_entry)
-            self._commit_terms.append(term)
+            self._committed_entry_terms.append(of_entry)
+            self._terms_at_commit.append(term)
             self._commit_times.append(self._world.now)
             entry = self._entries[i, of_entry][0]
             if entry.kind is EntryKind.CONFIGURATION:
                 self._configurations.append((i, decode_configuration(entry.data)))
             elif entry.kind is EntryKind.REPAIR:
                 self._check_repair(node, decode_repair(entry.data))
-        self._check_in_every_quorum(index, configuration)
+        self._check_entry_in_every_quorum(index, configuration)
         for leader in self._world.leaders:
             if leader.term > term:
                 self._check_leader_completeness(leader, index)
@@ -409,8 +412,8 @@ class Invariants:
     def _check_repair(self, node: NodeId, repair: Repair) -> None:
         if repair.skipped is None:
             return
-        skipped = self.model.skipped.setdefault(repair.index, set())
-        if repair.skipped not in skipped and repair.index <= len(self._applied):
+        skipped = self.model.skipped_commands.setdefault(repair.index, set())
+        if repair.skipped not in skipped and repair.index <= len(self._applied_entries):
             raise self.fail("repairs", f"node {node} committed {repair}, but another node has applied that entry")
         skipped.add(repair.skipped)
 
@@ -420,7 +423,9 @@ class Invariants:
         This is the configuration at ``index`` or a later one in the same log. A disk that was lost afterward still
         counts with the entries it had, because its node never votes again.
         """
-        holders = [node for node, memory in self._observed.items() if memory.disk.has_synced(index, term)]
+        holders = [
+            node for node, memory in self._observed_node_states.items() if memory.original_disk.has_synced(index, term)
+        ]
         known = raft.log.configurations
         for configuration in (known.at(index), *(known.at(later) for later in known.indexes if later > index)):
             if is_quorum(configuration, holders):
@@ -430,7 +435,7 @@ class Invariants:
     # --- state machine ------------------------------------------------------------------------------------------------
 
     def before_apply(self, node: NodeId, entry: Entry) -> None:
-        memory, raft = self._observed[node], self._nodes[node].raft
+        memory, raft = self._observed_node_states[node], self._nodes[node].raft
         assert raft is not None
         if raft.log.commit > memory.commit:
             self._check_commit(raft)
@@ -438,49 +443,49 @@ class Invariants:
         if self._nodes[node].witness:
             if entry.data and entry.kind is EntryKind.COMMAND:
                 raise self.fail("witness", f"witness {node} applied {entry}")
-            memory.applied = max(memory.applied, memory.disk.snapshot().index)
+            memory.applied = max(memory.applied, memory.original_disk.snapshot().index)
         if index != memory.applied + 1:
             raise self.fail("state machine safety", f"node {node} applied index {index} after {memory.applied}")
-        if index > self.committed or self._committed[index - 1] != entry.term:
+        if index > self.highest_commit_index or self._committed_entry_terms[index - 1] != entry.term:
             raise self.fail("state machine safety", f"node {node} applied {entry}, which is not committed")
-        if index <= len(self._applied):
-            known, _ = self._applied[index - 1]
+        if index <= len(self._applied_entries):
+            known, _ = self._applied_entries[index - 1]
             if known is not entry and known != entry and not self._nodes[node].witness:
                 raise self.fail(
                     "state machine safety", f"node {node} applied {entry}, but another node applied {known}"
                 )
 
     def after_apply(self, node: NodeId, entry: Entry, replies: Replies) -> None:
-        index = self._observed[node].applied = entry.index
+        index = self._observed_node_states[node].applied = entry.index
         if self._nodes[node].witness:
             if replies:
                 raise self.fail("witness", f"witness {node} replied with {replies}")
             return
-        if index <= len(self._applied):
-            _, known = self._applied[index - 1]
+        if index <= len(self._applied_entries):
+            _, known = self._applied_entries[index - 1]
             if not self.model.replies_equal(known, replies):
                 raise self.fail(
                     "state machine safety", f"node {node} produced different replies at index {index}: {replies}"
                 )
             return
-        self._applied.append((entry, replies))
+        self._applied_entries.append((entry, replies))
         if wrong := self.model.apply(entry, replies):
             raise self.fail("exactly once", f"node {node} at index {index}: {wrong}")
 
     def after_snapshot_save(self, node: NodeId, machine: CheckedMachine) -> None:
-        index, digest = self._observed[node].applied, machine.digest()
-        if index > self.committed:
+        index, digest = self._observed_node_states[node].applied, machine.digest()
+        if index > self.highest_commit_index:
             raise self.fail("snapshot", f"node {node} saved a snapshot at uncommitted index {index}")
         if self._nodes[node].witness:
             if machine.state():
                 raise self.fail("witness", f"witness {node} has application state: {machine.state()}")
             return
         self._check_matches_model(node, index, machine)
-        if self._digests.setdefault(index, digest) != digest:
+        if self._state_digest_by_index.setdefault(index, digest) != digest:
             raise self.fail("state machine safety", f"node {node}'s state at index {index} differs from another node's")
 
     def _check_matches_model(self, node: NodeId, index: int, machine: CheckedMachine) -> None:
-        state, sessions = self.model.history[index]
+        state, sessions = self.model.state_by_index[index]
         table = machine.sessions
         if (
             machine.state() != state
@@ -490,8 +495,8 @@ class Invariants:
             raise self.fail("snapshot", f"node {node}'s state at index {index} differs from the model")
 
     def after_restore(self, node: NodeId, snapshot: SnapshotMeta, machine: CheckedMachine) -> None:
-        memory, digest = self._observed[node], machine.digest()
-        if snapshot.index > self.committed:
+        memory, digest = self._observed_node_states[node], machine.digest()
+        if snapshot.index > self.highest_commit_index:
             raise self.fail("snapshot", f"node {node} restored {snapshot}, which is not committed")
         if self._nodes[node].witness:
             memory.applied = snapshot.index
@@ -499,14 +504,14 @@ class Invariants:
         self._check_matches_model(node, snapshot.index, machine)
         if snapshot.index < memory.applied:
             raise self.fail("monotonic", f"node {node} rolled back from {memory.applied} to snapshot {snapshot.index}")
-        if self._digests.get(snapshot.index) != digest:
+        if self._state_digest_by_index.get(snapshot.index) != digest:
             raise self.fail("snapshot", f"node {node} restored a state at index {snapshot.index} that was never saved")
         memory.applied = snapshot.index
 
     def after_stop(self, node: NodeId) -> None:
         """Record that the process has exited and lost its in-memory state machine."""
-        self._observed[node].applied = 0
-        self.log_time.forget(node)
+        self._observed_node_states[node].applied = 0
+        self.log_time_checker.discard_last_heartbeat(node)
 
     # --- clients ------------------------------------------------------------------------------------------------------
 
@@ -519,13 +524,13 @@ class Invariants:
         name, least = "linearizable reads", committed
         if how is Consistency.STALE:
             # With a drift bound, the node's own clock measures the age. Without one, any node's clock may.
-            judges = [node] if self._world.plan.drift is not None else self._nodes
+            judges = [node] if self._world.plan.max_clock_drift is not None else self._nodes
             oldest = self._world.now - max_age / min(self._nodes[judge].clock.min_rate for judge in judges)
             name, least = "stale reads", bisect_right(self._commit_times, oldest)
-        applied = self._observed[node].applied
+        applied = self._observed_node_states[node].applied
         if applied < least:
             raise self.fail(name, f"node {node} served a {how.name} read at index {applied}; expected at least {least}")
-        state, _ = self.model.history[applied]
+        state, _ = self.model.state_by_index[applied]
         expected = [state.get(*decode_call(call)[1]) for call in unpack(query_packet(queries))]
         given = [unwrap(result) for result in decode_results(answer[1:])]
         if given != expected:

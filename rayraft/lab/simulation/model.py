@@ -28,8 +28,8 @@ from rayraft.machine.state import object_state
 from rayraft.raft.types import Entry, EntryKind
 
 HOUR_MS = 3_600_000  # ms
-MAX_FEED_EVENTS = 4  # a small feed, so that watches fall behind
-SKIPPED = "skipped by an operator"
+MAX_RETAINED_WATCH_EVENTS = 4  # a small feed, so that watches fall behind
+SKIPPED_COMMAND_RESULT = "skipped by an operator"
 TIMER_COUNT_KEY = "rung"  # the key under which `Ringing` counts its timer calls
 TIMER_DELAY_SECONDS = 0.3
 
@@ -77,8 +77,8 @@ def comparable_state(machine: ObjectMachine) -> dict[str, Any]:
 class Session:
     ttl_ms: int
     last_used: int  # log time of the last use
-    applied: int = 0
-    confirmed: int = 0
+    last_applied_sequence: int = 0
+    last_confirmed_sequence: int = 0
 
 
 class ReferenceModel:
@@ -95,21 +95,23 @@ class ReferenceModel:
     """
 
     def __init__(self, *, rings: bool = False) -> None:
-        self.rings = rings
+        self.with_timers = rings
         self.pending_timers: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
         self._timers_scheduled = 0
         self.state: dict[str, Any] = {}
-        self.history: list[tuple[dict[str, Any], dict[int, int]]] = [({}, {})]  # state and sessions after each index
+        self.state_by_index: list[tuple[dict[str, Any], dict[int, int]]] = [
+            ({}, {})
+        ]  # state and sessions after each index
         self.first_reply: dict[RequestKey, bytes] = {}
-        self.skipped: dict[int, set[tuple[int, int]]] = {}  # (request, call) positions by index
+        self.skipped_commands: dict[int, set[tuple[int, int]]] = {}  # (request, call) positions by index
         self.sessions: dict[int, Session] = {}  # open sessions
         self.time = 0  # the latest log time
 
     def apply(self, entry: Entry, replies: Replies) -> str:
         """Apply the next entry and check a node's replies. Return the mismatch, or an empty string."""
         wrong = self._apply_entry(entry, replies)
-        applied = {number: session.applied for number, session in self.sessions.items()}
-        self.history.append((dict(self.state), applied))  # values are never mutated, so a shallow copy is enough
+        applied = {number: session.last_applied_sequence for number, session in self.sessions.items()}
+        self.state_by_index.append((dict(self.state), applied))  # values are never mutated, so a shallow copy is enough
         return wrong
 
     def _apply_entry(self, entry: Entry, replies: Replies) -> str:
@@ -124,7 +126,7 @@ class ReferenceModel:
         }
         if len(requests) != len(replies):
             return f"got {len(replies)} replies to {len(requests)} requests"
-        skipped = self.skipped.get(entry.index, set())
+        skipped = self.skipped_commands.get(entry.index, set())
         for position, (request, (key, answer)) in enumerate(zip(requests, replies, strict=True)):
             wrong = self._apply_request(request, key, answer, {call for at, call in skipped if at == position})
             if wrong:
@@ -150,18 +152,26 @@ class ReferenceModel:
             del self.sessions[owner]
             self.first_reply[key] = answer
             return "" if status is Status.OK else f"got {status.name} when ending a session"
-        if number <= session.applied:
-            if self.is_first_reply(key, answer) or (number <= session.confirmed and status is not Status.OK):
+        if number <= session.last_applied_sequence:
+            if self.is_first_reply(key, answer) or (
+                number <= session.last_confirmed_sequence and status is not Status.OK
+            ):
                 return ""  # a request whose reply the client has confirmed may be rejected
             return f"the retry got {answer!r}, but the first reply was {self.first_reply[key]!r}"
         if self._is_wrong_shard(owner, request):
             return "" if status is Status.WRONG_SHARD else f"got {status.name} for another shard's keys"
-        if number > session.applied + 1:
+        if number > session.last_applied_sequence + 1:
             return "" if status is Status.OUT_OF_ORDER else f"got {status.name} for an out-of-order request"
-        session.applied, session.last_used, session.confirmed = number, self.time, max(session.confirmed, answered)
+        session.last_applied_sequence, session.last_used, session.last_confirmed_sequence = (
+            number,
+            self.time,
+            max(session.last_confirmed_sequence, answered),
+        )
         self.first_reply[key] = answer
         calls = request_commands(request)
-        expected = [SKIPPED if number in skipped else self._apply_call(data) for number, data in enumerate(calls)]
+        expected = [
+            SKIPPED_COMMAND_RESULT if number in skipped else self._apply_call(data) for number, data in enumerate(calls)
+        ]
         if status is not Status.OK:
             return f"got {status.name} {body!r}; expected {expected}"
         results = [_comparable(result) for result in decode_results(body)]
@@ -198,7 +208,7 @@ class ReferenceModel:
             state[key] = state.get(key, 0) + args[1]
             return state[key]
         if method == "append":
-            if self.rings:
+            if self.with_timers:
                 self._timers_scheduled += 1
                 self.pending_timers[self._timers_scheduled] = (
                     self.time + int(TIMER_DELAY_SECONDS * (args[1] + 1) * 1000),
@@ -221,10 +231,10 @@ def _comparable(result: Any) -> Any:
     if type(result) is not Raised:
         return result
     text = str(result.error())
-    return SKIPPED if SKIPPED in text else text
+    return SKIPPED_COMMAND_RESULT if SKIPPED_COMMAND_RESULT in text else text
 
 
-class ShadowModel(ReferenceModel):
+class ShadowMachineModel(ReferenceModel):
     """A reference model that gets its expected results from an extra instance of the real state machine.
 
     Simulations of locks, queues and sharded objects use this model. It tracks sessions like `ReferenceModel` and
@@ -235,12 +245,12 @@ class ShadowModel(ReferenceModel):
     def __init__(self, plan: Plan) -> None:
         super().__init__()
         self.machine = initial_machine(plan)
-        self.events: list[NumberedEvent] = []  # every event emitted so far
+        self.emitted_events: list[NumberedEvent] = []  # every event emitted so far
         self.state = comparable_state(self.machine)
 
     def _apply_entry(self, entry: Entry, replies: Replies) -> str:
         wrong = super()._apply_entry(entry, replies)
-        self.events += self.machine.services.feed.since(len(self.events))
+        self.emitted_events += self.machine.services.feed.since(len(self.emitted_events))
         self.state = comparable_state(self.machine)
         return wrong
 

@@ -13,10 +13,10 @@ from typing import Any, TypeAlias
 from rayraft.lab.simulation.plan import Plan
 from rayraft.raft.types import NodeId
 
-Action: TypeAlias = Callable[[], None]
+ScheduledCallback: TypeAlias = Callable[[], None]
 Link: TypeAlias = tuple[NodeId, NodeId]
-MAX_DELAY = 8.0
-DELAY_SAMPLES = 512  # the number of delays drawn per run; each message picks one
+MAX_MESSAGE_DELAY_SECONDS = 8.0
+MESSAGE_DELAY_SAMPLE_COUNT = 512  # the number of delays drawn per run; each message picks one
 
 
 class Scheduler:
@@ -30,13 +30,13 @@ class Scheduler:
     def __init__(self) -> None:
         self.now = 0.0
         self.events = 0
-        self._queue: list[tuple[float, int, Action]] = []
+        self._queue: list[tuple[float, int, ScheduledCallback]] = []
 
-    def at(self, time: float, action: Action) -> None:
+    def at(self, time: float, action: ScheduledCallback) -> None:
         self.events += 1
         heappush(self._queue, (time, self.events, action))
 
-    def after(self, delay: float, action: Action) -> None:
+    def after(self, delay: float, action: ScheduledCallback) -> None:
         self.events += 1
         heappush(self._queue, (self.now + delay, self.events, action))
 
@@ -64,7 +64,7 @@ class Clock:
         """Return the clock's reading at the simulated ``time``."""
         return self._base_reading + (time - self._base_time) * self.rate
 
-    def time_of_reading(self, reading: float) -> float:
+    def simulated_time_at_reading(self, reading: float) -> float:
         """Convert a ``reading`` of this node's clock to global simulated time, rounding up slightly."""
         return self._base_time + (reading - self._base_reading) / self.rate + 1e-6
 
@@ -77,16 +77,16 @@ class Network:
     """Delivers messages between addresses. Clients have negative addresses."""
 
     def __init__(self, scheduler: Scheduler, rng: random.Random, plan: Plan) -> None:
-        self.loss = plan.loss
-        self.duplicates = plan.duplicates
+        self.loss_probability = plan.message_loss_probability
+        self.duplicate_probability = plan.message_duplicate_probability
         self._max_duplicate_delay = plan.max_duplicate_delay
-        self.lost = 0
-        self.duplicated = 0
-        self._delays = draw_delays(rng, plan.delay, plan.delay_spread)
-        self._median = plan.delay
+        self.lost_message_count = 0
+        self.duplicated_message_count = 0
+        self._delays = draw_delays(rng, plan.median_message_delay, plan.message_delay_sigma)
+        self._median_delay = plan.median_message_delay
         self._scheduler = scheduler
         self._rng = rng
-        self._blocked: Counter[Link] = Counter()  # the number of partitions that block each link
+        self._blocked_links: Counter[Link] = Counter()  # the number of partitions that block each link
         self._delayed_until: dict[Link, float] = {}
 
     def send(self, link: Link, at: float, deliver: Callable[[Any], None], item: Any) -> None:
@@ -95,27 +95,27 @@ class Network:
         A duplicated message is delivered twice.
         """
         rng = self._rng
-        if link in self._blocked or (self.loss and rng.random() < self.loss):
-            self.lost += 1
+        if link in self._blocked_links or (self.loss_probability and rng.random() < self.loss_probability):
+            self.lost_message_count += 1
             return
         clogged = self._delayed_until.get(link)
         earliest = at if clogged is None or clogged < at else clogged
         action = partial(deliver, item)
-        self._scheduler.at(earliest + self._delays[int(rng.random() * DELAY_SAMPLES)], action)
-        if self.duplicates and rng.random() < self.duplicates:
-            self.duplicated += 1
+        self._scheduler.at(earliest + self._delays[int(rng.random() * MESSAGE_DELAY_SAMPLE_COUNT)], action)
+        if self.duplicate_probability and rng.random() < self.duplicate_probability:
+            self.duplicated_message_count += 1
             late = (
                 rng.uniform(0.0, self._max_duplicate_delay) if self._max_duplicate_delay and rng.random() < 0.5 else 0.0
             )
-            self._scheduler.at(earliest + late + self._delays[int(rng.random() * DELAY_SAMPLES)], action)
+            self._scheduler.at(earliest + late + self._delays[int(rng.random() * MESSAGE_DELAY_SAMPLE_COUNT)], action)
 
-    def cut(self, links: Iterable[Link]) -> Action:
+    def cut(self, links: Iterable[Link]) -> ScheduledCallback:
         """Block ``links``, and return a function that restores them."""
         cut = Counter(links)
-        self._blocked += cut
+        self._blocked_links += cut
 
         def mend() -> None:
-            self._blocked -= cut
+            self._blocked_links -= cut
 
         return mend
 
@@ -126,34 +126,36 @@ class Network:
     def heal(self) -> None:
         """Deliver every message from now on, promptly and exactly once."""
         self._delayed_until.clear()
-        self._blocked.clear()
-        self.loss = self.duplicates = self._max_duplicate_delay = 0.0
-        self._delays = draw_delays(self._rng, min(self._median, 0.01), 0.2)
+        self._blocked_links.clear()
+        self.loss_probability = self.duplicate_probability = self._max_duplicate_delay = 0.0
+        self._delays = draw_delays(self._rng, min(self._median_delay, 0.01), 0.2)
 
 
 def draw_delays(rng: random.Random, median: float, spread: float) -> list[float]:
     """Draw log-normal message delays. A wide ``spread`` reorders many messages."""
-    return [min(MAX_DELAY, median * exp(rng.gauss(0.0, spread))) for _ in range(DELAY_SAMPLES)]
+    return [
+        min(MAX_MESSAGE_DELAY_SECONDS, median * exp(rng.gauss(0.0, spread))) for _ in range(MESSAGE_DELAY_SAMPLE_COUNT)
+    ]
 
 
-def split(left: Sequence[NodeId], right: Sequence[NodeId]) -> set[Link]:
+def links_between(left: Sequence[NodeId], right: Sequence[NodeId]) -> set[Link]:
     """Return the links between two sets of nodes, in both directions."""
-    return one_way(left, right) | one_way(right, left)
+    return one_way_links(left, right) | one_way_links(right, left)
 
 
-def one_way(sources: Sequence[NodeId], targets: Sequence[NodeId]) -> set[Link]:
+def one_way_links(sources: Sequence[NodeId], targets: Sequence[NodeId]) -> set[Link]:
     """Return the links from ``sources`` to ``targets``, in that direction only."""
     return {(source, target) for source in sources for target in targets}
 
 
-def bridge(nodes: Sequence[NodeId]) -> set[Link]:
+def bridge_partition_links(nodes: Sequence[NodeId]) -> set[Link]:
     """Return the links to cut so that the nodes form two halves, and only the first node reaches both."""
     rest = nodes[1:]
     middle = len(rest) // 2
-    return split(rest[:middle], rest[middle:])
+    return links_between(rest[:middle], rest[middle:])
 
 
-def ring(nodes: Sequence[NodeId]) -> set[Link]:
+def ring_partition_links(nodes: Sequence[NodeId]) -> set[Link]:
     """Return the links to cut so that each node reaches only its neighbors on a ring, which form a bare majority."""
     count, reach = len(nodes), len(nodes) // 4 or 1
     return {

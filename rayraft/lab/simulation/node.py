@@ -13,12 +13,19 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from rayraft.errors import ClassNotLoadable, DiskFailed, LostDisk, StorageError
 from rayraft.lab.simulation.disk import DelayedSnapshotter, Drive, SimulatedLog, SimulatedSnapshots
-from rayraft.lab.simulation.effects import ANSWER, APPLY, RESTORE, SEND, Crash, Effects
+from rayraft.lab.simulation.effects import (
+    APPLY_ENTRY,
+    SEND_MESSAGE,
+    SEND_REPLY,
+    SNAPSHOT_RESTORE,
+    Crash,
+    SideEffectTracker,
+)
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.model import MAX_FEED_EVENTS, Replies, comparable_state, initial_machine
+from rayraft.lab.simulation.model import MAX_RETAINED_WATCH_EVENTS, Replies, comparable_state, initial_machine
 from rayraft.lab.simulation.network import Clock
 from rayraft.lab.simulation.plan import Fault, random_stream
-from rayraft.lab.simulation.quorums import is_survivable
+from rayraft.lab.simulation.quorums import is_admin_request_survivable
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
@@ -31,11 +38,11 @@ from rayraft.storage.identity import Identity, check_identity
 if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
 
-GROUP = "simulated"
+GROUP_NAME = "simulated"
 WALL_CLOCK_START = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch
-CHECK_EVERY = 16  # iterations between full checks of the in-memory log
+LOG_CHECK_INTERVAL_ITERATIONS = 16  # iterations between full checks of the in-memory log
 RESTART_DELAY_SECONDS = 0.2  # seconds before restarting a process that could not load a class
-SPIN_TURNS, SPIN_SECONDS = 4096, 0.05  # this many iterations in this little time indicate a busy loop
+BUSY_LOOP_ITERATIONS, BUSY_LOOP_SECONDS = 4096, 0.05  # this many iterations in this little time indicate a busy loop
 
 
 class RequestKind(enum.Enum):
@@ -62,17 +69,17 @@ class CheckedMachine(ReplicatedMachine):
     def __init__(self, node: Node, machine: ObjectMachine | None = None) -> None:
         machine = machine or initial_machine(node.world.plan)
         if node.world.plan.with_workers:
-            machine.services.feed.max_events = MAX_FEED_EVENTS
+            machine.services.feed.max_events = MAX_RETAINED_WATCH_EVENTS
         super().__init__(machine)
         self._node = node
 
     def apply(self, entry: Entry) -> Replies:
         node = self._node
-        node.effects.fault_point(APPLY)
+        node.effects.fault_point(APPLY_ENTRY)
         node.world.invariants.before_apply(node.id, entry)
         replies = self.apply_unchecked(entry)
         node.world.invariants.after_apply(node.id, entry, replies)
-        node.effects.fault_point(APPLY)
+        node.effects.fault_point(APPLY_ENTRY)
         return replies
 
     def apply_unchecked(self, entry: Entry) -> Replies:
@@ -83,10 +90,10 @@ class CheckedMachine(ReplicatedMachine):
         self._node.world.invariants.after_snapshot_save(self._node.id, self)
 
     def restore(self, stream: BinaryIO) -> None:
-        self._node.effects.fault_point(RESTORE)
+        self._node.effects.fault_point(SNAPSHOT_RESTORE)
         super().restore(stream)
         self._node.snapshots_installed += self._node.alive
-        self._node.world.invariants.after_restore(self._node.id, self._node.snapshots.loaded, self)
+        self._node.world.invariants.after_restore(self._node.id, self._node.snapshots.last_loaded_snapshot, self)
 
     def state(self) -> dict[str, Any]:
         """Return the replicated object's state, for comparison with the model."""
@@ -107,23 +114,25 @@ class Node:
         self.world = world
         self.witness = witness
         self.identity: Identity | None = Identity(
-            group=GROUP,
-            cluster_id=GROUP,
+            group=GROUP_NAME,
+            cluster_id=GROUP_NAME,
             node_id=node,
             disk_id=f"disk {node}",
             voters=initial_configuration.voters,
             witnesses=initial_configuration.witnesses,
             sealed=True,
         )
-        self.wrong_disk: Identity | None = None  # another node's disk, which the next process opens instead of its own
-        self._damage_on_exit: Callable[[], None] | None = None  # damages the disk once the process has exited
+        self.wrong_disk_identity: Identity | None = (
+            None  # another node's disk, which the next process opens instead of its own
+        )
+        self._damage_disk_on_exit: Callable[[], None] | None = None  # damages the disk once the process has exited
         self.removed = False  # removed from the group and permanently stopped
         self.disk_damage = ""  # why the disk is permanently unusable, or empty if it is intact
-        self.effects = Effects()
+        self.effects = SideEffectTracker()
         self.rng = random_stream(plan.seed, f"node {node}")
         self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)
         self.clock = Clock(self.rng.uniform(0, 1000), plan.draw_clock_rate(self.rng))
-        self.wall_skew = self.rng.uniform(-0.5, 0.5)
+        self.wall_clock_skew = self.rng.uniform(-0.5, 0.5)
         self._create_empty_disk(initial_configuration)
         self.replica: Replica | None = None
         self.machine: CheckedMachine | None = None
@@ -133,21 +142,21 @@ class Node:
         self._inbox: list[AnyMessage | ClientCall] = []
         self._busy_until = 0.0
         self._wake_at = math.inf
-        self._turns = 0
-        self._last_spin_check = 0.0
-        self._kill_generation = 0
+        self._iteration_count = 0
+        self._last_busy_loop_check_at = 0.0
+        self._deferred_kill_epoch = 0
 
     def _create_empty_disk(self, initial_configuration: Configuration) -> None:
         self.store = SimulatedLog(self.id, initial_configuration, self.drive, self.world.invariants)
-        self.snapshots = SimulatedSnapshots(self.drive, self.world.plan.chunk_bytes)
-        self.crash_markers = CrashRecord()
+        self.snapshots = SimulatedSnapshots(self.drive, self.world.plan.snapshot_chunk_bytes)
+        self.poison_command_record = CrashRecord()
 
     def clock_now(self) -> float:
         return self.clock.read(self.world.scheduler.now)
 
-    def turn_elapsed(self) -> float:
+    def iteration_elapsed_seconds(self) -> float:
         """Return how long the current event-loop iteration has taken so far, as measured by this node's clock."""
-        return self.effects.elapsed * self.clock.rate
+        return self.effects.iteration_seconds * self.clock.rate
 
     @property
     def alive(self) -> bool:
@@ -174,9 +183,9 @@ class Node:
         world = self.world
         self.incarnation += 1
         self._inbox.clear()
-        self.effects.elapsed = 0.0
+        self.effects.iteration_seconds = 0.0
         snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, world.scheduler)
-        self.machine = world.new_machine(self)
+        self.machine = world.new_state_machine(self)
         try:
             self._open_disk()
             self.replica = Replica(
@@ -188,9 +197,9 @@ class Node:
                 self,
                 rng=random.Random(self.rng.getrandbits(64)),
                 now=self.clock_now(),
-                wall_clock=lambda: WALL_CLOCK_START + world.now + self.wall_skew,
-                clock=lambda: self.clock.read(world.scheduler.now + self.effects.elapsed),
-                deaths=CrashMarker(self.crash_markers) if world.plan.detects_poison_commands else None,
+                wall_clock=lambda: WALL_CLOCK_START + world.now + self.wall_clock_skew,
+                clock=lambda: self.clock.read(world.scheduler.now + self.effects.iteration_seconds),
+                deaths=CrashMarker(self.poison_command_record) if world.plan.detects_poison_commands else None,
             )
         except Crash:
             self._terminate("crash in a turn", "crashes during startup")
@@ -212,11 +221,11 @@ class Node:
 
     def _open_disk(self) -> None:
         """Run the real startup checks on the disk. Raise StorageError if the disk must not be used."""
-        misplaced, self.wrong_disk = self.wrong_disk, None
+        misplaced, self.wrong_disk_identity = self.wrong_disk_identity, None
         identity = misplaced or self.identity
         if identity is None:
             raise LostDisk(f"node {self.id} is known to its group, but its disk is empty")
-        check_identity(identity, directory="disk", group=GROUP, cluster_id=GROUP, node_id=self.id)
+        check_identity(identity, directory="disk", group=GROUP_NAME, cluster_id=GROUP_NAME, node_id=self.id)
         if misplaced is not None:
             raise self.world.fail("lost disk", f"node {self.id} started from node {misplaced.node_id}'s disk")
         self.store.open()
@@ -236,7 +245,7 @@ class Node:
         if self.replica is None:
             damage()
         else:
-            self._damage_on_exit = damage
+            self._damage_disk_on_exit = damage
             self.kill(Fault.CRASH.value)
 
     def wipe_disk(self) -> None:
@@ -254,10 +263,10 @@ class Node:
         if self.replica is None:
             return
         if self._busy_until > self.world.now:
-            doomed = self.incarnation, self._kill_generation
+            doomed = self.incarnation, self._deferred_kill_epoch
             self.world.scheduler.at(
                 self._busy_until,
-                lambda: self.kill(kind) if (self.incarnation, self._kill_generation) == doomed else None,
+                lambda: self.kill(kind) if (self.incarnation, self._deferred_kill_epoch) == doomed else None,
             )
         else:
             self._terminate(kind)
@@ -269,15 +278,15 @@ class Node:
             kind, "node {} {}; {} of {} unsynced writes reached its disk", self.id, how, kept, unsynced
         )
         self.replica = None
-        self.effects.disarm()
+        self.effects.cancel_scheduled_faults()
         self.drive.fail_next_sync = False
         self.store.crash(kept, self.rng)
         self.snapshots.crash()
-        if self._damage_on_exit is not None:
-            self._damage_on_exit()
-            self._damage_on_exit = None
+        if self._damage_disk_on_exit is not None:
+            self._damage_disk_on_exit()
+            self._damage_disk_on_exit = None
         world.invariants.after_stop(self.id)
-        world.scheduler.after(self.restart_after + self.effects.elapsed, self.start)
+        world.scheduler.after(self.restart_after + self.effects.iteration_seconds, self.start)
 
     def pause(self, seconds: float) -> None:
         """Pause the process for at least ``seconds`` from now."""
@@ -286,17 +295,17 @@ class Node:
 
     def heal(self) -> None:
         """Clear all faults, including a pause and any deferred `kill`, and start the process if it is down."""
-        self.effects.disarm()
+        self.effects.cancel_scheduled_faults()
         self.drive.heal()
         self.clock.set_rate(self.world.now, 1.0)
-        self.restart_after, self.wrong_disk = 0.0, None
+        self.restart_after, self.wrong_disk_identity = 0.0, None
         if self.usable:
-            self._kill_generation += 1
+            self._deferred_kill_epoch += 1
             self._busy_until = min(self._busy_until, self.world.now)
             self._schedule_wake()
             self.start()
 
-    def report_down(self, other: NodeId) -> None:
+    def report_peer_down(self, other: NodeId) -> None:
         """Report to this node that the process of ``other`` has exited. The report may be false."""
         if self.replica is not None and other != self.id:
             self.replica.raft.report_down(other, self.clock_now())
@@ -308,7 +317,7 @@ class Node:
             self.replica.processes_ended(processes)
             self._schedule_wake()
 
-    def report_liveness_unknown(self) -> int:
+    def declare_silent_clients_dead(self) -> int:
         """Declare dead the client processes whose heartbeats have timed out, and return how many there were."""
         assert self.replica is not None
         liveness = self.replica.liveness
@@ -327,11 +336,11 @@ class Node:
         now = self.world.scheduler.now
         due = now + self.world.plan.wake_latency
         if due <= now >= self._busy_until:
-            self._turn()
+            self._run_iteration()
         elif due < self._wake_at:
-            self._schedule_turn_at(max(due, self._busy_until))
+            self._schedule_iteration_at(max(due, self._busy_until))
 
-    def _schedule_turn_at(self, at: float) -> None:
+    def _schedule_iteration_at(self, at: float) -> None:
         """Schedule an iteration for the time ``at``, unless an earlier one is scheduled."""
         if at < self._wake_at:
             self._wake_at = at
@@ -343,24 +352,24 @@ class Node:
         self._wake_at = math.inf
         now = self.world.scheduler.now
         if self._busy_until > now:
-            self._schedule_turn_at(self._busy_until)
+            self._schedule_iteration_at(self._busy_until)
         elif self._inbox or self.clock.read(now) >= self.replica.next_deadline:
-            self._turn()
+            self._run_iteration()
         else:
             self._schedule_wake()
 
     def _schedule_wake(self) -> None:
         if self.replica is None:
             return
-        due = self._busy_until if self._inbox else self.clock.time_of_reading(self.replica.next_deadline)
+        due = self._busy_until if self._inbox else self.clock.simulated_time_at_reading(self.replica.next_deadline)
         if due < self._wake_at:
-            self._schedule_turn_at(max(due, self._busy_until, self.world.scheduler.now + 1e-6))
+            self._schedule_iteration_at(max(due, self._busy_until, self.world.scheduler.now + 1e-6))
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         replica, world, effects = self.replica, self.world, self.effects
         assert replica is not None
         now = world.scheduler.now
-        effects.elapsed = 0.0
+        effects.iteration_seconds = 0.0
         ended = ""
         try:
             self._drain_inbox(replica)
@@ -375,16 +384,16 @@ class Node:
             raise
         except Exception as error:
             raise self._unexpected_error(error) from error
-        self._check_turn(replica, now, completed=not ended)
+        self._check_after_iteration(replica, now, completed=not ended)
         if ended:
             self._terminate(ended)
             return
-        self._busy_until = now + effects.elapsed
+        self._busy_until = now + effects.iteration_seconds
         if replica.raft.removed and not replica.raft.is_leader:  # a removed leader transfers leadership first
-            self._retire()
+            self._stop_after_removal()
         self._schedule_wake()
 
-    def _retire(self) -> None:
+    def _stop_after_removal(self) -> None:
         """Stop this node permanently after it learns that it was removed from the group."""
         assert self.replica is not None
         with suppress(Crash):  # the process exits either way
@@ -399,34 +408,34 @@ class Node:
             if not isinstance(item, ClientCall):
                 replica.receive(item)
                 if type(item) is Heartbeat:
-                    self.world.invariants.log_time.on_heartbeat(self, item)
+                    self.world.invariants.log_time_checker.on_heartbeat(self, item)
             elif item.kind is RequestKind.READ:
                 replica.query(item.data, self._reply_callback(item))
             elif item.kind is RequestKind.COMMAND:
                 replica.submit(item.data, self._reply_callback(item))
             elif item.kind is RequestKind.POLL:
                 replica.watch(item.data, self._reply_callback(item))
-            elif is_survivable(self.world.nodes, replica.raft.configuration, item.data):
+            elif is_admin_request_survivable(self.world.nodes, replica.raft.configuration, item.data):
                 replica.order(item.data, self._reply_callback(item))
 
-    def _check_turn(self, replica: Replica, now: float, *, completed: bool) -> None:
+    def _check_after_iteration(self, replica: Replica, now: float, *, completed: bool) -> None:
         world, raft, log = self.world, replica.raft, replica.raft.log
         if replica.divergence_check.divergence is not None:
             raise world.fail("state machine safety", f"node {self.id}: {replica.divergence_check.divergence}")
         if world.invariants.after_turn(raft, completed=completed):
             text = "node {} becomes leader in term {}; last index {}, commit index {}"
-            world.trace.log(text, self.id, raft.term, log.last_index(), world.invariants.committed)
-        world.trace.hash_turn(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
-        if self.store.truncated:
+            world.trace.log(text, self.id, raft.term, log.last_index(), world.invariants.highest_commit_index)
+        world.trace.hash_node_state(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
+        if self.store.truncated_entry_count:
             text = "node {} overwrites {} uncommitted entries; last index {}"
-            world.trace.log(text, self.id, self.store.truncated, log.last_index())
-            self.store.truncated = 0
-        self._turns += 1
-        if self._turns % SPIN_TURNS == 0:
-            if now - self._last_spin_check < SPIN_SECONDS:
+            world.trace.log(text, self.id, self.store.truncated_entry_count, log.last_index())
+            self.store.truncated_entry_count = 0
+        self._iteration_count += 1
+        if self._iteration_count % BUSY_LOOP_ITERATIONS == 0:
+            if now - self._last_busy_loop_check_at < BUSY_LOOP_SECONDS:
                 raise world.fail("liveness", f"node {self.id} is busy-looping without doing any work")
-            self._last_spin_check = now
-        if self._turns % CHECK_EVERY == 0:
+            self._last_busy_loop_check_at = now
+        if self._iteration_count % LOG_CHECK_INTERVAL_ITERATIONS == 0:
             try:
                 replica.check()
             except AssertionError as error:
@@ -441,25 +450,25 @@ class Node:
         """Send messages to other nodes. The node acts as its replica's `Transport`."""
         world, effects, store = self.world, self.effects, self.store
         nodes, network, invariants = world.nodes, world.network, world.invariants
-        at = world.scheduler.now + effects.elapsed
+        at = world.scheduler.now + effects.iteration_seconds
         for message in messages:
-            effects.fault_point(SEND)
+            effects.fault_point(SEND_MESSAGE)
             invariants.before_send(store, message)
             dst = message.dst
             network.send((self.id, dst), at, nodes[dst].deliver, message)
-        effects.fault_point(SEND)
+        effects.fault_point(SEND_MESSAGE)
 
     def _reply_callback(self, call: ClientCall) -> Callable[[bytes], None]:
         """Return a callback that checks the reply to ``call`` against the invariants and sends it to the client."""
         invariants = self.world.invariants
-        committed = invariants.committed
+        committed = invariants.highest_commit_index
 
         def answer(data: bytes) -> None:
-            self.effects.fault_point(ANSWER)
+            self.effects.fault_point(SEND_REPLY)
             if data[0] == Status.OK and call.kind is RequestKind.READ:
                 invariants.on_read_reply(self.id, committed, call.data, data)
             elif data[0] == Status.OK and call.kind is RequestKind.COMMAND:
                 invariants.on_command_reply(self.id, call.data, data)
-            call.reply(data, self.world.now + self.effects.elapsed)
+            call.reply(data, self.world.now + self.effects.iteration_seconds)
 
         return answer

@@ -65,11 +65,11 @@ class PartitionShape(enum.Enum):
     DROP_INBOUND = "one node cannot receive"
     DROP_OUTBOUND = "one node cannot send"
     ONE_WAY = "two sides, one-way"
-    BRIDGE = "two sides with a bridge node"
-    RING = "ring of overlapping majorities"
+    HALVES_WITH_BRIDGE_NODE = "two sides with a bridge node"
+    RING_OF_MAJORITIES = "ring of overlapping majorities"
 
 
-class Operation(enum.Enum):
+class AdminOperation(enum.Enum):
     """The kinds of admin requests that operators send."""
 
     ADD = "add a node"  # usually as a learner that is promoted later
@@ -94,43 +94,45 @@ class Plan:
     seconds: float  # duration of the fault phase, after which everything heals
     election_timeout: float
     heartbeat_interval: float
-    loss: float
-    duplicates: float
+    message_loss_probability: float
+    message_duplicate_probability: float
     max_duplicate_delay: float  # the maximum extra delay of a duplicate message
-    delay: float  # median message delay
-    delay_spread: float  # log-normal sigma; above 1, some messages are very late
+    median_message_delay: float  # median message delay
+    message_delay_sigma: float  # log-normal sigma; above 1, some messages are very late
     wake_latency: float  # how long an idle process takes to read a message, so several can queue up
     sync_latency: float
     snapshot_entries: int
     snapshot_trailing: int
     snapshot_delay: float
     digest_entries: int
-    chunk_bytes: int
+    snapshot_chunk_bytes: int
     cache_bytes: int
     max_append_bytes: int
     max_apply_bytes: int
     commit_notice_delay: float
     standby_delay: float
     clients: int
-    window: int
+    max_requests_in_flight: int
     think_time: float
     faults: tuple[Fault, ...]
     partition_shapes: tuple[PartitionShape, ...]
     fault_interval: float
-    burst_seconds: float  # approximate length of a burst of faults
-    quiet_seconds: (
+    fault_burst_seconds: float  # approximate length of a burst of faults
+    seconds_between_fault_bursts: (
         float  # approximate time between bursts, in which the group does work that the next burst can disrupt
     )
     # The slowest and fastest clock rates. Without ``drift``, most rates are near 1.
     clock_rates: tuple[float, float] = (0.5, 2.0)
-    drift: float | None = None  # the clock drift bound that all nodes assume and all clocks obey; None disables leases
+    max_clock_drift: float | None = (
+        None  # the clock drift bound that all nodes assume and all clocks obey; None disables leases
+    )
     witnesses: int = 0  # in the initial configuration
     session_ttl_ms: int = 0  # 0 selects the default TTL, which is longer than any run
     session_end_probability: float = 0.0  # the probability that a client with no command in flight replaces its session
     consistencies: tuple[Consistency, ...] = (Consistency.LINEARIZABLE,)  # the read modes in use
-    max_age: float = 0.0  # the maximum staleness that stale reads accept
-    operations: tuple[Operation, ...] = ()
-    operation_interval: float = 1.0
+    max_read_staleness: float = 0.0  # the maximum staleness that stale reads accept
+    admin_operations: tuple[AdminOperation, ...] = ()
+    admin_operation_interval: float = 1.0
     max_promotion_lag: int = 1000
     idle_after: float | None = None  # idle time after which a leader sends heartbeats less often
     with_timers: bool = False  # each append schedules a timer
@@ -146,15 +148,15 @@ class Plan:
         return (
             f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
             f" {self.election_timeout} s\n"
-            f"network: loss {self.loss:.0%}, duplicates {self.duplicates:.0%} (late by up to "
+            f"network: loss {self.message_loss_probability:.0%}, duplicates {self.message_duplicate_probability:.0%} (late by up to "
             f"{self.max_duplicate_delay:.1f} s),"
-            f" delay {1000 * self.delay:.2f} ms (spread {self.delay_spread}); sync {1000 * self.sync_latency:.2f} ms\n"
-            f"workload: {self.clients} clients, each with up to {self.window} requests in flight; a snapshot every"
+            f" delay {1000 * self.median_message_delay:.2f} ms (spread {self.message_delay_sigma}); sync {1000 * self.sync_latency:.2f} ms\n"
+            f"workload: {self.clients} clients, each with up to {self.max_requests_in_flight} requests in flight; a snapshot every"
             f" {self.snapshot_entries} entries, keeping {self.snapshot_trailing}\n"
-            f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, drift bound {self.drift};"
+            f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, drift bound {self.max_clock_drift};"
             f" session TTL {ttl}, ended early {self.session_end_probability:.0%};"
             f" reads: {', '.join(one.name.lower() for one in self.consistencies)}\n"
-            f"operators: {', '.join(one.value for one in self.operations) or 'none'}; witnesses: {self.witnesses}\n"
+            f"operators: {', '.join(one.value for one in self.admin_operations) or 'none'}; witnesses: {self.witnesses}\n"
             f"faults: {faults}; partitions: {cuts}"
         )
 
@@ -171,7 +173,7 @@ class Plan:
             idle_after=self.idle_after,
             idle_heartbeat_interval=2 * self.election_timeout,
             max_apply_bytes=self.max_apply_bytes,
-            max_clock_drift=self.drift,
+            max_clock_drift=self.max_clock_drift,
             max_promotion_lag=self.max_promotion_lag,
         )
         return ReplicaConfig(
@@ -186,14 +188,14 @@ class Plan:
     def draw_clock_rate(self, rng: random.Random) -> float:
         """Pick a random speed for a node's clock. Unless a clock drift bound is set, most speeds are near 1."""
         low, high = self.clock_rates
-        if self.drift is not None and rng.random() < 0.5:
+        if self.max_clock_drift is not None and rng.random() < 0.5:
             return rng.choice((low, high))
-        if self.drift is None and rng.random() < 0.8:
+        if self.max_clock_drift is None and rng.random() < 0.8:
             low, high = 0.9, 1.1
         return rng.uniform(low, high)
 
 
-def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
+def random_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
     rng = random_stream(seed, "plan")
     count = nodes or rng.choice((3, 3, 5))
     timeout = rng.choice((0.5, 1.0, 1.0))
@@ -211,11 +213,11 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         seconds=seconds,
         election_timeout=timeout,
         heartbeat_interval=heartbeat,
-        loss=sometimes(0.6, 0.0, 0.3),
-        duplicates=sometimes(0.6, 0.0, 0.5),
+        message_loss_probability=sometimes(0.6, 0.0, 0.3),
+        message_duplicate_probability=sometimes(0.6, 0.0, 0.5),
         max_duplicate_delay=timeout * sometimes(0.6, 1.0, 20.0),
-        delay=timeout * rng.choice((0.0005, 0.002, 0.01, 0.03)),
-        delay_spread=rng.choice((0.2, 1.0, 1.5, 2.0)),
+        median_message_delay=timeout * rng.choice((0.0005, 0.002, 0.01, 0.03)),
+        message_delay_sigma=rng.choice((0.2, 1.0, 1.5, 2.0)),
         wake_latency=timeout * rng.choice((0.0, 0.01, 0.02, 0.03)),
         sync_latency=timeout * rng.choice((0.0002, 0.001, 0.01, 0.03)),
         snapshot_entries=rng.choice((10, 10, 10, 20, 50, 100)),
@@ -223,30 +225,30 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         snapshot_delay=rng.choice((0.0, 0.0, 0.05, 0.5)),
         standby_delay=timeout * random_stream(seed, "standby").choice((0.0, 0.02, 0.1)),
         digest_entries=random_stream(seed, "digests").choice((0, 0, 5, 30)),
-        chunk_bytes=rng.choice((150, 400, 100_000)),
+        snapshot_chunk_bytes=rng.choice((150, 400, 100_000)),
         cache_bytes=rng.choice((0, 500, 1 << 20)),
         max_append_bytes=rng.choice((1, 300, 1 << 20)),
         max_apply_bytes=rng.choice((1, 500, 1 << 20)),
         commit_notice_delay=timeout * rng.choice((0.0, 0.02, 0.02, 0.05)),
         clients=rng.choice((2, 3, 5)),
-        window=rng.choice((1, 3, 6)),
+        max_requests_in_flight=rng.choice((1, 3, 6)),
         think_time=rng.choice((0.08, 0.2, 0.4)),
         faults=faults,
         partition_shapes=tuple(cut for cut in PartitionShape if rng.random() < 0.5) or tuple(PartitionShape),
-        burst_seconds=timeout * rng.choice((3.0, 6.0, 12.0)),
-        quiet_seconds=timeout * rng.choice((2.0, 4.0, 8.0)),
+        fault_burst_seconds=timeout * rng.choice((3.0, 6.0, 12.0)),
+        seconds_between_fault_bursts=timeout * rng.choice((2.0, 4.0, 8.0)),
         fault_interval=timeout * rng.choice((0.5, 1.0, 2.0, 4.0)),
         idle_after=random_stream(seed, "idle").choice((None, 0.0, timeout / 2)),
         with_timers=random_stream(seed, "rings").random() < 0.3,
     )
-    plan = _with_features(plan, random_stream(seed, "features"))
+    plan = _with_optional_raft_features(plan, random_stream(seed, "features"))
     theme = rng.random()
     if theme < 0.15:
         return _with_stale_leaders(plan, rng)
     return _with_stale_leases(plan, rng) if theme < 0.25 else plan
 
 
-def _with_features(plan: Plan, rng: random.Random) -> Plan:
+def _with_optional_raft_features(plan: Plan, rng: random.Random) -> Plan:
     """Return ``plan`` with a random subset of optional features, such as leases, witnesses and membership changes."""
     drift, rates = None, plan.clock_rates
     if rng.random() < 0.35:
@@ -254,24 +256,24 @@ def _with_features(plan: Plan, rng: random.Random) -> Plan:
         slowest = 1.0 - drift * rng.random()
         rates = slowest, slowest / (1.0 - drift)  # as far apart as the bound allows
     share = rng.choice((0.0, 0.25, 0.5, 0.8))
-    operations = tuple(one for one in Operation if rng.random() < share)
+    operations = tuple(one for one in AdminOperation if rng.random() < share)
     # An entry may exist only on a witness and one full node, so a group with a witness must not lose a disk.
     if DISK_LOSS_FAULTS & set(plan.faults) or plan.nodes < 3:
-        operations = tuple(one for one in operations if one is not Operation.ADD_WITNESS)
+        operations = tuple(one for one in operations if one is not AdminOperation.ADD_WITNESS)
         witnesses = 0
     else:
         witnesses = int(rng.random() < 0.3)
     others = (Consistency.LEASE, Consistency.FOLLOWER, Consistency.STALE)
     return replace(
         plan,
-        drift=drift,
+        max_clock_drift=drift,
         clock_rates=rates,
         witnesses=witnesses,
         session_ttl_ms=rng.choice((0, 0, 500, 2_000)),
         consistencies=(Consistency.LINEARIZABLE, *(one for one in others if rng.random() < 0.5)),
-        max_age=plan.election_timeout * rng.choice((0.3, 1.0, 4.0)),
-        operations=operations,
-        operation_interval=plan.election_timeout * rng.choice((0.3, 1.0, 2.0, 4.0)),
+        max_read_staleness=plan.election_timeout * rng.choice((0.3, 1.0, 4.0)),
+        admin_operations=operations,
+        admin_operation_interval=plan.election_timeout * rng.choice((0.3, 1.0, 2.0, 4.0)),
         max_promotion_lag=rng.choice((0, 5, 1000)),
         session_end_probability=rng.choice((0.0, 0.0, 0.2)),
     )
@@ -284,7 +286,7 @@ def with_workers(plan: Plan) -> Plan:
 
 def shard_plan(plan: Plan, number: int, initial_shards: int) -> Plan:
     """Return the simulation settings for one shard, which has its own faults but no clients of its own."""
-    other = draw_plan(plan.seed + (number << 32), 3, plan.seconds)
+    other = random_plan(plan.seed + (number << 32), 3, plan.seconds)
     other = replace(
         other,
         shard=(number, initial_shards),
@@ -294,39 +296,39 @@ def shard_plan(plan: Plan, number: int, initial_shards: int) -> Plan:
         session_end_probability=0.0,
     )
     # Snapshots are larger because they list the shard's slots.
-    return replace(other, chunk_bytes=max(other.chunk_bytes, 10_000))
+    return replace(other, snapshot_chunk_bytes=max(other.snapshot_chunk_bytes, 10_000))
 
 
 def _with_stale_leaders(plan: Plan, rng: random.Random) -> Plan:
     """Return a variant of ``plan`` that isolates leaders and delivers late duplicates of old responses."""
     return replace(
         plan,
-        drift=None,
-        duplicates=rng.uniform(0.3, 0.5),
+        max_clock_drift=None,
+        message_duplicate_probability=rng.uniform(0.3, 0.5),
         max_duplicate_delay=plan.election_timeout * rng.uniform(4.0, 12.0),
-        loss=min(plan.loss, 0.05),
+        message_loss_probability=min(plan.message_loss_probability, 0.05),
         clients=5,
         faults=(Fault.PARTITION, *((Fault.CRASH,) if rng.random() < 0.3 else ())),
         partition_shapes=(PartitionShape.ISOLATE_LEADERS, PartitionShape.HALVES),
         fault_interval=plan.election_timeout * 5.0,
-        burst_seconds=plan.seconds,
-        quiet_seconds=plan.election_timeout,
+        fault_burst_seconds=plan.seconds,
+        seconds_between_fault_bursts=plan.election_timeout,
     )
 
 
 def _with_stale_leases(plan: Plan, rng: random.Random) -> Plan:
     """Return a variant of ``plan`` with maximum clock drift, isolated leaders and late responses."""
     drift = rng.choice((0.1, 0.3, 0.3))
-    reshaping = tuple(one for one in (Operation.TRANSFER, Operation.PREFER) if rng.random() < 0.5)
+    reshaping = tuple(one for one in (AdminOperation.TRANSFER, AdminOperation.PREFER) if rng.random() < 0.5)
     return replace(
         plan,
-        drift=drift,
+        max_clock_drift=drift,
         clock_rates=(1.0 - drift, 1.0),
-        duplicates=rng.uniform(0.2, 0.5),
+        message_duplicate_probability=rng.uniform(0.2, 0.5),
         max_duplicate_delay=plan.election_timeout * rng.uniform(0.5, 4.0),
-        loss=min(plan.loss, 0.05),
+        message_loss_probability=min(plan.message_loss_probability, 0.05),
         consistencies=(Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.LEASE, Consistency.STALE),
-        operations=reshaping,
+        admin_operations=reshaping,
         faults=tuple(
             fault
             for fault in (Fault.PARTITION, Fault.PARTITION, Fault.ALARM, Fault.CRASH, Fault.CLOG, Fault.PAUSE)
@@ -334,6 +336,6 @@ def _with_stale_leases(plan: Plan, rng: random.Random) -> Plan:
         ),
         partition_shapes=(PartitionShape.ISOLATE_LEADERS, PartitionShape.ISOLATE_NODE, PartitionShape.HALVES),
         fault_interval=plan.election_timeout * rng.choice((1.0, 3.0)),
-        burst_seconds=plan.seconds,
-        quiet_seconds=plan.election_timeout,
+        fault_burst_seconds=plan.seconds,
+        seconds_between_fault_bursts=plan.election_timeout,
     )

@@ -21,7 +21,7 @@ MAX_VOTERS = 7
 _request_decoder: msgspec.msgpack.Decoder[AdminRequest] = msgspec.msgpack.Decoder(AdminRequest)
 
 
-def is_survivable(nodes: Mapping[NodeId, Node], current: Configuration, data: bytes) -> bool:
+def is_admin_request_survivable(nodes: Mapping[NodeId, Node], current: Configuration, data: bytes) -> bool:
     """Return whether the group would survive applying an admin request to the ``current`` configuration.
 
     Also return True for a change that the Raft core rejects by itself.

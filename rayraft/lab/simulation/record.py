@@ -15,12 +15,12 @@ from rayraft.lab.simulation.plan import display_name
 from rayraft.machine.calls import encode_call, unwrap
 
 OPERATIONS_PER_KEY: Final = 100
-COUNTERS: Final = ("apples", "pears")
-LISTS: Final = ("north", "south")
-REGISTERS: Final = ("left", "right")
-_FIELDS: Final = struct.Struct("<dqqqqq")
+COUNTER_KEYS: Final = ("apples", "pears")
+LIST_KEYS: Final = ("north", "south")
+REGISTER_KEYS: Final = ("left", "right")
+_NODE_STATE_STRUCT: Final = struct.Struct("<dqqqqq")
 
-_METHODS: Final = {
+_METHOD_NAME_BY_KIND: Final = {
     Kind.READ: "get",
     Kind.WRITE: "put",
     Kind.CAS: "compare_and_swap",
@@ -40,7 +40,7 @@ class Call(NamedTuple):
         arguments: tuple[Any, ...] = (self.input,)
         if self.kind in (Kind.READ, Kind.CAS):
             arguments = self.input or ()
-        return encode_call(_METHODS[self.kind], (self.key, *arguments), {})
+        return encode_call(_METHOD_NAME_BY_KIND[self.kind], (self.key, *arguments), {})
 
 
 class ClientHistory(Recording):
@@ -52,25 +52,25 @@ class ClientHistory(Recording):
 
     def __init__(self) -> None:
         super().__init__()
-        self._uses: Counter[str] = Counter()
+        self._operation_count_by_key: Counter[str] = Counter()
 
     def make_call(self, kind: Kind, name: str, given: Any = None) -> Call:
         """Return a call whose key is ``name`` plus a suffix that changes every `OPERATIONS_PER_KEY` calls."""
-        self._uses[name] += 1
-        return Call(kind, f"{name} {self._uses[name] // OPERATIONS_PER_KEY}", given)
+        self._operation_count_by_key[name] += 1
+        return Call(kind, f"{name} {self._operation_count_by_key[name] // OPERATIONS_PER_KEY}", given)
 
     def draw_read(self, rng: random.Random) -> Call:
-        return self.make_call(Kind.READ, rng.choice((*COUNTERS, *COUNTERS, *LISTS, *REGISTERS)))
+        return self.make_call(Kind.READ, rng.choice((*COUNTER_KEYS, *COUNTER_KEYS, *LIST_KEYS, *REGISTER_KEYS)))
 
     def draw_command(self, rng: random.Random) -> Call:
         dice = rng.random()
         if dice < 0.5:
-            return self.make_call(Kind.INCREMENT, rng.choice(COUNTERS), rng.randint(1, 5))
+            return self.make_call(Kind.INCREMENT, rng.choice(COUNTER_KEYS), rng.randint(1, 5))
         if dice < 0.65:
-            return self.make_call(Kind.APPEND, rng.choice(LISTS), rng.randint(0, 9))
+            return self.make_call(Kind.APPEND, rng.choice(LIST_KEYS), rng.randint(0, 9))
         if dice < 0.85:
-            return self.make_call(Kind.WRITE, rng.choice(REGISTERS), rng.randint(0, 3))
-        return self.make_call(Kind.CAS, rng.choice(REGISTERS), (rng.randint(0, 3), rng.randint(0, 3)))
+            return self.make_call(Kind.WRITE, rng.choice(REGISTER_KEYS), rng.randint(0, 3))
+        return self.make_call(Kind.CAS, rng.choice(REGISTER_KEYS), (rng.randint(0, 3), rng.randint(0, 3)))
 
     def end(self, ticket: int, output: Any = None) -> None:
         value = unwrap(output)
@@ -84,7 +84,7 @@ class EventTrace:
     """A simulation's event log, and a hash of its events. Log lines are formatted only when they are displayed."""
 
     def __init__(self, scheduler: Scheduler) -> None:
-        self.counts: Counter[str] = Counter()  # faults and other coverage counters
+        self.event_counts: Counter[str] = Counter()  # faults and other coverage counters
         self._scheduler = scheduler
         self._lines: list[tuple[float, str, tuple[object, ...]]] = []
         self._hash = hashlib.blake2b(digest_size=16)
@@ -94,13 +94,13 @@ class EventTrace:
 
     def log_fault(self, kind: str, text: str, *args: object) -> None:
         """Count a fault and add it to the trace. ``kind`` is hashed into the digest, so it must not change."""
-        self.counts[kind] += 1
+        self.event_counts[kind] += 1
         self.log(f"{display_name(kind)}: {text}", *args)
         self._hash.update(kind.encode())
 
-    def hash_turn(self, node: int, term: int, commit: int, last_index: int, leads: bool) -> None:
+    def hash_node_state(self, node: int, term: int, commit: int, last_index: int, leads: bool) -> None:
         """Add a node's Raft state after an event-loop iteration to the hash that identifies this run."""
-        self._hash.update(_FIELDS.pack(self._scheduler.now, node, term, commit, last_index, leads))
+        self._hash.update(_NODE_STATE_STRUCT.pack(self._scheduler.now, node, term, commit, last_index, leads))
 
     def hash_bytes(self, data: bytes) -> None:
         self._hash.update(data)

@@ -14,17 +14,17 @@ from typing import Any
 from rayraft.lab.history import Verdict
 from rayraft.lab.simulation.clients import Client, SessionClient
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.model import ReferenceModel, ShadowModel
+from rayraft.lab.simulation.model import ReferenceModel, ShadowMachineModel
 from rayraft.lab.simulation.network import Scheduler
 from rayraft.lab.simulation.node import CheckedMachine, Node
-from rayraft.lab.simulation.plan import Plan, draw_plan, with_workers
+from rayraft.lab.simulation.plan import Plan, random_plan, with_workers
 from rayraft.lab.simulation.record import ClientHistory
 from rayraft.lab.simulation.workers import Worker, WorkerInvariants
 from rayraft.lab.simulation.world import World
 
 RECOVERY_ELECTION_TIMEOUTS = 20  # election timeouts allowed for recovery after healing
 RECOVERY_EXTRA_SECONDS = 15.0  # extra recovery time, because snapshot transfers are retried after several seconds
-POLL_EVERY = 0.25
+RECOVERY_POLL_SECONDS = 0.25
 FAILURE_TRACE_LINES = 60  # trace lines shown for a failed run
 
 
@@ -61,8 +61,8 @@ class Run(ABC):
 
     worlds: Sequence[World]
     clients: Sequence[Any]  # each has ``stopped``, ``idle``, ``acknowledged`` and ``read``, like a `SessionClient`
-    recovery_time_factor = 1.0  # the recovery time limit, as a multiple of a single group's limit
-    last_intervention_at = 0.0  # when a slow intervention last restarted the recovery time limit
+    recovery_timeout_multiplier = 1.0  # the recovery time limit, as a multiple of a single group's limit
+    recovery_timeout_reset_at = 0.0  # when a slow intervention last restarted the recovery time limit
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -111,26 +111,31 @@ class Run(ABC):
         self._begin_recovery()
         timeout = max(world.plan.election_timeout for world in self.worlds)
         while outstanding := self._recovery_blocker():
-            if scheduler.now >= max(begun, self.last_intervention_at) + self.recovery_time_factor * (
+            if scheduler.now >= max(begun, self.recovery_timeout_reset_at) + self.recovery_timeout_multiplier * (
                 RECOVERY_ELECTION_TIMEOUTS * timeout + RECOVERY_EXTRA_SECONDS
             ):
                 raise self.worlds[0].fail("liveness", f"{outstanding} {scheduler.now - begun:.1f} s after healing")
-            scheduler.run_until(scheduler.now + POLL_EVERY)
+            scheduler.run_until(scheduler.now + RECOVERY_POLL_SECONDS)
         return scheduler.now - begun
 
     def _report(self, recovery: float) -> Report:
         worlds, counts = self.worlds, Counter[str]()
         for world in worlds:
-            counts.update(world.trace.counts)
-            counts.update({"lost messages": world.network.lost, "duplicated messages": world.network.duplicated})
+            counts.update(world.trace.event_counts)
+            counts.update(
+                {
+                    "lost messages": world.network.lost_message_count,
+                    "duplicated messages": world.network.duplicated_message_count,
+                }
+            )
         digest = hashlib.blake2b("".join(world.trace.digest() for world in worlds).encode(), digest_size=16)
         return Report(
             seed=self.plan.seed,
             nodes=sum(world.plan.nodes for world in worlds),
             simulated_seconds=self.scheduler.now,
             events=self.scheduler.events,
-            terms=sum(len(world.invariants.leaders) for world in worlds),
-            commits=sum(world.invariants.committed for world in worlds),
+            terms=sum(len(world.invariants.leader_by_term) for world in worlds),
+            commits=sum(world.invariants.highest_commit_index for world in worlds),
             acknowledged=sum(client.acknowledged for client in self.clients),
             reads=sum(client.read for client in self.clients),
             snapshots_installed=sum(node.snapshots_installed for world in worlds for node in world.nodes.values()),
@@ -145,10 +150,10 @@ class Simulation(Run):
 
     def __init__(self, plan: Plan) -> None:
         super().__init__(plan)
-        model = ShadowModel(plan) if plan.with_workers else ReferenceModel(rings=plan.with_timers)
+        model = ShadowMachineModel(plan) if plan.with_workers else ReferenceModel(rings=plan.with_timers)
         self.world = World(plan, self.scheduler, model, self.new_machine)
         self.worlds, self.invariants = [self.world], self.world.invariants
-        self._worker_invariants = WorkerInvariants(self.world, model) if isinstance(model, ShadowModel) else None
+        self._worker_invariants = WorkerInvariants(self.world, model) if isinstance(model, ShadowMachineModel) else None
         self.clients = [self.new_client(number) for number in range(1, plan.clients + 1)]
 
     def new_client(self, number: int) -> SessionClient[Any]:
@@ -162,13 +167,13 @@ class Simulation(Run):
         return CheckedMachine(node)
 
     def _begin_recovery(self) -> None:
-        self._probe = Client(self.world, self.history, self.plan.clients + 1)
-        self._probe.stopped = True
+        self._recovery_probe_client = Client(self.world, self.history, self.plan.clients + 1)
+        self._recovery_probe_client.stopped = True
 
     def _recovery_blocker(self) -> str:
-        self._probe.ensure_command_in_flight()
+        self._recovery_probe_client.ensure_command_in_flight()
         recovered = (
-            self._probe.acknowledged
+            self._recovery_probe_client.acknowledged
             and self.converged()
             and (self._worker_invariants is None or self._worker_invariants.idle)
         )
@@ -197,5 +202,5 @@ def simulate(seed: int, *, nodes: int | None = None, seconds: float = 20.0, work
     If ``nodes`` is not given, the seed selects 3 or 5. With ``workers``, the clients use locks, queues and watches.
     Raise SimulationFailed if an invariant is violated.
     """
-    plan = draw_plan(seed, nodes, seconds)
+    plan = random_plan(seed, nodes, seconds)
     return Simulation(with_workers(plan) if workers else plan).run()

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 from rayraft.lab.simulation.clients import SessionClient
-from rayraft.lab.simulation.model import MAX_FEED_EVENTS, ShadowModel
-from rayraft.lab.simulation.network import split
+from rayraft.lab.simulation.model import MAX_RETAINED_WATCH_EVENTS, ShadowMachineModel
+from rayraft.lab.simulation.network import links_between
 from rayraft.lab.simulation.node import RequestKind
 from rayraft.lab.simulation.plan import HEARTBEAT_TIMEOUT, random_stream
 from rayraft.lab.simulation.world import World
@@ -18,26 +18,26 @@ from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_poll_response, decode_value, encode
 from rayraft.machine.requests import Status
 
-LOCKS = ("lock/north", "lock/south")
-GPUS = "semaphore/gpus"
+LOCK_NAMES = ("lock/north", "lock/south")
+SEMAPHORE_NAME = "semaphore/gpus"
 SEMAPHORE_SIZES = (2, 1)  # the sizes that the semaphore is resized between
-QUEUE = "queue/jobs"
+QUEUE_NAME = "queue/jobs"
 BLOCKING_METHODS = ("acquire", "take", "join_run")
-TTL = 1.5
-NOTIFY_EVERY = 1.0
+LOCK_TTL_SECONDS = 1.5
+EXIT_NOTIFICATION_INTERVAL = 1.0
 STEPS_PER_RUN, MAX_UNFINISHED_RUNS = 3, 3  # steps per run, and the maximum number of unfinished runs
 
 
 @dataclass(slots=True)
-class Claim:
+class ResourceClaim:
     """A worker's request for, or hold on, a lock, semaphore, job or workflow run. It may expire at ``valid_until``."""
 
     ticket: str
     name: str = ""  # the name of the lock, semaphore or queue
-    token: int = 0
+    fencing_token: int = 0
     job: Any = None
     valid_until: float = float("inf")
-    run: str = ""
+    workflow_run: str = ""
 
 
 class WorkerInvariants:
@@ -55,66 +55,78 @@ class WorkerInvariants:
     8. Eventual completion: at the end, every run that was started for the workers has finished.
     """
 
-    def __init__(self, world: World, shadow: ShadowModel) -> None:
+    def __init__(self, world: World, shadow: ShadowMachineModel) -> None:
         self.world = world
-        self._events = shadow.events
+        self._events = shadow.emitted_events
         self._coordinator: Coordinator = shadow.machine._object
         self._notification_rng = random_stream(
             world.plan.seed, "luck"
         )  # decides when nodes are notified of worker exits
         self.workers: list[Worker] = []
-        self.dead: set[str] = set()
-        self.enqueued: set[Any] = set()  # jobs that were definitely enqueued
-        self.maybe_enqueued: dict[Any, None] = {}  # jobs that may have been enqueued
-        self.done: set[Any] = set()
-        self.finishing: set[Any] = set()  # jobs that are done, or will be once the command arrives
-        self.runs = 0  # the number of run names issued
-        self.steps: dict[str, dict[str, bytes]] = {}  # acknowledged step results, by run
-        self._highest_tokens: dict[str, int] = {}
-        self._notify_leaders()
+        self.exited_workers: set[str] = set()
+        self.enqueued_jobs: set[Any] = set()  # jobs that were definitely enqueued
+        self.possibly_enqueued_jobs: dict[Any, None] = {}  # jobs that may have been enqueued
+        self.completed_jobs: set[Any] = set()
+        self.jobs_reported_done: set[Any] = set()  # jobs that are done, or will be once the command arrives
+        self.workflow_run_count = 0  # the number of run names issued
+        self.step_results_by_run: dict[str, dict[str, bytes]] = {}  # acknowledged step results, by run
+        self._highest_fencing_tokens: dict[str, int] = {}
+        self._notify_leaders_of_exits()
 
-    def on_acquired(self, worker: Worker, claim: Claim) -> None:
+    def on_acquired(self, worker: Worker, claim: ResourceClaim) -> None:
         claims = [
-            (other, held) for other in self.workers for held in other.held.values() if other.considers_valid(held)
+            (other, held)
+            for other in self.workers
+            for held in other.held_claims.values()
+            if other.considers_claim_valid(held)
         ]
-        believers = [other for other, held in claims if (held.name, held.run) == (claim.name, claim.run)]
-        if (claim.name in LOCKS or claim.run) and len(believers) > 1:
+        believers = [
+            other for other, held in claims if (held.name, held.workflow_run) == (claim.name, claim.workflow_run)
+        ]
+        if (claim.name in LOCK_NAMES or claim.workflow_run) and len(believers) > 1:
             names = " and ".join(other.name for other in believers)
-            raise self.world.fail("mutual exclusion", f"{names} hold {claim.run or claim.name} at the same time")
-        if claim.name == GPUS and (users := len(believers)) > max(SEMAPHORE_SIZES):
-            raise self.world.fail("semaphore limit", f"{worker.name} is one of {users} holders of {GPUS}")
-        if claim.name in LOCKS:
-            if claim.token <= self._highest_tokens.get(claim.name, 0) and claim.token not in worker.tokens:
+            raise self.world.fail(
+                "mutual exclusion", f"{names} hold {claim.workflow_run or claim.name} at the same time"
+            )
+        if claim.name == SEMAPHORE_NAME and (users := len(believers)) > max(SEMAPHORE_SIZES):
+            raise self.world.fail("semaphore limit", f"{worker.name} is one of {users} holders of {SEMAPHORE_NAME}")
+        if claim.name in LOCK_NAMES:
+            if (
+                claim.fencing_token <= self._highest_fencing_tokens.get(claim.name, 0)
+                and claim.fencing_token not in worker.fencing_tokens
+            ):
                 raise self.world.fail(
-                    "increasing tokens", f"{worker.name} acquired {claim.name} with old token {claim.token}"
+                    "increasing tokens", f"{worker.name} acquired {claim.name} with old token {claim.fencing_token}"
                 )
-            self._highest_tokens[claim.name] = max(claim.token, self._highest_tokens.get(claim.name, 0))
-            worker.tokens.add(claim.token)
-        if claim.job is not None and (claim.job in self.done or claim.job not in self.maybe_enqueued):
+            self._highest_fencing_tokens[claim.name] = max(
+                claim.fencing_token, self._highest_fencing_tokens.get(claim.name, 0)
+            )
+            worker.fencing_tokens.add(claim.fencing_token)
+        if claim.job is not None and (claim.job in self.completed_jobs or claim.job not in self.possibly_enqueued_jobs):
             raise self.world.fail(
                 "single acknowledgment", f"{worker.name} received job {claim.job}, which is done or was never enqueued"
             )
 
     def on_job_done(self, worker: Worker, job: Any) -> None:
-        if job in self.done:
+        if job in self.completed_jobs:
             raise self.world.fail("single acknowledgment", f"{worker.name} completed job {job}, which was already done")
-        self.done.add(job)
-        self.world.trace.counts["jobs done"] += 1
+        self.completed_jobs.add(job)
+        self.world.trace.event_counts["jobs done"] += 1
 
     def completed_steps(self, run: str) -> int:
         """Return how many steps of a workflow run are complete, after checking that no acknowledged result changed."""
         _, outcome, _, count, steps = self._coordinator.run(run) or (b"", None, "", 0, [])
         stored = {key: step[3] for key, step in steps}
-        if outcome is None and not self.steps.get(run, {}).items() <= stored.items():
+        if outcome is None and not self.step_results_by_run.get(run, {}).items() <= stored.items():
             raise self.world.fail(
-                "stable step result", f"{run} stores {stored}, but {self.steps[run]} was acknowledged"
+                "stable step result", f"{run} stores {stored}, but {self.step_results_by_run[run]} was acknowledged"
             )
         return int(count)
 
     def on_step_recorded(self, run: str, key: str, result: bytes) -> None:
-        if self.steps.setdefault(run, {}).setdefault(key, result) != result:
+        if self.step_results_by_run.setdefault(run, {}).setdefault(key, result) != result:
             raise self.world.fail("stable step result", f"step {key} of {run} was acknowledged to two workers")
-        self.world.trace.counts["steps done"] += 1
+        self.world.trace.event_counts["steps done"] += 1
 
     @property
     def unfinished_runs(self) -> dict[str, str]:
@@ -125,8 +137,8 @@ class WorkerInvariants:
     def on_poll_response(self, watcher: str, poll: Poll, response: PollResponse) -> None:
         """Check that a watch response contains every event in order, or correctly reports that some were missed."""
         missed = poll.after != FROM_NOW and response.state is not None
-        self.world.trace.counts["events missed"] += missed
-        if missed and response.position - poll.after <= MAX_FEED_EVENTS:
+        self.world.trace.event_counts["events missed"] += missed
+        if missed and response.position - poll.after <= MAX_RETAINED_WATCH_EVENTS:
             raise self.world.fail(
                 "complete watch", f"{watcher} was wrongly reported to have missed event {poll.after + 1}"
             )
@@ -135,20 +147,22 @@ class WorkerInvariants:
 
     def on_worker_exit(self, name: str) -> None:
         """Notify most nodes of this process's exit after a short delay, as a closed connection would."""
-        self.dead.add(name)
+        self.exited_workers.add(name)
         for node in self.world.nodes.values():
             if self._notification_rng.random() < 0.6:
                 self.world.scheduler.after(
                     self._notification_rng.uniform(0.0, 0.05), partial(node.report_process_exits, [name])
                 )
 
-    def _notify_leaders(self) -> None:
+    def _notify_leaders_of_exits(self) -> None:
         """Periodically report exited worker processes to the leaders, in case the first notification was missed."""
         for node in self.world.nodes.values():
             if node.is_leader and node.replica is not None:
-                node.report_process_exits([name for name in node.replica.awaited_processes if name in self.dead])
-                self.world.trace.counts["workers declared dead"] += node.report_liveness_unknown()
-        self.world.scheduler.after(NOTIFY_EVERY, self._notify_leaders)
+                node.report_process_exits(
+                    [name for name in node.replica.awaited_processes if name in self.exited_workers]
+                )
+                self.world.trace.event_counts["workers declared dead"] += node.declare_silent_clients_dead()
+        self.world.scheduler.after(EXIT_NOTIFICATION_INTERVAL, self._notify_leaders_of_exits)
 
     def is_queued(self, ticket: str) -> bool:
         """Return whether the request with ID ``ticket`` is still waiting for a lock, job or other resource.
@@ -166,11 +180,11 @@ class WorkerInvariants:
     def check_final_state(self) -> None:
         """Check that no job was lost: each one is either done or still queued."""
         self._coordinator.check()
-        jobs: Any = self._coordinator._places.get(QUEUE)
+        jobs: Any = self._coordinator._places.get(QUEUE_NAME)
         queued = {value for value, _ in jobs.jobs.values()} if jobs is not None else set()
-        if lost := self.enqueued - self.finishing - queued:
+        if lost := self.enqueued_jobs - self.jobs_reported_done - queued:
             raise self.world.fail("single acknowledgment", f"jobs {lost} were lost")
-        if again := self.done & queued:
+        if again := self.completed_jobs & queued:
             raise self.world.fail("single acknowledgment", f"jobs {again} are done but still queued")
 
 
@@ -180,8 +194,8 @@ class Command:
 
     method: str
     args: tuple[Any, ...]
-    claim: Claim
-    completed_job: Claim | None  # the claim on a job that the same command completes
+    claim: ResourceClaim
+    completed_job: ResourceClaim | None  # the claim on a job that the same command completes
 
 
 class Worker(SessionClient[Command]):
@@ -193,53 +207,55 @@ class Worker(SessionClient[Command]):
         self._worker_rng = random_stream(world.plan.seed, f"worker {number}")
         self._max_clock_rate = max(world.plan.clock_rates[1], 1.1)  # the fastest possible clock rate
         self._paused_until = self._isolated_until = 0.0
-        self.tokens: set[int] = set()
+        self.fencing_tokens: set[int] = set()
         referee.workers.append(self)
         self._start_process()
-        self._tick()
-        self._watch()
+        self._act_and_reschedule()
+        self._start_long_polls()
 
     def _start_process(self) -> None:
         self._incarnation += 1
         self.name = f"machine/{-self.id}/{self._incarnation}"
-        self._tickets = 0
+        self._ticket_counter = 0
         self.lease_until = float("inf")  # the process cannot be declared dead before this time
-        self.held: dict[str, Claim] = {}
-        self._waiting_claims: dict[str, Claim] = {}
-        self._mailbox_position = ("", FROM_NOW)  # the position in the events addressed to this process
-        self._feed_position = ("", FROM_NOW)  # the position in the stream of all events
+        self.held_claims: dict[str, ResourceClaim] = {}
+        self._waiting_claims: dict[str, ResourceClaim] = {}
+        self._own_events_position = ("", FROM_NOW)  # the position in the events addressed to this process
+        self._all_events_position = ("", FROM_NOW)  # the position in the stream of all events
 
     @property
     def idle(self) -> bool:
-        return super().idle and not self.held and not self._waiting_claims and not self._invariants.unfinished_runs
+        return (
+            super().idle and not self.held_claims and not self._waiting_claims and not self._invariants.unfinished_runs
+        )
 
     # --- actions ------------------------------------------------------------------------------------------------------
 
-    def _tick(self) -> None:
+    def _act_and_reschedule(self) -> None:
         plan, dice, now = self.world.plan, self._worker_rng, self.world.now
-        if now >= self._paused_until and len(self._pending) < plan.window and self._session:
+        if now >= self._paused_until and len(self._pending_requests) < plan.max_requests_in_flight and self._session:
             self._take_random_action()
         if not self.stopped:
             if dice.random() < 0.02:
                 self._crash()
             elif dice.random() < 0.03:
                 self._paused_until = now + dice.uniform(0.1, 3.0)
-            elif self.held and now >= self._isolated_until and dice.random() < 0.1:
+            elif self.held_claims and now >= self._isolated_until and dice.random() < 0.1:
                 self._isolate(dice.uniform(0.5, 2.0) * HEARTBEAT_TIMEOUT)
         if not (self.stopped and self.idle):
-            self.world.scheduler.after(dice.expovariate(1 / plan.think_time), self._tick)
+            self.world.scheduler.after(dice.expovariate(1 / plan.think_time), self._act_and_reschedule)
 
     def _take_random_action(self) -> None:
         dice = self._worker_rng
-        if self.held and (self.stopped or dice.random() < 0.5):
-            ticket = dice.choice([*self.held])
-            if self.held[ticket].run:
-                self._advance_run(ticket)
+        if self.held_claims and (self.stopped or dice.random() < 0.5):
+            ticket = dice.choice([*self.held_claims])
+            if self.held_claims[ticket].workflow_run:
+                self._advance_workflow_run(ticket)
                 return
-            claim = self.held.pop(ticket)
+            claim = self.held_claims.pop(ticket)
             finishes = claim.job is not None and dice.random() < 0.7
             if finishes:
-                self._invariants.finishing.add(claim.job)
+                self._invariants.jobs_reported_done.add(claim.job)
             if finishes and not self.stopped and dice.random() < 0.5:
                 self._take_job(dice.random() < 0.5, ended=claim)
             elif claim.job is not None and not finishes and dice.random() < 0.5:
@@ -251,96 +267,104 @@ class Worker(SessionClient[Command]):
                 self._send_command("leave", self._waiting_claims.pop(ticket), ticket)
             if (
                 not self._waiting_claims
-                and self._mailbox_position[1] != FROM_NOW
+                and self._own_events_position[1] != FROM_NOW
                 and "waiting" in self._invariants.unfinished_runs.values()
             ):
-                self._request_run()
+                self._request_workflow_run()
         elif self._waiting_claims and dice.random() < 0.1:
             ticket = dice.choice([*self._waiting_claims])
             self._send_command(
                 "put_back", self._waiting_claims.pop(ticket), ticket
             )  # even if its request is still in flight
-        elif self._mailbox_position[1] != FROM_NOW:  # the mailbox is open, so no notification can be missed
+        elif self._own_events_position[1] != FROM_NOW:  # the mailbox is open, so no notification can be missed
             self._start_random_request()
 
     def _new_ticket(self) -> str:
-        self._tickets += 1
-        return f"{self.name}#{self._tickets}"
+        self._ticket_counter += 1
+        return f"{self.name}#{self._ticket_counter}"
 
     def _start_random_request(self) -> None:
         dice, ticket = self._worker_rng, self._new_ticket()
         what = dice.random()
         if dice.random() < 0.2:
             if what < 0.4 and len(self._invariants.unfinished_runs) < MAX_UNFINISHED_RUNS:
-                self._invariants.runs += 1
-                run, delay = f"run {self._invariants.runs}", dice.choice([0.0, 0.0, 0.5])
-                self._send_command("begin_run", Claim(ticket), run, b"code", self.world.now, delay)
+                self._invariants.workflow_run_count += 1
+                run, delay = f"run {self._invariants.workflow_run_count}", dice.choice([0.0, 0.0, 0.5])
+                self._send_command("begin_run", ResourceClaim(ticket), run, b"code", self.world.now, delay)
             else:
-                self._request_run()
+                self._request_workflow_run()
         elif what < 0.5:
-            lock, ttl = dice.choice(LOCKS), TTL if dice.random() < 0.4 else None
-            claim = Claim(
-                ticket, lock, valid_until=float("inf") if ttl is None else self.world.now + TTL / self._max_clock_rate
+            lock, ttl = dice.choice(LOCK_NAMES), LOCK_TTL_SECONDS if dice.random() < 0.4 else None
+            claim = ResourceClaim(
+                ticket,
+                lock,
+                valid_until=float("inf") if ttl is None else self.world.now + LOCK_TTL_SECONDS / self._max_clock_rate,
             )
             self._send_command("acquire", claim, lock, ticket, ttl is None, 1, 1, ttl)
         elif what < 0.6:
-            self._send_command("acquire", Claim(ticket, GPUS), GPUS, ticket, True, SEMAPHORE_SIZES[0])
+            self._send_command(
+                "acquire", ResourceClaim(ticket, SEMAPHORE_NAME), SEMAPHORE_NAME, ticket, True, SEMAPHORE_SIZES[0]
+            )
         elif what < 0.62:
-            self._send_command("resize", Claim(ticket), GPUS, dice.choice(SEMAPHORE_SIZES))
+            self._send_command("resize", ResourceClaim(ticket), SEMAPHORE_NAME, dice.choice(SEMAPHORE_SIZES))
         elif what < 0.8:
             job = (
-                dice.choice([*self._invariants.maybe_enqueued])
-                if self._invariants.maybe_enqueued and dice.random() < 0.3
+                dice.choice([*self._invariants.possibly_enqueued_jobs])
+                if self._invariants.possibly_enqueued_jobs and dice.random() < 0.3
                 else ticket
             )
-            self._invariants.maybe_enqueued[job] = None
+            self._invariants.possibly_enqueued_jobs[job] = None
             delay = dice.choice([0.0, 0.0, 0.5])
-            self._send_command("put", Claim(ticket, QUEUE, job=job), QUEUE, ticket, [job], True, 0, [job], delay)
+            self._send_command(
+                "put", ResourceClaim(ticket, QUEUE_NAME, job=job), QUEUE_NAME, ticket, [job], True, 0, [job], delay
+            )
         else:
             self._take_job(dice.random() < 0.5)
 
-    def _request_run(self) -> None:
+    def _request_workflow_run(self) -> None:
         """Ask the Coordinator for any workflow run that needs a worker, as the real worker pool does."""
         ticket = self._new_ticket()
-        self._send_command("join_run", Claim(ticket, RUNS), RUNS, ticket, "", self.world.now)
+        self._send_command("join_run", ResourceClaim(ticket, RUNS), RUNS, ticket, "", self.world.now)
 
-    def _advance_run(self, ticket: str) -> None:
+    def _advance_workflow_run(self, ticket: str) -> None:
         """Execute the next step of a workflow run, suspend the run for a while, or finish it."""
-        claim, now = self.held[ticket], self.world.now
-        if any(request.purpose and request.purpose.claim.ticket == ticket for request in self._pending.values()):
+        claim, now = self.held_claims[ticket], self.world.now
+        if any(
+            request.purpose and request.purpose.claim.ticket == ticket for request in self._pending_requests.values()
+        ):
             return
-        if (done := self._invariants.completed_steps(claim.run)) >= STEPS_PER_RUN:
-            self._send_command("end_run", self.held.pop(ticket), ticket, True, b"result")
+        if (done := self._invariants.completed_steps(claim.workflow_run)) >= STEPS_PER_RUN:
+            self._send_command("end_run", self.held_claims.pop(ticket), ticket, True, b"result")
         elif not self.stopped and self._worker_rng.random() < 0.2:
-            self._send_command("pause_run", self.held.pop(ticket), ticket, now + 0.5, False, now)
+            self._send_command("pause_run", self.held_claims.pop(ticket), ticket, now + 0.5, False, now)
         else:
             self._send_command("record_step", claim, ticket, f":{done + 1}", "step()", b"mark", True, ticket.encode())
 
-    def _take_job(self, wait: bool, ended: Claim | None = None) -> None:
+    def _take_job(self, wait: bool, ended: ResourceClaim | None = None) -> None:
         """Request a job. The same request can complete a previous job."""
         ticket, limit = self._new_ticket(), self._worker_rng.choice([0, 0, 2])
-        claim, finished = Claim(ticket, QUEUE, job=""), [ended.ticket] if ended else []
-        self._send_command("take", claim, QUEUE, ticket, wait, True, None, finished, limit, ended=ended)
+        claim, finished = ResourceClaim(ticket, QUEUE_NAME, job=""), [ended.ticket] if ended else []
+        self._send_command("take", claim, QUEUE_NAME, ticket, wait, True, None, finished, limit, ended=ended)
 
-    def _send_command(self, method: str, claim: Claim, *args: Any, ended: Claim | None = None) -> None:
+    def _send_command(self, method: str, claim: ResourceClaim, *args: Any, ended: ResourceClaim | None = None) -> None:
         if method in BLOCKING_METHODS:
             self._waiting_claims[claim.ticket] = claim
         self._submit([encode_call(method, args, {})], Command(method, args, claim, ended))
 
     def _crash(self) -> None:
         """Exit and start a new process. Requests that were already sent may still arrive."""
-        self.world.trace.log_fault("worker dies", "{} held {}", self.name, [*self.held])
+        self.world.trace.log_fault("worker dies", "{} held {}", self.name, [*self.held_claims])
         self._invariants.on_worker_exit(self.name)
-        self._pending.clear()
+        self._pending_requests.clear()
         self._start_process()
         self._open_session()
 
     def _isolate(self, seconds: float) -> None:
         """Isolate this worker from all nodes for ``seconds``."""
         world = self.world
-        world.trace.log_fault("worker cut off", "{} holds {}", self.name, [*self.held])
+        world.trace.log_fault("worker cut off", "{} holds {}", self.name, [*self.held_claims])
         self._isolated_until = world.now + seconds
-        world.scheduler.after(seconds, world.network.cut(split([self.id], [*world.nodes])))
+        world.scheduler.after(seconds, world.network.cut(links_between([self.id], [*world.nodes])))
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
@@ -353,15 +377,15 @@ class Worker(SessionClient[Command]):
         if type(result) is Raised:
             raise self.world.fail("no unexpected error", f"{command.method}: {result.error()!r}")
         if command.method == "put" and result:
-            self._invariants.enqueued.add(command.claim.job)
+            self._invariants.enqueued_jobs.add(command.claim.job)
         elif command.method == "finish" and result:
             self._invariants.on_job_done(self, command.claim.job)
         elif command.method == "record_step" and result:
-            self._invariants.on_step_recorded(command.claim.run, command.args[1], command.args[-1])
+            self._invariants.on_step_recorded(command.claim.workflow_run, command.args[1], command.args[-1])
         elif command.method == "record_step":
-            self.held.pop(command.claim.ticket, None)
+            self.held_claims.pop(command.claim.ticket, None)
         # Otherwise the worker may have been declared dead, which it can detect.
-        if command.completed_job is not None and self.considers_valid(command.claim):
+        if command.completed_job is not None and self.considers_claim_valid(command.claim):
             self._invariants.on_job_done(self, command.completed_job.job)
         if command.method in BLOCKING_METHODS and result is not None:
             self._on_grant(command.claim.ticket, result)
@@ -374,24 +398,24 @@ class Worker(SessionClient[Command]):
         claim = self._waiting_claims.pop(ticket, None)
         if claim is None or not answer:
             return
-        if claim.name == QUEUE:
+        if claim.name == QUEUE_NAME:
             claim.job = answer[0]
         elif claim.name == RUNS:
-            claim.run, claim.token, begun = answer
-            self.world.trace.counts["runs taken over"] += begun > 1
+            claim.workflow_run, claim.fencing_token, begun = answer
+            self.world.trace.event_counts["runs taken over"] += begun > 1
         else:
-            claim.token = answer
-        if not self.considers_valid(claim):
+            claim.fencing_token = answer
+        if not self.considers_claim_valid(claim):
             self._send_command("leave", claim, ticket)
             return
-        self.held[ticket] = claim
+        self.held_claims[ticket] = claim
         if later:
-            self.world.trace.counts["locks taken over"] += claim.name in LOCKS
+            self.world.trace.event_counts["locks taken over"] += claim.name in LOCK_NAMES
         self._invariants.on_acquired(self, claim)
 
     # --- long polls ---------------------------------------------------------------------------------------------------
 
-    def _watch(self) -> None:
+    def _start_long_polls(self) -> None:
         self._poll(self.name, mine=True)
         self._poll(self.name, mine=False)
 
@@ -399,9 +423,9 @@ class Worker(SessionClient[Command]):
         """Poll for events addressed to this process, or for all events, until the process exits."""
         if name != self.name:
             if mine:
-                self._watch()  # on behalf of the replacement process
+                self._start_long_polls()  # on behalf of the replacement process
             return
-        home, after = self._mailbox_position if mine else self._feed_position
+        home, after = self._own_events_position if mine else self._all_events_position
         poll = Poll(home, after, f"@{name}", True, False) if mine else Poll(home, after, "", False, False)
         asked, answered = self.world.now, False
 
@@ -430,7 +454,7 @@ class Worker(SessionClient[Command]):
         timeout = HEARTBEAT_TIMEOUT / 8 if mine else 3 * self.world.plan.election_timeout
         self.world.scheduler.after(timeout, lambda: again(0.0))
 
-    def considers_valid(self, claim: Claim) -> bool:
+    def considers_claim_valid(self, claim: ResourceClaim) -> bool:
         """Return whether neither the TTL of ``claim`` nor this worker's own lease can have expired yet."""
         return self.world.now < min(claim.valid_until, self.lease_until)
 
@@ -444,15 +468,15 @@ class Worker(SessionClient[Command]):
     def _on_poll_response(self, poll: Poll, news: PollResponse, *, mine: bool) -> None:
         if not mine:
             self._invariants.on_poll_response(self.name, poll, news)
-            self._feed_position = news.home, news.position
+            self._all_events_position = news.home, news.position
             return
         missed = news.state is not None and poll.after != FROM_NOW
-        self._mailbox_position = news.home, news.position
+        self._own_events_position = news.home, news.position
         for _, _, data in news.events:
             assert data is not None
             ticket, answer = decode_value(data)
             if answer is None:
-                self.held.pop(ticket, None)
+                self.held_claims.pop(ticket, None)
             else:
                 self._on_grant(ticket, answer, later=True)
         if missed:  # a real process would query the state of its tickets; this one restarts

@@ -25,20 +25,20 @@ class World:
     def __init__(
         self, plan: Plan, scheduler: Scheduler, model: ReferenceModel, new_machine: Callable[[Node], CheckedMachine]
     ) -> None:
-        self.plan, self.scheduler, self.new_machine = plan, scheduler, new_machine
+        self.plan, self.scheduler, self.new_state_machine = plan, scheduler, new_machine
         self.trace = EventTrace(scheduler)
         self.network = Network(scheduler, random_stream(plan.seed, "network"), plan)
         self.nodes: dict[NodeId, Node] = {}
-        self.healed = False  # once set, there are no more faults or admin requests
+        self.faults_healed = False  # once set, there are no more faults or admin requests
         peers = tuple(range(1, plan.nodes + 1))
         initial_configuration = Configuration(peers, witnesses=peers[plan.nodes - plan.witnesses :])
         self.invariants = Invariants(self, initial_configuration, model)
         for peer in peers:
             self.add_node(initial_configuration, witness=peer in initial_configuration.witnesses)
         if plan.faults:
-            FaultInjector(self).schedule()
-        if plan.operations:
-            Operators(self).schedule()
+            FaultInjector(self).schedule_next_fault()
+        if plan.admin_operations:
+            Operators(self).schedule_next_request()
 
     @property
     def now(self) -> float:
@@ -64,7 +64,7 @@ class World:
         """Start a node with an empty disk and a new ID. ``initial_configuration`` is empty for a joining node."""
         node = Node(self, len(self.nodes) + 1, initial_configuration, witness=witness)
         self.nodes[node.id] = node
-        self.invariants.register(node)
+        self.invariants.register_node(node)
         node.start()
         return node.id
 
@@ -85,9 +85,9 @@ class World:
 
     def heal(self) -> None:
         """Stop all faults and admin requests, repair the network and disks, and start the nodes that are down."""
-        self.healed = True
+        self.faults_healed = True
         self.network.heal()
-        self.invariants.log_time.advance()
+        self.invariants.log_time_checker.update_elapsed_time()
         for node in self.nodes.values():
             node.heal()
         self.trace.log("all faults healed")
@@ -96,15 +96,15 @@ class World:
         """Return whether all members have converged, no timer is pending, and removed nodes have stopped."""
         members = self.members
         return (
-            {node.raft.log.applied if node.raft else 0 for node in members} == {self.invariants.committed}
+            {node.raft.log.applied if node.raft else 0 for node in members} == {self.invariants.highest_commit_index}
             and not any(node.replica is not None and node.replica.halted is not None for node in members)
             and sum(node.is_leader for node in members) == 1
             and not self.invariants.configuration.is_joint
             and not self.invariants.model.pending_timers
-            and not any(self._removed_but_running(node) for node in self.usable_nodes)
+            and not any(self._is_removed_but_running(node) for node in self.usable_nodes)
         )
 
-    def _removed_but_running(self, node: Node) -> bool:
+    def _is_removed_but_running(self, node: Node) -> bool:
         """Return whether a removed node is still running although it can learn of its removal from a current member."""
         if node.raft is None or not is_former_member(node.id, self.invariants.configuration):
             return False
