@@ -30,7 +30,7 @@ _LAST_DATA_RECEIVED = struct.Struct("52xI")  # in ``struct tcp_info``: milliseco
 @functools.cache
 def protect_descriptors() -> None:
     """Raise the open file limit, and limit the connections of the servers now listening in this process."""
-    descriptors.raise_limit()
+    descriptors.raise_open_files_limit()
     if sys.platform != "linux":  # eviction needs /proc and TCP_INFO
         return
     ports = {port for sock, port in _tcp_sockets() if _is_listening(sock)}
@@ -72,7 +72,7 @@ def warn_descriptor_limit() -> None:
     log.warning(
         "this process can open only %d files, which is too few for its clients, so some of them will be slower or "
         "have to wait: raise the hard limit (ulimit -Hn) before `ray start`",
-        descriptors.limit(),
+        descriptors.open_files_limit(),
     )
 
 

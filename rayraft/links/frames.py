@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 _HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
 MAX_BODY_BYTES = 1 << 30  # bytes: four times a node's largest reply
-SCRATCH_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
+READ_BUFFER_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
 LARGE_FRAME_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
 MAX_SEND_BUFFERS = 512  # the number of buffers that one system call accepts
 
@@ -43,7 +43,7 @@ class BrokenFrame(ConnectionError):
 
 def new_read_buffer() -> memoryview:
     """Return a buffer for `FrameReader.read`. Each reading thread needs one."""
-    return memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # pages use no memory until touched
+    return memoryview(mmap.mmap(-1, READ_BUFFER_BYTES, mmap.MAP_PRIVATE))  # pages use no memory until touched
 
 
 class FrameReader:
@@ -52,29 +52,29 @@ class FrameReader:
     1. Between reads it holds less than one frame: the start of a small frame, or a large one in its own buffer.
     """
 
-    __slots__ = ("_large", "_large_body", "_partial", "_unfilled")
+    __slots__ = ("_large_body", "_large_frame", "_partial_frame", "_unfilled_body")
 
     def __init__(self) -> None:
-        self._partial = b""
-        self._large: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
+        self._partial_frame = b""
+        self._large_frame: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
         self._large_body = bytearray()
-        self._unfilled = memoryview(b"")  # the part of ``_large_body`` not received yet
+        self._unfilled_body = memoryview(b"")  # the part of ``_large_body`` not received yet
 
     @property
     def has_partial_large_frame(self) -> bool:
         """Whether a large frame is partially received."""
-        return self._large is not None
+        return self._large_frame is not None
 
     def read(self, sock: socket.socket, scratch: memoryview) -> list[Frame]:
         """Read from the socket once and return the frames that are now complete.
 
         Raise BlockingIOError if there is nothing to read, EOFError at the end of the stream, BrokenFrame or OSError.
         """
-        if self._large is not None:
-            return self._read_large(sock, self._large)
-        buffered = len(self._partial)
+        if self._large_frame is not None:
+            return self._read_large_frame(sock, self._large_frame)
+        buffered = len(self._partial_frame)
         if buffered:
-            scratch[:buffered] = self._partial
+            scratch[:buffered] = self._partial_frame
         received = sock.recv_into(scratch[buffered:])
         if not received:
             raise EOFError
@@ -89,28 +89,28 @@ class FrameReader:
             stop = start + header + size
             if stop > end:
                 if size > LARGE_FRAME_BYTES:
-                    self._begin_large(kind, number, size, scratch[start + header : end])
+                    self._begin_large_frame(kind, number, size, scratch[start + header : end])
                     start = end
                 break
             frames.append(_new_tuple(Frame, (kind, number, bytes(scratch[start + header : stop]))))
             start = stop
-        self._partial = bytes(scratch[start:end])
+        self._partial_frame = bytes(scratch[start:end])
         return frames
 
-    def _begin_large(self, kind: int, number: int, size: int, begun: memoryview) -> None:
-        self._large, self._large_body = (kind, number), bytearray(size)
+    def _begin_large_frame(self, kind: int, number: int, size: int, begun: memoryview) -> None:
+        self._large_frame, self._large_body = (kind, number), bytearray(size)
         self._large_body[: len(begun)] = begun
-        self._unfilled = memoryview(self._large_body)[len(begun) :]
+        self._unfilled_body = memoryview(self._large_body)[len(begun) :]
 
-    def _read_large(self, sock: socket.socket, large: tuple[int, int]) -> list[Frame]:
-        received = sock.recv_into(self._unfilled)
+    def _read_large_frame(self, sock: socket.socket, large: tuple[int, int]) -> list[Frame]:
+        received = sock.recv_into(self._unfilled_body)
         if not received:
             raise EOFError
-        self._unfilled = self._unfilled[received:]
-        if self._unfilled:
+        self._unfilled_body = self._unfilled_body[received:]
+        if self._unfilled_body:
             return []
         body = bytes(self._large_body)
-        self._large, self._large_body, self._unfilled = None, bytearray(), memoryview(b"")
+        self._large_frame, self._large_body, self._unfilled_body = None, bytearray(), memoryview(b"")
         return [Frame(*large, body)]
 
 

@@ -68,13 +68,13 @@ def new_hello(party: LinkParty) -> bytes:
     )
 
 
-def claims_peer(hello: bytes) -> bool:
+def is_peer_hello(hello: bytes) -> bool:
     """Return whether a handshake's hello message claims to come from a node rather than a client."""
     _, nonce, _, _, node = _HELLO.unpack(hello)
     return bool(node or nonce.startswith(_PEER_TAG))
 
 
-def proof(key: bytes, side: bytes, caller: bytes, called: bytes) -> bytes:
+def key_proof(key: bytes, side: bytes, caller: bytes, called: bytes) -> bytes:
     """Return the proof that ``side`` has the key. The two proofs differ, so neither side can replay the other's."""
     return hmac.digest(key, side + caller + called, "sha256")
 
@@ -93,7 +93,7 @@ def negotiate_version(local: LinkParty, hello: bytes) -> tuple[LinkParty, int]:
             f"the remote process supports protocol versions {oldest} to {newest}, but this process supports "
             f"{local.oldest_version} to {local.newest_version}: their rayraft versions are too far apart"
         )
-    return LinkParty(oldest, newest, node, claims_peer(hello)), version
+    return LinkParty(oldest, newest, node, is_peer_hello(hello)), version
 
 
 def connect(address: tuple[str, int], key: bytes, party: LinkParty, timeout_s: float) -> tuple[socket.socket, int]:
@@ -113,10 +113,10 @@ def connect(address: tuple[str, int], key: bytes, party: LinkParty, timeout_s: f
             sock.settimeout(max(0.001, deadline - time.monotonic()))
             welcome += _receive(sock, WELCOME_BYTES - len(welcome))
         other, remote_proof = welcome[:HELLO_BYTES], welcome[HELLO_BYTES:]
-        if not hmac.compare_digest(remote_proof, proof(key, b"called", hello, other)):
+        if not hmac.compare_digest(remote_proof, key_proof(key, b"called", hello, other)):
             raise LinkRefused(f"the process at {address[0]}:{address[1]} has a different key, so it is a new process")
         _, version = negotiate_version(party, other)
-        sock.sendall(proof(key, b"caller", hello, other))
+        sock.sendall(key_proof(key, b"caller", hello, other))
         sock.setblocking(False)
     except BaseException:
         sock.close()
@@ -133,13 +133,13 @@ def accept(
     whether there is capacity for it. Return the remote party and the negotiated version. Raise LinkRefused or OSError.
     """
     hello = yield from _read_exactly(sock, HELLO_BYTES)
-    if not admit(claims_peer(hello)):  # before the welcome, so the caller backs off without sending calls
+    if not admit(is_peer_hello(hello)):  # before the welcome, so the caller backs off without sending calls
         raise LinkRefused("no file descriptors are left for clients")
     mine = new_hello(party)
-    if sock.send(mine + proof(key, b"called", hello, mine)) < WELCOME_BYTES:  # a new socket can buffer this much
+    if sock.send(mine + key_proof(key, b"called", hello, mine)) < WELCOME_BYTES:  # a new socket can buffer this much
         raise LinkRefused("the remote process is not reading")
     remote_proof = yield from _read_exactly(sock, PROOF_BYTES)
-    if not hmac.compare_digest(remote_proof, proof(key, b"caller", hello, mine)):
+    if not hmac.compare_digest(remote_proof, key_proof(key, b"caller", hello, mine)):
         raise LinkRefused("a process without the key tried to connect")
     return negotiate_version(party, hello)
 

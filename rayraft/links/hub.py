@@ -69,7 +69,7 @@ class Connection:
         """Close the connection. The next `Hub.poll` calls ``on_end``."""
         if not self.closed:
             self.closed = True
-            self._hub.dropped.append(self)
+            self._hub.connections_to_close.append(self)
 
 
 class Hub:
@@ -87,21 +87,24 @@ class Hub:
         on_end: Callable[[Connection], None],
         on_open: Callable[[Connection], None] = lambda _: None,
     ) -> None:
-        self._on_open, self._on_frames, self._on_end = on_open, on_frames, on_end
+        self._on_open, self._on_frames, self._on_close = on_open, on_frames, on_end
         self._poller = new_poller()
         self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
-        self._scratch = new_read_buffer()
+        self._read_buffer = new_read_buffer()
         self._connections: set[Connection] = set()
         self._clients: set[Connection] = set()  # the connections that count against the clients' share
-        self.dropped: list[Connection] = []  # to be closed by the next `poll`
+        self.connections_to_close: list[Connection] = []  # to be closed by the next `poll`
         self._handshakes: dict[socket.socket, float] = {}  # handshake deadlines
         self._peer_handshakes: set[socket.socket] = set()  # handshakes that claim to come from a peer
         self._listener: socket.socket | None = None
         self._resume_accepting_at = 0.0  # when to resume accepting; 0 if not paused
-        self._key, self._party = b"", LinkParty(0, 0)
+        self._key, self._local_party = b"", LinkParty(0, 0)
         self._wakeup_sender, self._wakeup_receiver = socket.socketpair()
         self._wakeup_pending = False
-        self._last_arrival_at, self._average_gap = 0.0, MAX_GAP_SECONDS  # time of the last arrival, and the average gap
+        self._last_arrival_at, self._average_arrival_gap = (
+            0.0,
+            MAX_GAP_SECONDS,
+        )  # time of the last arrival, and the average gap
         for sock in (self._wakeup_sender, self._wakeup_receiver):
             sock.setblocking(False)
         self._register(self._wakeup_receiver, self._drain_wakeups)
@@ -109,7 +112,7 @@ class Hub:
     def accept_at(self, listener: socket.socket, key: bytes, party: LinkParty) -> None:
         """Accept connections from processes that have ``key``."""
         listener.setblocking(False)
-        self._listener, self._key, self._party = listener, key, party
+        self._listener, self._key, self._local_party = listener, key, party
         self._register(listener, self._accept)
 
     def _register(self, sock: socket.socket, handler: Connection | Callable[[], None]) -> None:
@@ -150,21 +153,21 @@ class Hub:
 
         If ``spins`` is False, sleep immediately even under heavy traffic.
         """
-        if self.dropped:
+        if self.connections_to_close:
             timeout_s = 0.0
         if self._handshakes or self._resume_accepting_at:
             timeout_s = min(timeout_s, self._expire_handshakes())
         poll = self._poller.poll
         ready = poll(0)
         if not ready and timeout_s > 0:
-            if spins and self._average_gap < BUSY_SECONDS:
+            if spins and self._average_arrival_gap < BUSY_SECONDS:
                 until = time.perf_counter() + min(timeout_s, SPIN_SECONDS)
                 while not ready and time.perf_counter() < until:
                     os.sched_yield()  # let runnable processes go first
                     ready = poll(0)
             ready = ready or poll(timeout_s)
         now = time.perf_counter()
-        self._average_gap += (min(now - self._last_arrival_at, MAX_GAP_SECONDS) - self._average_gap) / 8
+        self._average_arrival_gap += (min(now - self._last_arrival_at, MAX_GAP_SECONDS) - self._average_arrival_gap) / 8
         self._last_arrival_at = now
         for number, events in ready:
             handler = self._handlers.get(number)
@@ -172,8 +175,8 @@ class Hub:
                 self._handle_events(handler, events)
             elif handler is not None:  # None if it has closed since
                 handler()
-        while self.dropped:
-            self._close_connection(self.dropped.pop())
+        while self.connections_to_close:
+            self._close_connection(self.connections_to_close.pop())
 
     def _handle_events(self, connection: Connection, events: int) -> None:
         if connection.closed:
@@ -184,9 +187,9 @@ class Hub:
             frames: list[Frame] = []
             if events & ~WRITABLE:
                 reader, sock = connection.reader, connection.sock
-                frames = reader.read(sock, self._scratch)
+                frames = reader.read(sock, self._read_buffer)
                 while not frames and reader.has_partial_large_frame:  # read as much of a large frame as has arrived
-                    frames = reader.read(sock, self._scratch)
+                    frames = reader.read(sock, self._read_buffer)
         except BlockingIOError:
             return
         except (EOFError, OSError) as error:
@@ -208,7 +211,7 @@ class Hub:
             connection.closed = True
             self._unregister(connection.sock)
             connection.sock.close()
-            self._on_end(connection)
+            self._on_close(connection)
 
     # --- new connections ----------------------------------------------------------------------------------------------
 
@@ -228,7 +231,7 @@ class Hub:
         if len(self._handshakes) >= MAX_HANDSHAKES:
             self._abort_handshake(min(self._handshakes, key=self._peer_handshakes.__contains__))
         self._handshakes[sock] = time.monotonic() + HANDSHAKE_TIMEOUT_SECONDS
-        handshake = accept(sock, self._key, self._party, partial(self._admit, sock))
+        handshake = accept(sock, self._key, self._local_party, partial(self._admit, sock))
         self._register(sock, partial(self._advance_handshake, sock, handshake))
 
     def _admit(self, sock: socket.socket, is_peer: bool) -> bool:
@@ -236,7 +239,7 @@ class Hub:
             self._peer_handshakes.add(sock)
             return True
         # A new descriptor is the lowest free one, so a high number means that something else has taken the rest.
-        is_short = sock.fileno() > (descriptors.high_watermark() + descriptors.limit()) // 2
+        is_short = sock.fileno() > (descriptors.high_watermark() + descriptors.open_files_limit()) // 2
         if is_short or len(self._clients) + len(self._handshakes) > descriptors.max_client_links():
             warn_descriptor_limit()
             return False

@@ -48,10 +48,10 @@ class Link:
         explain: Callable[[LinkLost], BaseException] = lambda error: error,
     ) -> None:
         """``explain`` returns the exception for the calls in flight when the connection closes."""
-        self._sock, self._on_end, self._explain = sock, on_end, explain
+        self._sock, self._on_close, self._make_close_error = sock, on_end, explain
         self.fd = sock.fileno()
         self._reader, self._writer = FrameReader(), FrameWriter(sock)
-        self._scratch = new_read_buffer()
+        self._read_buffer = new_read_buffer()
         self._write_lock = threading.Lock()
         self._read_lock = threading.Lock()
         self._call_numbers = itertools.count(1)
@@ -123,7 +123,7 @@ class Link:
 
     def _read(self) -> None:
         try:
-            for _, number, body in self._reader.read(self._sock, self._scratch):
+            for _, number, body in self._reader.read(self._sock, self._read_buffer):
                 if (done := self._calls.pop(number, None)) is not None:
                     _deliver(done, body)
         except BlockingIOError:
@@ -151,8 +151,8 @@ class Link:
                 self._sock.shutdown(socket.SHUT_RDWR)  # wakes a thread that is reading
             self._sock.close()
         for done in calls.values():
-            _deliver(done, self._explain(error))
-        self._on_end(error)
+            _deliver(done, self._make_close_error(error))
+        self._on_close(error)
 
     def close_in_child(self) -> None:
         """Close the inherited socket in a forked child. The parent's connection stays open."""

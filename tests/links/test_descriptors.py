@@ -22,9 +22,9 @@ from rayraft.links.handshake import (
     LinkParty,
     LinkRefused,
     connect,
+    key_proof,
     new_hello,
     new_key,
-    proof,
 )
 from rayraft.links.hub import Hub, listen
 from tests.links.support import ME, Called
@@ -67,7 +67,7 @@ def test_peers_get_links_when_clients_have_used_up_their_share(
 
 
 def test_no_client_is_admitted_when_other_files_fill_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptors, "limit", lambda: 4)
+    monkeypatch.setattr(descriptors, "open_files_limit", lambda: 4)
     monkeypatch.setattr(descriptors, "max_client_links", lambda: 100)
     with Called() as called, pytest.raises(LinkRefused):
         connect(called.address, called.key, ME, 30.0)
@@ -83,7 +83,7 @@ def test_half_open_handshakes_do_not_displace_that_of_a_peer(
         welcome = peer.recv(WELCOME_BYTES)
         silent = [sockets.enter_context(socket.create_connection(called.address, 30.0)) for _ in range(3)]
         assert silent[1].recv(1) == b""
-        peer.sendall(proof(called.key, b"caller", hello, welcome[:HELLO_BYTES]))
+        peer.sendall(key_proof(called.key, b"caller", hello, welcome[:HELLO_BYTES]))
         peer.sendall(b"\x01\x00\x00\x00\x02" + bytes(8) + b"x")
         assert peer.recv(100).endswith(b"X")
 

@@ -13,7 +13,7 @@ import ray
 
 import rayraft
 from rayraft.links import eviction
-from rayraft.links.descriptors import raise_limit
+from rayraft.links.descriptors import raise_open_files_limit
 from rayraft.links.handshake import LinkRefused
 from rayraft.ray.spec import NodeReport
 from tests.ray.support import report, signal_node, wait_until
@@ -25,7 +25,7 @@ LIMIT = 1024
 def test_storage_and_peers_keep_their_descriptors(start_group: Callable[..., rayraft.Handle]) -> None:
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 4 * LIMIT:
         pytest.skip("the test itself needs 4,096 open files")
-    raise_limit()
+    raise_open_files_limit()
     kv = start_group(rayraft.KeyValue, "crowded")
     kv.put("warm", 0)
     leader = kv.cluster.leader()

@@ -12,7 +12,7 @@ import rayraft
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.verifier import WriteVerifier
 from rayraft.lab.bench.ycsb import key_name
-from rayraft.links.descriptors import raise_limit
+from rayraft.links.descriptors import raise_open_files_limit
 
 MAX_CONCURRENT_CLIENTS: Final = 2_000
 
@@ -21,7 +21,7 @@ class Clients:
     """The clients in one process. Each writes one key in a closed loop."""
 
     def __init__(self, group: str, keys: Sequence[int], verifier: WriteVerifier) -> None:
-        raise_limit()  # each client has a link to every node
+        raise_open_files_limit()  # each client has a link to every node
         self.verifier = verifier
         self._handles = {key: rayraft.connect(group) for key in keys}
         self.run(0.0)  # the first call opens the session and the links
