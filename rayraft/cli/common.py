@@ -24,7 +24,7 @@ from typer.core import TyperCommand
 import rayraft
 from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration, RayraftError
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.settings import GROUP_SIZES, bad_size_error
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -160,7 +160,7 @@ def find_class(path: str) -> type:
             "to another file"
         ) from error
     try:
-        return plain_class(cls)
+        return unwrap_user_class(cls)
     except BadConfiguration:
         raise BadConfiguration(f"{path!r} is not a class: use the form package.module:Class") from None
 

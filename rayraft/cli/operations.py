@@ -25,7 +25,7 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.errors import BadConfiguration
-from rayraft.machine.routes import SLOTS
+from rayraft.machine.routes import HASH_SLOT_COUNT
 from rayraft.machine.routing_table import Table
 from rayraft.ray.cluster import find_cluster, shut_down
 from rayraft.ray.cluster import forget as forget_object
@@ -95,7 +95,7 @@ def reshard(
             find_cluster(name).reshard(shards)
 
         def print_progress(table: Table) -> None:
-            progress(f"{table.to_move()} of {SLOTS} key slots left to move")
+            progress(f"{table.to_move()} of {HASH_SLOT_COUNT} key slots left to move")
 
         ShardedCluster(name).reshard(shards, timeout_s=timeout, on_progress=print_progress)
     typer.echo(f"{name} now has {plural(shards, 'shard')}")

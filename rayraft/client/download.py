@@ -7,11 +7,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rayraft.client.results import Reply
-from rayraft.machine.pieces import HOLD_SECONDS, decode_piece, encode_fetch
+from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, decode_reply_chunk, encode_chunk_request
 from rayraft.raft.types import NodeId
 
 MAX_UNANSWERED_FETCHES = 2  # consecutive fetches before the node counts as lost and the query goes to another node
-FETCH_TIMEOUT_MARGIN_SECONDS = HOLD_SECONDS + 1.0  # extra time allowed for a fetch, compared with other requests
+FETCH_TIMEOUT_MARGIN_SECONDS = (
+    FETCH_LONG_POLL_SECONDS + 1.0
+)  # extra time allowed for a fetch, compared with other requests
 
 
 @dataclass(slots=True)
@@ -31,17 +33,17 @@ class Download:
     def next_request(self) -> bytes:
         """Return the request for the next chunk."""
         self._unanswered_fetches += 1
-        return encode_fetch(self.ticket, self._size)
+        return encode_chunk_request(self.ticket, self._size)
 
     def add(self, answer: bytes) -> bool:
         """Add a chunk, unless it is a duplicate or belongs to another reply. Return whether the reply is complete."""
-        piece = decode_piece(answer)
+        piece = decode_reply_chunk(answer)
         if piece.ticket != self.ticket:
             return False
         self._unanswered_fetches = 0
         if piece.data and piece.offset == self._size:
             self.chunks, self._size = [*self.chunks, piece.data], self._size + len(piece.data)
-        return 0 < piece.total == self._size
+        return 0 < piece.total_bytes == self._size
 
 
 class ChunkedReply(Reply, eq=False):

@@ -14,7 +14,7 @@ from math import inf
 from typing import NamedTuple
 
 from rayraft.client.endpoints import Endpoints
-from rayraft.machine.requests import Status, decode_hint
+from rayraft.machine.requests import Status, decode_leader_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
 MAX_WATCHED_NODES = 3  # nodes watched at once, so that a survivor reports a new leader
@@ -111,7 +111,7 @@ class LeaderTracker:
         if reply[0] != Status.NOT_LEADER:
             return False
         self.suspect_node(node)
-        leader, term = decode_hint(reply[1:])
+        leader, term = decode_leader_hint(reply[1:])
         return self._update_leader(term, leader)
 
     def target_node(self, now: float) -> NodeId:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rayraft.errors import CommandTimeout, NoQuorum, RayraftError
 from rayraft.machine.calls import decode_node_error
-from rayraft.machine.requests import Status, decode_hint
+from rayraft.machine.requests import Status, decode_leader_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
 MAX_REASON_LENGTH = 500  # characters
@@ -57,7 +57,7 @@ class NodeErrors:
             self.record_unreachable(node, reply)
         elif reply[0] == Status.FAILED:
             self.reasons[node] = NodeFailureReason(*decode_node_error(reply[1:]))
-        elif reply[0] == Status.NOT_LEADER and decode_hint(reply[1:])[0] == NO_NODE:
+        elif reply[0] == Status.NOT_LEADER and decode_leader_hint(reply[1:])[0] == NO_NODE:
             self.reasons[node] = NO_LEADER_REASON
         elif reply[0] == Status.NOT_LEADER:  # it knows the leader, so it is healthy
             self.reasons.pop(node, None)

@@ -24,7 +24,7 @@ from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import ClientClosed, Overloaded, SessionExpired, TooStale
-from rayraft.machine.pieces import has_data, with_flags
+from rayraft.machine.pieces import chunk_has_data, with_chunked_reply_flags
 from rayraft.machine.requests import (
     NEW_SESSION,
     Status,
@@ -33,7 +33,7 @@ from rayraft.machine.requests import (
     encode_queries,
     encode_request,
     is_monitoring_read,
-    pack,
+    pack_calls,
 )
 from rayraft.raft.types import NO_NODE, NodeId
 
@@ -195,7 +195,7 @@ class Pipeline(ABC):
             self._release_capacity(packets)
             return
         if lane.reads is not None:
-            data = encode_queries(pack(calls), lane.reads.consistency, lane.reads.max_age)
+            data = encode_queries(pack_calls(calls), lane.reads.consistency, lane.reads.max_age)
         else:
             answered = min(lane.sent_requests, default=number) - 1
             data = encode_request(self._session, number, answered, calls)
@@ -256,7 +256,9 @@ class Pipeline(ABC):
             return b"", timeout
         resent = sent.may_have_crashed_node or bool(sent.running_attempts)
         sent.running_attempts += ((sent.attempt + 1, sent.node),)
-        return sent.data if is_monitoring_read(sent.data) else with_flags(sent.data, resent=resent), timeout
+        return sent.data if is_monitoring_read(sent.data) else with_chunked_reply_flags(
+            sent.data, resent=resent
+        ), timeout
 
     def _on_reply(self, lane: CallLane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
         try:
@@ -506,7 +508,7 @@ class Pipeline(ABC):
         elif answer[0] == Status.PIECE:
             if download is None and node != NO_NODE:
                 self._on_chunk(lane, sent, node, answer)
-            elif download is not None and (is_fetch or has_data(answer)):  # data may be late on a slow network
+            elif download is not None and (is_fetch or chunk_has_data(answer)):  # data may be late on a slow network
                 self._on_chunk(lane, sent, download.node, answer)
             return False
         elif is_fetch:  # the node has dropped the query

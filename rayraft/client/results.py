@@ -19,7 +19,7 @@ from rayraft.client.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.calls import decode_results, unwrap
+from rayraft.machine.calls import decode_results, unwrap_result
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -282,13 +282,13 @@ class Packet(Struct, eq=False):
         if self.calls[position] is WITHDRAWN_CALL:
             raise self.withdrawn_error()
         result = (self._decoded or self.results())[position]
-        return result if type(result) in PLAIN_TYPES else unwrap(result)
+        return result if type(result) in PLAIN_TYPES else unwrap_result(result)
 
     def outcomes(self) -> list[Any]:
         """Return the results of all calls in order, or raise the first exception among them."""
         if self.sent_call_count < len(self.calls):
             raise self.withdrawn_error()
-        return [result if type(result) in PLAIN_TYPES else unwrap(result) for result in self.results()]
+        return [result if type(result) in PLAIN_TYPES else unwrap_result(result) for result in self.results()]
 
     def results(self) -> list[Any]:
         """Return the raw results, or raise the error that the packet failed with."""

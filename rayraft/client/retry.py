@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import Download
-from rayraft.machine.pieces import decode_piece
+from rayraft.machine.pieces import decode_reply_chunk
 from rayraft.raft.types import NO_NODE, NodeId
 
 
@@ -23,7 +23,7 @@ class RetryState(Struct, eq=False, kw_only=True):
 
     def on_chunk(self, node: NodeId, reply: bytes) -> list[bytes] | None:
         """Add a chunk of the reply. Return all chunks if it was the last; otherwise schedule the next fetch."""
-        download = self.download = self.download or Download(node, decode_piece(reply).ticket)
+        download = self.download = self.download or Download(node, decode_reply_chunk(reply).ticket)
         if download.add(reply):
             return download.chunks
         self.node, self.next_attempt_at = NO_NODE, 0.0

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
 from rayraft.errors import BadCall, ClientClosed
-from rayraft.machine.calls import decode_results, unwrap
-from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_value
+from rayraft.machine.calls import decode_results, unwrap_result
+from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, decode_value
 from rayraft.machine.shards import Elsewhere
 
 PUT, DELETE, RESET = "put", "delete", "reset"
@@ -66,7 +66,7 @@ def watch(
         raise BadCall(f"watch takes a handle, not a name: use rayraft.connect({handle!r})")
     if key is not None and prefix:
         raise BadCall(f"watch takes a prefix or a key, not both: {prefix!r} and {key!r}")
-    home, _, number = (after or f":{FROM_NOW}").rpartition(":")
+    home, _, number = (after or f":{POLL_FROM_CURRENT_POSITION}").rpartition(":")
     if not isinstance(key or prefix, str) or not number.lstrip("-").isdecimal():
         raise BadCall(f"watch(handle, prefix, after=position) takes the position of a change, not {after!r}")
     topic = prefix if key is None else key
@@ -86,7 +86,7 @@ class Watch:
         self._connect(poll)
         # A key-value store publishes nothing until asked to. It can send its full state, so the watch can start later.
         self._must_enable_feed = "follow" in handle._group.commands
-        self._is_first_response = poll.after == FROM_NOW
+        self._is_first_response = poll.after == POLL_FROM_CURRENT_POSITION
         self._poll_request = poll
         # An event's value is decoded on delivery, because decoding may raise an exception.
         self._buffered_changes: deque[tuple[Change, bytes | None]] = deque()
@@ -112,7 +112,7 @@ class Watch:
 
     def _resume_on_new_shard(self) -> None:
         """Resume at the shard that now owns the keys, which has not seen their earlier changes."""
-        self._poll_request = replace(self._poll_request, home="", after=FROM_NOW)
+        self._poll_request = replace(self._poll_request, home="", after=POLL_FROM_CURRENT_POSITION)
         self._connect(self._poll_request, again=True)
         self._send_poll()
 
@@ -170,7 +170,7 @@ class Watch:
     def _state_as_changes(self, response: PollResponse) -> list[Change]:
         """Return the full state as changes. Only the last has a position, since a watch cannot resume midway."""
         poll = self._poll_request
-        items = unwrap(decode_results(response.state)[0]) if response.state else []
+        items = unwrap_result(decode_results(response.state)[0]) if response.state else []
         changes = [Change(PUT, key, value, "") for key, value in items if key == poll.topic or not poll.exact]
         if not self._is_first_response:
             changes.insert(0, Change(RESET, poll.topic, None, ""))

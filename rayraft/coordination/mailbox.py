@@ -23,7 +23,7 @@ from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts
 from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, LockLost, RayraftError
 from rayraft.machine.calls import encode_call
-from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_value
+from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, decode_value
 
 if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
@@ -148,7 +148,7 @@ class Mailbox:
             self._client, self._keepalive = client, keepalive
             self.polling_started, self.error, self._is_polling = WaitableFuture(), None, True
         try:
-            self._send_poll(Poll("", FROM_NOW, self._topic, exact=True, state=False))
+            self._send_poll(Poll("", POLL_FROM_CURRENT_POSITION, self._topic, exact=True, state=False))
         except BaseException:
             self._is_polling = False
             raise

@@ -13,29 +13,29 @@ from rayraft.errors import BadCall
 from rayraft.machine.foreign import ForeignClass, foreign_reducer
 from rayraft.machine.sealed import Sealed
 
-PROTOCOL = 5
+PICKLE_PROTOCOL = 5
 PLAIN_TYPES: frozenset[type] = frozenset({int, str, bytes, float, bool, type(None)})  # immutable and fast to pickle
 # Per method, the arguments that only clients unpickle, by position and by name. True seals the values of a dict.
 SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
-_STRINGS = frozenset({str})
+_STRING_KEY_TYPES = frozenset({str})
 
 
-def is_flat(value: Any, plain: frozenset[type] = PLAIN_TYPES) -> bool:
+def is_flat_container(value: Any, plain: frozenset[type] = PLAIN_TYPES) -> bool:
     """Return whether ``value`` is a list or string-keyed dict of primitives, so a shallow copy suffices."""
     kind = type(value)
     if kind is dict:
-        return _STRINGS.issuperset(map(type, value)) and plain.issuperset(map(type, value.values()))
+        return _STRING_KEY_TYPES.issuperset(map(type, value)) and plain.issuperset(map(type, value.values()))
     return kind is list and plain.issuperset(map(type, value))
 
 
-def seal(method: str, name: int | str, argument: Any, sealed: Mapping[int | str, bool]) -> Any:
+def seal_argument(method: str, name: int | str, argument: Any, sealed: Mapping[int | str, bool]) -> Any:
     """Return a call argument ready to send: pre-pickled as `Sealed` if it is not a primitive and no node reads it."""
     seal_values = sealed.get(name)
     if seal_values is None or type(argument) in PLAIN_TYPES:
         return argument
     try:
         if not seal_values:
-            return argument if is_flat(argument) else Sealed(pickle_value(argument))
+            return argument if is_flat_container(argument) else Sealed(pickle_value(argument))
         if not isinstance(argument, Mapping):
             return argument
         return {
@@ -67,7 +67,7 @@ def register_foreign_type(cls: type, kind: ForeignClass) -> None:
 
 def pickle_value(value: Any) -> bytes:
     stream = io.BytesIO()
-    ValuePickler(stream, PROTOCOL).dump(value)
+    ValuePickler(stream, PICKLE_PROTOCOL).dump(value)
     return stream.getvalue()
 
 

@@ -18,15 +18,22 @@ import msgspec
 
 from rayraft import errors
 from rayraft.errors import BadCall, CommandFailed, RayraftError
-from rayraft.machine.arguments import PLAIN_TYPES, PROTOCOL, is_flat, pickle_value, seal, serialization_error
+from rayraft.machine.arguments import (
+    PICKLE_PROTOCOL,
+    PLAIN_TYPES,
+    is_flat_container,
+    pickle_value,
+    seal_argument,
+    serialization_error,
+)
 from rayraft.machine.code.former_names import Name
 from rayraft.machine.code.unpickling import loads_call, loads_result
 from rayraft.machine.sealed import Sealed
-from rayraft.machine.yielding import stream_of
+from rayraft.machine.yielding import gil_yielding_stream
 
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
-FENCED_CALL = "__rayraft_fenced__"  # user commands cannot start with an underscore
-_MAX_FRAMES = 20
+FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore
+_MAX_TRACEBACK_FRAMES = 20
 _MAX_TRACEBACK_CHARS = 4096
 _PICKLE_FIRST_BYTE = 0x80
 PICKLE_PREFIX = b"\x80\x05\x95"  # the prefix of every pickle that is sent
@@ -43,10 +50,10 @@ def _decode_sealed(code: int, data: memoryview) -> Any:
     return Sealed(bytes(data)) if code == _SEALED_EXT_CODE else msgspec.msgpack.Ext(code, bytes(data))
 
 
-_encode = msgspec.msgpack.Encoder(enc_hook=_encode_sealed).encode
-# Returns the calls in a packet (`requests.pack`), each as ``[method, *args]`` or as pickled bytes.
+_encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_encode_sealed).encode
+# Returns the calls in a packet (`requests.pack_calls`), each as ``[method, *args]`` or as pickled bytes.
 decode_calls = msgspec.msgpack.Decoder(list[Any], ext_hook=_decode_sealed).decode
-decode_item = msgspec.msgpack.Decoder(ext_hook=_decode_sealed).decode  # one call, for `load_call`
+decode_msgpack_call = msgspec.msgpack.Decoder(ext_hook=_decode_sealed).decode  # one call, for `load_call`
 
 
 class Call(NamedTuple):
@@ -70,13 +77,13 @@ class Raised:
     @classmethod
     def of(cls, error: BaseException) -> Raised:
         try:
-            pickled = cloudpickle.dumps(error.with_traceback(None), PROTOCOL)
+            pickled = cloudpickle.dumps(error.with_traceback(None), PICKLE_PROTOCOL)
             # An exception may pickle but then fail to load, or load as something else.
             round_trips = isinstance(pickle.loads(pickled), BaseException)
         except BaseException:  # pickling runs the exception's own methods, which may raise anything
             round_trips = False
         if not round_trips:
-            pickled = pickle.dumps(CommandFailed(f"{type(error).__name__}: {_safe_str(error)}"), PROTOCOL)
+            pickled = pickle.dumps(CommandFailed(f"{type(error).__name__}: {_safe_str(error)}"), PICKLE_PROTOCOL)
         return cls(pickled)
 
     def __reduce__(self) -> tuple[type[Raised], tuple[bytes]]:
@@ -101,7 +108,7 @@ def format_traceback(error: BaseException) -> str:
 
     Source lines are omitted: reading the files takes ten times as long, and nodes may not have them.
     """
-    lines: deque[str] = deque(maxlen=_MAX_FRAMES)
+    lines: deque[str] = deque(maxlen=_MAX_TRACEBACK_FRAMES)
     trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
     while trace is not None:
         code = trace.tb_frame.f_code
@@ -123,7 +130,7 @@ class Pickled:
 
 
 def _fits_msgpack(argument: Any) -> bool:
-    return type(argument) in _INLINE_TYPES or is_flat(argument, _INLINE_TYPES)
+    return type(argument) in _INLINE_TYPES or is_flat_container(argument, _INLINE_TYPES)
 
 
 def encode_call(
@@ -132,15 +139,15 @@ def encode_call(
     """Encode a method call, pre-pickling the arguments listed in ``sealed``. Raise BadCall if that fails."""
     is_plain = not kwargs
     for each in args:
-        is_plain = is_plain and (type(each) in PLAIN_TYPES or is_flat(each))
+        is_plain = is_plain and (type(each) in PLAIN_TYPES or is_flat_container(each))
     if sealed and not is_plain:
-        args = tuple(seal(method, position, argument, sealed) for position, argument in enumerate(args))
-        kwargs = {name: seal(method, name, argument, sealed) for name, argument in kwargs.items()}
+        args = tuple(seal_argument(method, position, argument, sealed) for position, argument in enumerate(args))
+        kwargs = {name: seal_argument(method, name, argument, sealed) for name, argument in kwargs.items()}
     if is_plain or (not kwargs and all(map(_fits_msgpack, args))):
         try:
-            return _encode((method, *args))
+            return _encode_msgpack((method, *args))
         except (OverflowError, UnicodeEncodeError):  # only pickle handles ints over 64 bits and lone surrogates
-            return _encode(pickle.dumps((method, args, kwargs), PROTOCOL))
+            return _encode_msgpack(pickle.dumps((method, args, kwargs), PICKLE_PROTOCOL))
         except msgspec.EncodeError as error:
             raise BadCall(
                 f"an argument of {method}() is too large to send ({error}). Split it across several calls"
@@ -149,12 +156,12 @@ def encode_call(
         data = pickle_value((method, args, kwargs))
     except Exception as error:
         raise serialization_error(method, [*enumerate(args, 1), *kwargs.items()], error) from error
-    return _encode(data)
+    return _encode_msgpack(data)
 
 
 def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
     """Encode a call that runs only if the group has not seen a newer fencing token for the lock ``fence``."""
-    return _encode((FENCED_CALL, fence, token, call))
+    return _encode_msgpack((FENCED_CALL_METHOD, fence, token, call))
 
 
 def load_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
@@ -174,20 +181,20 @@ def load_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
 
 def decode_call(data: bytes) -> Call:
     """Decode the output of `encode_call` for inspection only. By-value classes are not mapped to local ones."""
-    item = decode_item(data)
+    item = decode_msgpack_call(data)
     return Call._make(pickle.loads(item)) if type(item) is bytes else load_call(item)
 
 
-def freeze(result: Any) -> Any:
+def freeze_result(result: Any) -> Any:
     """Return a copy of a method's result that later commands cannot mutate. Primitives are returned as is."""
     if type(result) in PLAIN_TYPES or type(result) is Raised:
         return result
-    if is_flat(result):
+    if is_flat_container(result):
         return result.copy()
     if type(result) is Sealed:
         return Pickled(result.data)
     stream = io.BytesIO()
-    ResultPickler(stream, PROTOCOL).dump(result)
+    ResultPickler(stream, PICKLE_PROTOCOL).dump(result)
     return Pickled(stream.getvalue())
 
 
@@ -206,9 +213,9 @@ def encode_results(results: list[Any]) -> bytes:
     identifies the format.
     """
     try:
-        return _encode(results)
+        return _encode_msgpack(results)
     except (TypeError, OverflowError, UnicodeEncodeError, msgspec.EncodeError):  # `Pickled`, `Raised`, or over 4 GiB
-        return pickle.dumps(results, PROTOCOL)
+        return pickle.dumps(results, PICKLE_PROTOCOL)
 
 
 def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
@@ -216,14 +223,14 @@ def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
 
     Tracebacks are never stored, because file paths may differ between nodes.
     """
-    return pickle.dumps(dict(tracebacks), PROTOCOL) if tracebacks else b""
+    return pickle.dumps(dict(tracebacks), PICKLE_PROTOCOL) if tracebacks else b""
 
 
 def decode_results(data: bytes) -> list[Any]:
     """Return one item per command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap`."""
     if data[0] != _PICKLE_FIRST_BYTE:  # a MessagePack list never starts with this byte
         return decode_calls(data)
-    stream = stream_of(data)
+    stream = gil_yielding_stream(data)
     results: list[Any] = pickle.load(stream)
     if stream.tell() < len(data):
         for number, where in pickle.load(stream).items():
@@ -231,7 +238,7 @@ def decode_results(data: bytes) -> list[Any]:
     return results
 
 
-def unwrap(result: Any) -> Any:
+def unwrap_result(result: Any) -> Any:
     """Return a value that the caller may safely mutate, or raise the command's exception."""
     if type(result) is Pickled:
         return loads_result(result.data)

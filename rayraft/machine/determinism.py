@@ -30,7 +30,7 @@ from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom
 from rayraft.machine.requests import (
     NEW_SESSION,
@@ -38,17 +38,17 @@ from rayraft.machine.requests import (
     decode_batch,
     encode_batch,
     encode_timer_request,
-    pack,
+    pack_calls,
     request_commands,
     request_header,
 )
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Entry, EntryKind
 
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
-DIGESTS_PER_PASS = 32  # each pass searches the segment of the log in which the previous pass found a difference
+STATE_DIGESTS_PER_REPLAY = 32  # each pass searches the segment of the log in which the previous pass found a difference
 CallSpec: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
 
 
@@ -84,11 +84,11 @@ class ReplayedState:
         return f"{self.call} (entry {self.index}) is not deterministic: applying it twice produces different states"
 
 
-def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 600.0) -> ReplayedState | None:
+def find_first_divergence(founding: bytes, evidence: Evidence, *, timeout_s: float = 600.0) -> ReplayedState | None:
     """Return the first state in ``evidence`` that differs between two processes, or None.
 
     ``founding`` is the cloudpickle of (class, args, kwargs). The search takes a few passes. In each, two processes
-    apply the entries and hash the state at most `DIGESTS_PER_PASS` times. Raises CommandFailed if the replay fails or
+    apply the entries and hash the state at most `STATE_DIGESTS_PER_REPLAY` times. Raises CommandFailed if the replay fails or
     takes longer than ``timeout_s`` seconds.
     """
     low, high = (
@@ -97,7 +97,7 @@ def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 
     )  # the states are equal after ``low`` commands
     deadline = time.monotonic() + timeout_s
     while high:
-        stride = max(1, -(-(high - low) // DIGESTS_PER_PASS))
+        stride = max(1, -(-(high - low) // STATE_DIGESTS_PER_REPLAY))
         work = ReplayWork(sys.path, founding, evidence, (low, high, stride))
         states = _replay_twice(work, deadline - time.monotonic())
         for one, other in states:
@@ -165,7 +165,7 @@ def _start_replay_process(number: int) -> subprocess.Popen[bytes]:
 def describe_command(command: bytes) -> str:
     """Format a command as a Python call."""
     call = decode_call(command)
-    if call.method == UPGRADE:
+    if call.method == UPGRADE_COMMAND:
         return f"the upgrade to {unpack_class(call.args[1]).name}"
     arguments = [_short_repr(value) for value in call.args]
     arguments += [f"{name}={_short_repr(value)}" for name, value in call.kwargs.items()]
@@ -197,11 +197,11 @@ def check_determinism(
     state in class attributes, or if saving and restoring a snapshot changes the object. Raises BadCall if a method does
     not exist or the arguments do not match its signature.
     """
-    marks = marked_methods(machine := plain_class(machine))
+    marks = marked_methods(machine := unwrap_user_class(machine))
     planned = _parse_calls(machine, marks, calls)
     commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
-    entries = [_entry(number, command) for number, command in commands.items()]
-    difference = first_difference(dumps_visiting((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
+    entries = [_log_entry_for_call(number, command) for number, command in commands.items()]
+    difference = find_first_divergence(dumps_visiting((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
     if difference is not None:
         what, then = f"{machine.__name__}.__init__", "constructed the object"
         if difference.step:
@@ -219,7 +219,7 @@ def check_determinism(
         if changed:  # it may only be a cache, so rerun without it and expect the same results and state
             fresh, answers = ObjectMachine(machine, args, kwargs), []
             for number, command in commands.items():
-                answers.append(_apply(fresh, number, command))
+                answers.append(_apply_command(fresh, number, command))
                 class_state.replace({})
             if (answers, fresh.digest()) != outcome:
                 originals = {name: value for name, value in class_state.originals.items() if name in changed}
@@ -230,18 +230,18 @@ def check_determinism(
         APPLY_CONTEXT.time = None
 
 
-def _entry(number: int, command: bytes) -> Entry:
+def _log_entry_for_call(number: int, command: bytes) -> Entry:
     """Build a log entry for one call, without a client session. ``number`` is its index and its time in seconds."""
     return Entry(
         number, 1, EntryKind.COMMAND, encode_batch(CommandBatch(number * 1000, [encode_timer_request([command])]))
     )
 
 
-def _apply(machine: ObjectMachine, number: int, command: bytes) -> bytes:
+def _apply_command(machine: ObjectMachine, number: int, command: bytes) -> bytes:
     """Apply one command the way a node would apply its log entry, and return the encoded result."""
-    APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_unpickled = number * 1000, 0, False
+    APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = number * 1000, 0, False
     set_recursion_headroom()
-    return machine.apply(pack([command]))
+    return machine.apply(pack_calls([command]))
 
 
 def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes], bytes]:
@@ -253,8 +253,8 @@ def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[b
     for number, call in enumerate(calls, 1):
         encoded = encode_call(*call)
         if machine.methods[call.method]:
-            answers.append(_apply(machine, number, encoded))
-        elif machine.guard is not None and (mutations := machine.guard.mutations_by_query([pack([encoded])])):
+            answers.append(_apply_command(machine, number, encoded))
+        elif machine.guard is not None and (mutations := machine.guard.mutations_by_query([pack_calls([encoded])])):
             raise StateDiverged(
                 f"the query {describe_command(encoded)} changed the object ({', '.join(mutations[call.method])}). A "
                 "query runs "

@@ -15,7 +15,7 @@ from rayraft.machine.recursion import with_deep_stack
 from rayraft.machine.state import cached_property_names
 
 _DIGEST_SIZE = 16
-_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
+_TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
 _STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
 
 
@@ -32,11 +32,11 @@ class _RawBytes(NamedTuple):
     view: memoryview
 
 
-class _Substituting(dict[int, int]):
+class _AncestorsWithSubstitution(dict[int, int]):
     """A map of the objects being hashed, for cycle detection, plus a callback that substitutes objects."""
 
     def __init__(self, stand_in: Callable[[Any], Any]) -> None:
-        self.stand_in = stand_in
+        self.substitute_object = stand_in
 
 
 def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes:
@@ -45,16 +45,16 @@ def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes
     ``stand_in`` is called with every object except plain values, containers, classes and functions, and returns what to
     hash in its place.
     """
-    return with_deep_stack(lambda: _digest(value, {} if stand_in is None else _Substituting(stand_in)))
+    return with_deep_stack(lambda: _digest(value, {} if stand_in is None else _AncestorsWithSubstitution(stand_in)))
 
 
 def _digest(value: Any, ancestors: dict[int, int]) -> bytes:
     hasher = hashlib.blake2b(digest_size=_DIGEST_SIZE)
-    _feed(hasher, value, ancestors)
+    _hash_value(hasher, value, ancestors)
     return hasher.digest()
 
 
-def _feed(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
+def _hash_value(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     """Hash ``value``. ``ancestors`` maps the ID of each enclosing object to its depth, to detect cycles."""
     kind = type(value)
     if kind is bytes:
@@ -72,51 +72,51 @@ def _feed(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
         hasher.update(b"cycle%d;" % ancestors[id(value)])
     else:
         ancestors[id(value)] = len(ancestors)
-        _feed_compound(hasher, value, ancestors)
+        _hash_compound(hasher, value, ancestors)
         del ancestors[id(value)]
 
 
-def _feed_compound(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
+def _hash_compound(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     kind = type(value)
     if kind is dict:
         hasher.update(b"d%d:" % len(value))
         for key, item in value.items():
-            _feed(hasher, key, ancestors)
-            _feed(hasher, item, ancestors)
+            _hash_value(hasher, key, ancestors)
+            _hash_value(hasher, item, ancestors)
     elif kind is list or kind is tuple:
         hasher.update(f"{kind.__name__}{len(value)}:".encode())
         for item in value:
-            _feed(hasher, item, ancestors)
+            _hash_value(hasher, item, ancestors)
     elif kind is _StreamedList:
         hasher.update(b"list%d:" % value.length)
         for item in value.items:
-            _feed(hasher, item, ancestors)
+            _hash_value(hasher, item, ancestors)
     elif kind is _RawBytes:
         hasher.update(b"b%d:" % value.view.nbytes)
         hasher.update(value.view)
     elif isinstance(value, (set, frozenset)):
         hasher.update(f"u{kind.__module__}.{kind.__qualname__}{len(value)}:".encode())
-        _feed_set(hasher, value, ancestors)
+        _hash_set(hasher, value, ancestors)
         if kind is not set and kind is not frozenset:
-            _feed(hasher, getattr(value, "__dict__", None), ancestors)
-    elif isinstance(value, _HASHED_BY_NAME):
+            _hash_value(hasher, getattr(value, "__dict__", None), ancestors)
+    elif isinstance(value, _TYPES_HASHED_BY_NAME):
         hasher.update(f"f{value.__module__}.{value.__qualname__};".encode())
-    elif type(ancestors) is _Substituting and (other := ancestors.stand_in(value)) is not value:
-        _feed(hasher, other, ancestors)
+    elif type(ancestors) is _AncestorsWithSubstitution and (other := ancestors.substitute_object(value)) is not value:
+        _hash_value(hasher, other, ancestors)
     else:
-        _feed_object(hasher, value, ancestors)
+        _hash_object(hasher, value, ancestors)
 
 
-def _feed_set(hasher: Any, items: Iterable[Any], ancestors: dict[int, int]) -> None:
+def _hash_set(hasher: Any, items: Iterable[Any], ancestors: dict[int, int]) -> None:
     for item in sorted(_digest(item, ancestors) for item in items):
         hasher.update(item)
 
 
-def _feed_object(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
+def _hash_object(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     """Hash any other object by its class and the state that pickle would store."""
     hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
     try:
-        reduced = _reduce(value)
+        reduced = _reduce_without_copy(value)
     except Exception:
         hasher.update(cloudpickle.dumps(value))
         return
@@ -130,10 +130,10 @@ def _feed_object(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
         # Queries fill caches on only one node.
         state = {name: item for name, item in state.items() if name not in caches}
     for part in (args, state, _as_hashable_list(value, items, 3), _as_hashable_list(value, pairs, 4)):
-        _feed(hasher, part, ancestors)
+        _hash_value(hasher, part, ancestors)
 
 
-def _reduce(value: Any) -> Any:
+def _reduce_without_copy(value: Any) -> Any:
     """Return ``value.__reduce_ex__(2)``, but without copying the data of a large NumPy array."""
     numpy = sys.modules.get("numpy")
     if (

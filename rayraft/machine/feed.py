@@ -7,13 +7,13 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from rayraft.machine.calls import decode_results, encode_results, freeze, unwrap
+from rayraft.machine.calls import decode_results, encode_results, freeze_result, unwrap_result
 
-MAX_EVENTS = 100_000  # retained for lagging watchers; like `MAX_BYTES`, part of the protocol
-MAX_BYTES = 32 << 20
+MAX_RETAINED_EVENTS = 100_000  # retained for lagging watchers; like `MAX_RETAINED_BYTES`, part of the protocol
+MAX_RETAINED_BYTES = 32 << 20
 MAX_RESPONSE_BYTES = 1 << 20  # bytes of values per poll response; a single event may exceed it
-FROM_NOW = -1
-_BIN_32 = b"\xc6"  # the MessagePack type byte for a long byte string
+POLL_FROM_CURRENT_POSITION = -1
+_MSGPACK_BIN32_TAG = b"\xc6"  # the MessagePack type byte for a long byte string
 
 # A topic and its encoded value. None means that the topic was deleted.
 Event: TypeAlias = tuple[str, bytes | None]
@@ -24,7 +24,7 @@ class Poll(msgspec.Struct, frozen=True, array_like=True):
     """A request for the events after number ``after``, for one topic or for a topic prefix.
 
     ``home`` identifies the group that numbered the events, because numbers are reused after a restore or recovery.
-    `FROM_NOW` requests the current state, or only the current position if ``state`` is False. A ``whole`` poll is
+    `POLL_FROM_CURRENT_POSITION` requests the current state, or only the current position if ``state`` is False. A ``whole`` poll is
     rejected by a shard that may own only some of the topics. With ``old``, the response includes the previous values of
     deleted topics. With ``pieces``, the client can fetch a large state in chunks (`rayraft.machine.pieces`).
     """
@@ -67,83 +67,85 @@ decode_poll_response = msgspec.msgpack.Decoder(PollResponse).decode
 def response_envelope(home: str, position: int, trust: float | None) -> tuple[bytes, bytes]:
     """Return the bytes before the 32-bit size of ``state`` in an encoded `PollResponse`, and those after the state."""
     response, split = encode(PollResponse(home, position, [], None, trust)), len(encode((home, position, [])))
-    return response[:split] + _BIN_32, response[split + 1 :]
+    return response[:split] + _MSGPACK_BIN32_TAG, response[split + 1 :]
 
 
 def encode_value(value: Any) -> bytes:
-    return encode_results([freeze(value)])
+    return encode_results([freeze_result(value)])
 
 
 def decode_value(data: bytes) -> Any:
-    return unwrap(decode_results(data)[0])
+    return unwrap_result(decode_results(data)[0])
 
 
-class Feed:
+class ChangeFeed:
     """The most recent events. They are part of the replicated state.
 
     1. Events are numbered 1, 2, 3, … in log order. ``events`` holds the newest ones without gaps, ending at number
        ``last``.
-    2. `trim` retains at most ``max_events`` events and `MAX_BYTES`. It runs only between command packets, so `truncate`
+    2. `trim` retains at most ``max_events`` events and `MAX_RETAINED_BYTES`. It runs only between command packets, so `truncate`
        can always roll back all of a command's events.
     3. ``old`` holds the previous value for retained deletion events, by event number.
     """
 
-    __slots__ = ("bytes", "events", "last", "max_events", "old")
+    __slots__ = ("deleted_values", "events", "last_event_number", "max_events", "retained_bytes")
 
     def __init__(self) -> None:
         self.events: deque[Event] = deque()
-        self.last = 0
-        self.old: dict[int, bytes] = {}
-        self.bytes = 0  # the size of all values, including previous values
-        self.max_events = MAX_EVENTS
+        self.last_event_number = 0
+        self.deleted_values: dict[int, bytes] = {}
+        self.retained_bytes = 0  # the size of all values, including previous values
+        self.max_events = MAX_RETAINED_EVENTS
 
     @property
-    def first(self) -> int:
+    def first_event_number(self) -> int:
         """The number of the oldest retained event."""
-        return self.last - len(self.events) + 1
+        return self.last_event_number - len(self.events) + 1
 
     def add(self, topic: str, data: bytes | None) -> None:
         self.events.append((topic, data))
-        self.last += 1
+        self.last_event_number += 1
         if data is not None:
-            self.bytes += len(data)
+            self.retained_bytes += len(data)
 
     def add_deletion(self, topic: str, old: bytes | None) -> None:
         self.add(topic, None)
         if old is not None:
-            self.old[self.last] = old
-            self.bytes += len(old)
+            self.deleted_values[self.last_event_number] = old
+            self.retained_bytes += len(old)
 
     def truncate(self, last: int) -> None:
         """Remove the events after number ``last``."""
-        while self.last > last:
-            self._release_event(self.last, self.events.pop())
-            self.last -= 1
+        while self.last_event_number > last:
+            self._release_event(self.last_event_number, self.events.pop())
+            self.last_event_number -= 1
 
     def trim(self) -> None:
         events = self.events
-        while len(events) > self.max_events or (self.bytes > MAX_BYTES and len(events) > 1):
-            self._release_event(self.first, events.popleft())
+        while len(events) > self.max_events or (self.retained_bytes > MAX_RETAINED_BYTES and len(events) > 1):
+            self._release_event(self.first_event_number, events.popleft())
 
     def _release_event(self, number: int, event: Event) -> None:
-        data = event[1] if event[1] is not None else self.old.pop(number, None)
+        data = event[1] if event[1] is not None else self.deleted_values.pop(number, None)
         if data is not None:
-            self.bytes -= len(data)
+            self.retained_bytes -= len(data)
 
-    def since(self, after: int) -> list[NumberedEvent]:
+    def events_after(self, after: int) -> list[NumberedEvent]:
         """Return the events after number ``after``, in time proportional to their count."""
-        newest = zip(range(self.last, after, -1), reversed(self.events), strict=False)
+        newest = zip(range(self.last_event_number, after, -1), reversed(self.events), strict=False)
         return [(number, topic, data) for number, (topic, data) in newest][::-1]
 
     def load(self, last: int, events: list[Event], old: dict[int, bytes]) -> None:
-        self.last, self.events, self.old = last, deque(events), dict(old)
-        self.bytes = self._size()
+        self.last_event_number, self.events, self.deleted_values = last, deque(events), dict(old)
+        self.retained_bytes = self._count_retained_bytes()
 
-    def _size(self) -> int:
-        return sum(len(data) for _, data in self.events if data is not None) + sum(map(len, self.old.values()))
+    def _count_retained_bytes(self) -> int:
+        return sum(len(data) for _, data in self.events if data is not None) + sum(
+            map(len, self.deleted_values.values())
+        )
 
     def check(self) -> None:
-        assert len(self.events) <= self.last, "1: events are numbered from 1"
-        assert self.bytes == self._size(), "2: the byte count is accurate"
-        ends = {number for number, _, data in self.since(0) if data is None}
-        assert self.old.keys() <= ends, "3: only deletions have previous values"
+        assert len(self.events) <= self.last_event_number, "1: events are numbered from 1"
+        assert self.retained_bytes == self._count_retained_bytes(), "2: the byte count is accurate"
+        ends = {number for number, _, data in self.events_after(0) if data is None}
+        assert self.deleted_values.keys() <= ends, "3: only deletions have previous values"

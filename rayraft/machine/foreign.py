@@ -15,15 +15,15 @@ import cloudpickle
 
 from rayraft.errors import Unreadable
 
-LEGACY_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
+LEGACY_ACTOR_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
 
 
 class ForeignClass(NamedTuple):
     """How to describe, compare and check objects that depend on an external system, such as Ray actor handles."""
 
     description: str
-    alternative: str  # advice on what to store instead, in order to look the object up
-    key: Callable[[Any], bytes]  # equal for equal objects
+    storage_advice: str  # advice on what to store instead, in order to look the object up
+    identity_key: Callable[[Any], bytes]  # equal for equal objects
     is_alive: Callable[[Any], bool] = lambda found: True
 
 
@@ -33,7 +33,7 @@ _foreign_classes: dict[str, ForeignClass] = {}
 def foreign_reducer(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any, ...]]:
     """Register ``cls`` as depending on an external system, and return a reducer that keeps its instances pickled."""
     _foreign_classes[cls.__name__] = kind
-    return lambda found: (Foreign, (cls.__name__, kind.key(found), cloudpickle.dumps(found, 5)))
+    return lambda found: (Foreign, (cls.__name__, kind.identity_key(found), cloudpickle.dumps(found, 5)))
 
 
 class Foreign:
@@ -79,7 +79,7 @@ class Foreign:
             cause = error
         raise Unreadable(
             f"this is {kind.description} from a different Ray cluster or one that has shut down. Store "
-            f"{kind.alternative}"
+            f"{kind.storage_advice}"
         ) from cause
 
 
@@ -96,10 +96,10 @@ class _PickledCall:
     """Pickles as the call ``make(*args)``."""
 
     def __init__(self, make: Any, args: tuple[Any, ...]) -> None:
-        self._made = make, args
+        self._function_and_args = make, args
 
     def __reduce__(self) -> Any:
-        return self._made
+        return self._function_and_args
 
 
 def legacy_builtin_type(name: str) -> Any:
@@ -109,7 +109,7 @@ def legacy_builtin_type(name: str) -> Any:
 
 def _bind_method(function: Any, owner: Any) -> Any:
     method = MethodType(function, owner)
-    if getattr(function, "__name__", "").encode() != LEGACY_HANDLE_MARKER:
+    if getattr(function, "__name__", "").encode() != LEGACY_ACTOR_HANDLE_MARKER:
         return method
 
     def close(state: Any, *rest: Any) -> Foreign:

@@ -33,74 +33,74 @@ class Interrupter:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._running: tuple[int, float] | None = None  # (thread ID, deadline)
-        self._in_call = self._expired = False
+        self._thread_and_deadline: tuple[int, float] | None = None  # (thread ID, deadline)
+        self._in_interruptible_call = self._deadline_passed = False
         self._monitor_awake = False
-        self._wakeups: SimpleQueue[float | None] | None = None
+        self._monitor_wakeups: SimpleQueue[float | None] | None = None
 
     def run_with_time_limit(self, seconds: float, work: Callable[..., Value], *args: Any) -> Value:
         """Run ``work`` with a time limit of ``seconds``, which applies to each `call` inside it."""
-        self._running = threading.get_ident(), time.monotonic() + seconds
+        self._thread_and_deadline = threading.get_ident(), time.monotonic() + seconds
         try:
             if not self._monitor_awake:
-                self._wake(seconds / CHECKS_PER_TIME_LIMIT)
+                self._wake_monitor(seconds / CHECKS_PER_TIME_LIMIT)
             return work(*args)
         finally:
             with self._lock:
-                self._running, self._expired = None, False
+                self._thread_and_deadline, self._deadline_passed = None, False
 
-    def call(self, method: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Value:
+    def call_interruptibly(self, method: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Value:
         """Call a function that may be interrupted at any point."""
         try:
-            self._in_call = True
-            if self._expired:
+            self._in_interruptible_call = True
+            if self._deadline_passed:
                 raise QueryTimeLimitExceeded
             return method(*args, **kwargs)
         finally:
-            self._in_call = False
-            if self._expired:
+            self._in_interruptible_call = False
+            if self._deadline_passed:
                 with self._lock:  # wait for the monitor to finish
                     pass
                 for _ in range(100):  # a loop makes the interpreter deliver a pending exception
                     pass
                 raise QueryTimeLimitExceeded
 
-    def _wake(self, interval: float) -> None:
-        if self._wakeups is None:
+    def _wake_monitor(self, interval: float) -> None:
+        if self._monitor_wakeups is None:
             wakes: SimpleQueue[float | None] = SimpleQueue()
             try:
                 args = weakref.ref(self), wakes
-                threading.Thread(target=_monitor, args=args, name="rayraft-queries", daemon=True).start()
+                threading.Thread(target=_monitor_deadlines, args=args, name="rayraft-queries", daemon=True).start()
             except RuntimeError:  # the thread cannot start; the next query retries
                 return
-            self._wakeups = wakes
+            self._monitor_wakeups = wakes
             weakref.finalize(self, wakes.put, None)
         self._monitor_awake = True
-        self._wakeups.put(interval)
+        self._monitor_wakeups.put(interval)
 
-    def check(self) -> bool:
+    def interrupt_if_overdue(self) -> bool:
         """Interrupt the query if its deadline has passed. Return whether to check again."""
         with self._lock:
             self._monitor_awake = False  # first, so a query starting now is either seen or wakes the monitor
-            if (running := self._running) is None:
+            if (running := self._thread_and_deadline) is None:
                 return False
             self._monitor_awake = True
             thread, deadline = running
             if (
-                not self._expired
+                not self._deadline_passed
                 and time.monotonic() >= deadline
                 and not _is_importing(sys._current_frames().get(thread))
             ):
-                self._expired = True
-                if self._in_call:
+                self._deadline_passed = True
+                if self._in_interruptible_call:
                     _raise_in_thread(ctypes.c_ulong(thread), ctypes.py_object(QueryTimeLimitExceeded))
             return True
 
 
-def _monitor(owner: weakref.ref[Interrupter], wakes: SimpleQueue[float | None]) -> None:
+def _monitor_deadlines(owner: weakref.ref[Interrupter], wakes: SimpleQueue[float | None]) -> None:
     while (interval := wakes.get()) is not None:
         time.sleep(interval)
-        while (interrupter := owner()) is not None and interrupter.check():
+        while (interrupter := owner()) is not None and interrupter.interrupt_if_overdue():
             time.sleep(interval)
         del interrupter
 

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.code import by_value as by_value  # registers the reducer for cached properties
-from rayraft.machine.routes import Merge, Route
-from rayraft.machine.user_class import MARK, check_state_is_visible, plain_class
+from rayraft.machine.routes import MergeFunction, Route
+from rayraft.machine.user_class import MARK_ATTRIBUTE, check_state_is_snapshottable, unwrap_user_class
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import MarkDecorator, MarkedMethod, Parameters, Returned
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 # Attributes of handles and batches, which would shadow user methods of the same name.
-RESERVED_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
+RESERVED_METHOD_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
 _DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
 _ASYNC_OR_GENERATOR_CHECKS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
@@ -37,14 +37,14 @@ class Mark:
             self.route = route
 
 
-def route_of(mark: Mark) -> Route | None:
+def method_route(mark: Mark) -> Route | None:
     """Return how a method's calls are routed in a sharded object, or None if it has no route."""
     return getattr(mark, "route", None)
 
 
 def any_time(method: Method) -> Method:
     """Allow a command that goes to all shards to run during resharding. It must be safe to apply twice or late."""
-    mark = getattr(method, MARK)
+    mark = getattr(method, MARK_ATTRIBUTE)
     mark.route = replace(mark.route, any_time=True)
     return method
 
@@ -58,7 +58,7 @@ def command(
     key: str | None = None,
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
-    merge: Merge | None = None,
+    merge: MergeFunction | None = None,
 ) -> MarkDecorator: ...
 def command(
     method: Any = None,
@@ -67,7 +67,7 @@ def command(
     key: str | None = None,
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
-    merge: Merge | None = None,
+    merge: MergeFunction | None = None,
 ) -> Any:
     """Mark a method that changes the object. Each call is logged on a majority and applied once on every node.
 
@@ -102,7 +102,7 @@ def query(
     key: str | None = None,
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
-    merge: Merge | None = None,
+    merge: MergeFunction | None = None,
 ) -> MarkDecorator: ...
 def query(
     method: Any = None,
@@ -110,7 +110,7 @@ def query(
     key: str | None = None,
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
-    merge: Merge | None = None,
+    merge: MergeFunction | None = None,
 ) -> Any:
     """Mark a read-only method. It sees the latest state, adds no log entry and must not change the object.
 
@@ -124,7 +124,11 @@ def _make_decorator(is_command: bool, atomic: bool, *routing: Any) -> Callable[[
     def mark(method: Method) -> Method:
         if isinstance(method, _DESCRIPTOR_TYPES):
             raise BadConfiguration(_not_plain_method_message(getattr(method, "__name__", "the decorated object")))
-        setattr(method, MARK, Mark(is_command, atomic, Route.of(method, *routing) if callable(method) else None))
+        setattr(
+            method,
+            MARK_ATTRIBUTE,
+            Mark(is_command, atomic, Route.from_decorator_arguments(method, *routing) if callable(method) else None),
+        )
         return method
 
     return mark
@@ -135,13 +139,13 @@ def marked_methods(cls: type) -> dict[str, Mark]:
 
     Raises BadConfiguration if the class has no command, or a marked method cannot be called through a handle.
     """
-    check_state_is_visible(cls := plain_class(cls))
+    check_state_is_snapshottable(cls := unwrap_user_class(cls))
     marks: dict[str, Mark] = {}
     for name in dir(cls):
-        mark, function = _mark_of(cls, name), inspect.getattr_static(cls, name, None)
+        mark, function = _find_inherited_mark(cls, name), inspect.getattr_static(cls, name, None)
         if mark is None or function is None:  # a subclass removes a method by setting it to None
             continue
-        if name in RESERVED_NAMES or name.startswith("_"):
+        if name in RESERVED_METHOD_NAMES or name.startswith("_"):
             raise BadConfiguration(f"{cls.__name__}.{name} cannot be a command or query: handles reserve that name")
         if isinstance(function, _DESCRIPTOR_TYPES if mark.is_command else property):
             raise BadConfiguration(_not_plain_method_message(f"{cls.__name__}.{name}"))
@@ -153,12 +157,12 @@ def marked_methods(cls: type) -> dict[str, Mark]:
     return marks
 
 
-def _mark_of(cls: type, name: str) -> Mark | None:
+def _find_inherited_mark(cls: type, name: str) -> Mark | None:
     """Return the `command` or `query` metadata of the method ``name``, from the first class in the MRO that has it."""
     for base in cls.__mro__:
         member = vars(base).get(name)
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-        mark = getattr(function, MARK, None)
+        mark = getattr(function, MARK_ATTRIBUTE, None)
         if isinstance(mark, Mark):
             return mark
     return None

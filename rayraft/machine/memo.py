@@ -14,12 +14,12 @@ class CompactMemo:
     An open-addressing table holds only positions in the list of objects, which also keeps their ids from being reused.
     """
 
-    __slots__ = ("_last_missed_id", "_objects", "_slot", "_table")
+    __slots__ = ("_last_missed_id", "_last_missed_slot", "_objects", "_table")
 
     def __init__(self) -> None:
         self._objects: list[Any] = [None]  # position 0 denotes an empty slot
         self._table = array("I", [0]) * 1024
-        self._last_missed_id = self._slot = 0  # the last missed ID and its slot; it is usually added next
+        self._last_missed_id = self._last_missed_slot = 0  # the last missed ID and its slot; it is usually added next
 
     def __len__(self) -> int:
         return len(self._objects) - 1
@@ -34,7 +34,7 @@ class CompactMemo:
             if id(objects[position]) == key:
                 return position - 1, objects[position]
             slot = slot + 1 & mask
-        self._last_missed_id, self._slot = key, slot
+        self._last_missed_id, self._last_missed_slot = key, slot
         return None
 
     def __contains__(self, key: int) -> bool:
@@ -50,7 +50,7 @@ class CompactMemo:
         if key != self._last_missed_id:
             self.get(key)
         objects = self._objects
-        self._table[self._slot], self._last_missed_id = len(objects), 0
+        self._table[self._last_missed_slot], self._last_missed_id = len(objects), 0
         objects.append(entry[1])
         if 3 * len(objects) > 2 * len(self._table):
             self._grow()

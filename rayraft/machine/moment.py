@@ -19,13 +19,13 @@ from rayraft.machine.timers import AtEnd, Timer
 class ApplyContext:
     """The context of the command or query that is running. A node runs one at a time."""
 
-    __slots__ = ("bootstrap_time", "leader_unpickled", "services", "time")
+    __slots__ = ("bootstrap_time", "leader_validated_calls", "services", "time")
 
     def __init__(self) -> None:
         self.time: int | None = None  # log time in ms; None outside a node
         self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
         self.services: Services | None = None  # set only while a command runs
-        self.leader_unpickled = False  # the leader was able to unpickle the command's arguments
+        self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
 
     @contextmanager
     def during_init(self) -> Iterator[None]:
@@ -38,7 +38,7 @@ class ApplyContext:
 
 
 APPLY_CONTEXT = ApplyContext()
-_UNKNOWN: Any = object()
+_ARGUMENT_NOT_GIVEN: Any = object()
 
 
 def now() -> float:
@@ -66,7 +66,7 @@ def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any)
     _check_method(method, "after(seconds, method, ...)")
     if not (isinstance(seconds, Real) and 0 <= float(seconds) < 1e9):
         raise BadCall(f"after(seconds, ...) takes a non-negative number of seconds, not {seconds!r}")
-    services = _services("after")
+    services = _services_for_command("after")
     if services is None:
         return 0
     due = (APPLY_CONTEXT.time or 0) + int(seconds * 1000)
@@ -83,7 +83,7 @@ def after_end(process: str, method: Callable[..., Any], *args: Any, **kwargs: An
     _check_method(method, "on_process_exit(process, method, ...)")
     if not isinstance(process, str):
         raise BadCall(f"on_process_exit(process, ...) takes the value of rayraft.this_process(), not {process!r}")
-    services = _services("on_process_exit")
+    services = _services_for_command("on_process_exit")
     if services is None:
         return 0
     return services.timers.add(AtEnd(process, method.__name__, encode_call(method.__name__, args, kwargs)))
@@ -97,18 +97,18 @@ def cancel(number: int) -> bool:
 
     Return whether the call was still pending.
     """
-    services = _services("cancel")
+    services = _services_for_command("cancel")
     return services is not None and services.timers.pop(number) is not None
 
 
 def ordered(number: int) -> float | str | None:
     """Return the seconds until a scheduled call is due, or the process whose exit triggers it."""
-    services = _services("ordered")
-    later = None if services is None else services.timers.waiting.get(number)
+    services = _services_for_command("ordered")
+    later = None if services is None else services.timers.pending_calls.get(number)
     return max(0, later.due - (APPLY_CONTEXT.time or 0)) / 1000 if isinstance(later, Timer) else later and later.process
 
 
-def emit(topic: str, *value: Any, old: Any = _UNKNOWN) -> None:
+def emit(topic: str, *value: Any, old: Any = _ARGUMENT_NOT_GIVEN) -> None:
     """Publish a new value of ``topic`` to watchers. Omit the value to publish a deletion.
 
     Call this from a command. For a deletion, ``old`` is the previous value. `rayraft.watch` delivers every change in
@@ -119,15 +119,15 @@ def emit(topic: str, *value: Any, old: Any = _UNKNOWN) -> None:
     """
     if not isinstance(topic, str) or len(value) > 1:
         raise BadCall(f"emit(topic, value) takes a string and at most one value, not {(topic, *value)!r}")
-    if value and old is not _UNKNOWN:
+    if value and old is not _ARGUMENT_NOT_GIVEN:
         raise BadCall(f"emit takes old= only for a deletion: call emit({topic!r}, old=...) without a new value")
-    services = _services("emit")
+    services = _services_for_command("emit")
     if services is None:
         return
     if value:
         services.feed.add(str.__str__(topic), encode_value(value[0]))
     else:
-        services.feed.add_deletion(str.__str__(topic), encode_value(old) if old is not _UNKNOWN else None)
+        services.feed.add_deletion(str.__str__(topic), encode_value(old) if old is not _ARGUMENT_NOT_GIVEN else None)
 
 
 def new_token() -> int:
@@ -137,7 +137,7 @@ def new_token() -> int:
     backup or recovered from a subset of its disks. Outside a group, such as in a test of the plain class, this returns
     the time in nanoseconds.
     """
-    services = _services("new_token")
+    services = _services_for_command("new_token")
     return time.time_ns() if services is None else services.next_token(APPLY_CONTEXT.bootstrap_time)
 
 
@@ -146,7 +146,7 @@ def _check_method(method: Callable[..., Any], call: str) -> None:
         raise BadCall(f"{call} takes a bound method of the object, such as self.expire, not {method!r}")
 
 
-def _services(function: str) -> Services | None:
+def _services_for_command(function: str) -> Services | None:
     """Return this node's services, or None outside a node. Raise BadCall unless a command is running."""
     if APPLY_CONTEXT.time is None:
         return None

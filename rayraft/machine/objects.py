@@ -16,17 +16,17 @@ from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, RayraftE
 from rayraft.machine import shard_commands
 from rayraft.machine.arguments import PLAIN_TYPES, SealedArguments
 from rayraft.machine.calls import (
-    FENCED_CALL,
+    FENCED_CALL_METHOD,
     PICKLE_PREFIX,
     Call,
     Raised,
     decode_calls,
-    decode_item,
+    decode_msgpack_call,
     encode_call,
     encode_results,
     encode_tracebacks,
     format_traceback,
-    freeze,
+    freeze_result,
     load_call,
 )
 from rayraft.machine.code.class_state import ClassState, WithClassState
@@ -46,21 +46,21 @@ from rayraft.machine.digest import digest_of
 from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
 from rayraft.machine.marks import command as command
-from rayraft.machine.marks import marked_methods, route_of
+from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.marks import query as query
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.oversized import InlineBudget, Unfrozen
+from rayraft.machine.oversized import ResultSizeBudget, UncopiedResult
 from rayraft.machine.query_guard import QueryGuard
-from rayraft.machine.recursion import dump, dumps, has_deep_stack, is_too_deep, with_deep_stack
-from rayraft.machine.requests import pack, unpack
+from rayraft.machine.recursion import dump, dumps, has_deep_stack, is_recursion_error, with_deep_stack
+from rayraft.machine.requests import pack_calls, unpack_calls
 from rayraft.machine.services import Services
-from rayraft.machine.shards import BROADCAST, STALE_BROADCAST, raise_wrong_shard
-from rayraft.machine.state import object_state, with_state
+from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
+from rayraft.machine.state import object_from_state, object_state
 
 log = logging.getLogger("rayraft")
 # Internal commands. User commands cannot start with an underscore.
-UPGRADE = "__rayraft_upgrade__"  # replaces the class
-FIRE_TIMER = "__rayraft_later__"  # runs a scheduled call that is due
+UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class
+FIRE_TIMER_COMMAND = "__rayraft_later__"  # runs a scheduled call that is due
 REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
 _NOT_UPGRADED = Upgraded(0, b"")
@@ -84,7 +84,7 @@ class ObjectMachine:
         names: ShippedClasses | None = None,
     ) -> None:
         self._initial_class = LoadedClass(cls, ShippedClasses() if names is None else names)
-        self._class_states: dict[type, ClassState] = {}
+        self._class_state_by_class: dict[type, ClassState] = {}
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
@@ -94,26 +94,26 @@ class ObjectMachine:
         self._use_class(self._initial_class, _NOT_UPGRADED)
         with APPLY_CONTEXT.during_init():
             self._object = cls(*args, **(kwargs or {}))
-        self._bind()
+        self._bind_methods()
 
     @property
     def cls(self) -> type:
-        return self._loaded.cls
+        return self._loaded_class.cls
 
     @property
     def version(self) -> int:
         """The number of upgrades that led to the current class."""
-        return self._upgraded.version
+        return self._last_upgrade.version
 
     @property
     def upgraded_class(self) -> bytes:
         """The packed class from the last upgrade, or empty if there was none."""
-        return self._upgraded.packed
+        return self._last_upgrade.packed
 
     @property
     def methods(self) -> dict[str, bool]:
         """A map from the name of each marked method to whether it is a command."""
-        return {name: mark.is_command for name, mark in self._marks.items()}
+        return {name: mark.is_command for name, mark in self._marked_methods.items()}
 
     @property
     def sealed(self) -> SealedArguments:
@@ -122,35 +122,37 @@ class ObjectMachine:
         return arguments
 
     def _use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
-        self._marks = marked_methods(loaded.cls)
+        self._marked_methods = marked_methods(loaded.cls)
         # The route of each method, for a sharded object.
-        self.routes = {name: route for name, mark in self._marks.items() if (route := route_of(mark)) is not None}
-        self._key_positions = {name: route.key_position for name, route in self.routes.items() if route.key}
+        self.routes = {
+            name: route for name, mark in self._marked_methods.items() if (route := method_route(mark)) is not None
+        }
+        self._key_argument_positions = {name: route.key_position for name, route in self.routes.items() if route.key}
         ours = loaded.cls.__module__.startswith("rayraft.")  # rayraft's own queries never mutate the object
-        self._class_state = self._class_states.setdefault(loaded.cls, ClassState(loaded.cls, empty=ours))
-        self.guard = None if ours else QueryGuard(loaded, self._queries, self._replace, self.interrupter)
-        self._loaded = loaded
-        self._upgraded = upgraded
+        self._class_state = self._class_state_by_class.setdefault(loaded.cls, ClassState(loaded.cls, empty=ours))
+        self.guard = None if ours else QueryGuard(loaded, self._queries, self._replace_object, self.interrupter)
+        self._loaded_class = loaded
+        self._last_upgrade = upgraded
 
-    def _bind(self) -> None:
+    def _bind_methods(self) -> None:
         """Bind the command and query tables to the object in place, so calls after a rollback see the new object."""
         self._commands.clear()
         self._queries.clear()
-        for name, mark in self._marks.items():
+        for name, mark in self._marked_methods.items():
             methods = self._commands if mark.is_command else self._queries
             methods[name] = partial(self._run_atomic, name) if mark.atomic else getattr(self._object, name)
         self._queries |= {
-            STALE_BROADCAST: raise_wrong_shard,
-            BROADCAST: self._run_broadcast_query,
+            STALE_BROADCAST_CALL: raise_wrong_shard,
+            BROADCAST_CALL: self._run_broadcast_query,
             shard_commands.ROUTING_TABLE: lambda: self.services.shard.table,
         }
         self._commands |= {
-            UPGRADE: self._upgrade,
-            FIRE_TIMER: self._fire_timer,
-            FENCED_CALL: self._call_fenced,
+            UPGRADE_COMMAND: self._upgrade,
+            FIRE_TIMER_COMMAND: self._fire_timer,
+            FENCED_CALL_METHOD: self._call_fenced,
             REJECTED_CALL: lambda why: Raised.of(BadCall(why)),
-            STALE_BROADCAST: raise_wrong_shard,
-            **shard_commands.commands(self.services, self._object, self._loaded.names),
+            STALE_BROADCAST_CALL: raise_wrong_shard,
+            **shard_commands.bind_shard_commands(self.services, self._object, self._loaded_class.names),
         }
         if self.guard is not None:
             self.guard.bind(self._object)
@@ -161,7 +163,7 @@ class ObjectMachine:
         try:
             return getattr(self._object, name)(*args, **kwargs)
         except BaseException:
-            self._replace(cloudpickle.loads(before))
+            self._replace_object(cloudpickle.loads(before))
             self.services.roll_back(checkpoint)
             raise
 
@@ -173,44 +175,48 @@ class ObjectMachine:
             self.guard.invalidate()
         APPLY_CONTEXT.services = services = self.services
         try:
-            return encode_results(self._run(self._commands, self.calls_in(packet), freeze))
+            return encode_results(self._run(self._commands, self.decode_packet_calls(packet), freeze_result))
         finally:
             APPLY_CONTEXT.services = None
             if services.feed.events:
                 services.feed.trim()
 
-    def query(self, packet: bytes, budget: InlineBudget | None = None) -> bytes:
+    def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
         """Run a packet of queries and return the encoded results. Raise Oversized if they exceed the ``budget``."""
-        results = self.query_results(packet, freeze if budget is None else budget.freeze)
+        results = self.query_results(packet, freeze_result if budget is None else budget.freeze)
         if budget is not None:
             budget.check(results)
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
-    def query_results(self, packet: bytes, keep: Callable[[Any], Any] = Unfrozen) -> list[Any]:
+    def query_results(self, packet: bytes, keep: Callable[[Any], Any] = UncopiedResult) -> list[Any]:
         """Run a packet of queries, passing each non-plain result to ``keep``. May raise `QueryTimeLimitExceeded`."""
         if self.guard is None:
-            return self.interrupter.call(self._run, self._queries, self.calls_in(packet), keep)
-        return self.guard.run_queries(lambda packet: self._run(self._queries, self.calls_in(packet), keep), packet)
+            return self.interrupter.call_interruptibly(self._run, self._queries, self.decode_packet_calls(packet), keep)
+        return self.guard.run_queries(
+            lambda packet: self._run(self._queries, self.decode_packet_calls(packet), keep), packet
+        )
 
-    def calls_in(self, packet: bytes) -> list[Any]:
+    def decode_packet_calls(self, packet: bytes) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
         try:
             calls = decode_calls(packet)
         except (UnicodeDecodeError, RecursionError) as error:
             raise msgspec.DecodeError(str(error)) from error
-        if self.services.shard.owned is not None:
+        if self.services.shard.owned_slots is not None:
             held = keys() if (keys := getattr(self._object, "__rayraft_keys__", None)) is not None else ()
-            self.services.shard.check_ownership(calls, self._key_positions, self.routes, self._loaded.names, held)
+            self.services.shard.check_ownership(
+                calls, self._key_argument_positions, self.routes, self._loaded_class.names, held
+            )
         return calls
 
     def _load_call(self, item: Any) -> Call:
         """Unpickle a call. Raise ClassNotLoadable if this node fails where the leader succeeded."""
         try:
-            return load_call(item, self._loaded.names)
+            return load_call(item, self._loaded_class.names)
         except (BadCall, ClassNotLoadable):  # these do not depend on the node
             raise
         except Exception as error:
-            if APPLY_CONTEXT.services is None or not APPLY_CONTEXT.leader_unpickled:
+            if APPLY_CONTEXT.services is None or not APPLY_CONTEXT.leader_validated_calls:
                 raise
             raise not_loadable_error(
                 f"the arguments of a command for {self.cls.__name__} cannot be unpickled", error
@@ -219,27 +225,27 @@ class ObjectMachine:
     def reject_unloadable_calls(self, packet: bytes) -> bytes:
         """Return the encoded calls to log, replacing each call that this node cannot unpickle with a rejection."""
         try:
-            calls = unpack(packet)
+            calls = unpack_calls(packet)
         except msgspec.DecodeError:  # `apply` reports this to the caller
             return packet
         refused = False
         for number, call in enumerate(calls):
             try:
                 if PICKLE_PREFIX in call:
-                    name, args, _ = load_call(decode_item(call), self._loaded.names)
-                    if name == FENCED_CALL:
-                        load_call(decode_item(args[2]), self._loaded.names)
+                    name, args, _ = load_call(decode_msgpack_call(call), self._loaded_class.names)
+                    if name == FENCED_CALL_METHOD:
+                        load_call(decode_msgpack_call(args[2]), self._loaded_class.names)
             except BaseException as error:  # unpickling may raise anything
                 calls[number], refused = encode_call(REJECTED_CALL, (_rejection_reason(error),), {}), True
-        return pack(calls) if refused else packet
+        return pack_calls(calls) if refused else packet
 
     def encode_timer_call(self, number: int) -> bytes:
         """Return the command that fires timer ``number``, including the error if its call cannot be unpickled."""
         try:
-            load_call(decode_item(self.services.timers.waiting[number].call), self._loaded.names)
+            load_call(decode_msgpack_call(self.services.timers.pending_calls[number].call), self._loaded_class.names)
         except BaseException as error:  # unpickling may raise anything
-            return encode_call(FIRE_TIMER, (number, _rejection_reason(error)), {})
-        return encode_call(FIRE_TIMER, (number,), {})
+            return encode_call(FIRE_TIMER_COMMAND, (number, _rejection_reason(error)), {})
+        return encode_call(FIRE_TIMER_COMMAND, (number,), {})
 
     def _run(self, methods: dict[str, Callable[..., Any]], calls: list[Any], keep: Callable[[Any], Any]) -> list[Any]:
         results: list[Any] = []
@@ -266,7 +272,9 @@ class ObjectMachine:
         text = f"{self.cls.__name__} has no command or query {name!r}"
         if self.version:
             kinds = {True: "a command", False: "a query"}
-            known = ", ".join(f"{method} ({kinds[mark.is_command]})" for method, mark in sorted(self._marks.items()))
+            known = ", ".join(
+                f"{method} ({kinds[mark.is_command]})" for method, mark in sorted(self._marked_methods.items())
+            )
             text += f". The class was upgraded and now has: {known}. Reconnect to get a handle with these methods"
         return text
 
@@ -280,7 +288,7 @@ class ObjectMachine:
         try:
             if refused:
                 raise BadCall(refused)
-            name, args, kwargs = self._load_call(decode_item(later.call))
+            name, args, kwargs = self._load_call(decode_msgpack_call(later.call))
             getattr(self._object, name)(*args, **kwargs)
         except ClassNotLoadable:
             raise
@@ -290,15 +298,15 @@ class ObjectMachine:
 
     def _run_broadcast_query(self, last: int, call: bytes) -> Any:
         """Run a query addressed to all shards, or to this shard only, if this shard has never been resharded."""
-        name, args, kwargs = self._load_call(decode_item(call))
+        name, args, kwargs = self._load_call(decode_msgpack_call(call))
         if name not in self._queries:
             raise BadCall(self._unknown_method_message(name))
         return self._queries[name](*args, **kwargs)
 
     def _call_fenced(self, fence: str, token: int, call: bytes) -> Any:
         """Run a command unless the group has seen a newer fencing token for the lock ``fence``."""
-        name, args, kwargs = self._load_call(decode_item(call))
-        if name not in self._marks or name not in self._commands:
+        name, args, kwargs = self._load_call(decode_msgpack_call(call))
+        if name not in self._marked_methods or name not in self._commands:
             raise BadCall(self._unknown_method_message(name))
         self.services.check_fence(fence, token)
         return self._commands[name](*args, **kwargs)
@@ -312,8 +320,8 @@ class ObjectMachine:
                 f"another client upgraded the class concurrently: it is at version {self.version}, not {replaces}. "
                 "Nothing was changed. Retry the upgrade if it is still needed"
             )
-        loaded = self._load(packed)
-        scheduled = {timer.method for timer in self.services.timers.waiting.values()}
+        loaded = self._load_packed_class(packed)
+        scheduled = {timer.method for timer in self.services.timers.pending_calls.values()}
         if missing := sorted(name for name in scheduled if not hasattr(loaded.cls, name)):
             raise UpgradeFailed(
                 f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
@@ -324,7 +332,7 @@ class ObjectMachine:
         self._use_class(loaded, Upgraded(self.version + 1, packed))
         self._class_state.inherit(class_attributes)
         self._object = new
-        self._bind()
+        self._bind_methods()
         return self.version
 
     def pickled_state(self) -> bytes:
@@ -335,17 +343,17 @@ class ObjectMachine:
 
     def dry_run_upgrade(self, state: bytes, packed: bytes) -> None:
         """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable. Safe to call from any thread."""
-        migrate(self.cls, state, self._load(packed))
+        migrate(self.cls, state, self._load_packed_class(packed))
 
-    def orphaned_classes(self, packed: bytes) -> list[str]:
+    def classes_lost_by_upgrade(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects whose modules were shipped with the old class but not with
         ``packed``.
         """
         old, new = shipped_sources(self.cls), unpack_sources(unpack_class(packed).sources)
-        names, stored = self._load(packed).names, classes_in(self.pickled_state())
+        names, stored = self._load_packed_class(packed).names, classes_in(self.pickled_state())
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
 
-    def _load(self, packed: bytes) -> LoadedClass:
+    def _load_packed_class(self, packed: bytes) -> LoadedClass:
         loaded = load_class(packed, self._initial_class.cls)
         return replace(self._initial_class, values=loaded.values) if loaded.cls is self._initial_class.cls else loaded
 
@@ -354,15 +362,15 @@ class ObjectMachine:
     def save(self, stream: BinaryIO) -> None:
         """Write the whole state. This may run in a forked child."""
         if self.version:
-            cloudpickle.dump(self._upgraded, stream)
+            cloudpickle.dump(self._last_upgrade, stream)
         try:
             state, class_attributes = object_state(self._object), self._class_state.changed()
             saved = WithClassState(class_attributes, state) if class_attributes else state
-            dump(self.services.wrap(saved), stream)
+            dump(self.services.wrap_for_snapshot(saved), stream)
         except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
             raise
         except Exception as error:
-            if is_too_deep(error) and not has_deep_stack():  # the caller retries in `with_deep_stack`
+            if is_recursion_error(error) and not has_deep_stack():  # the caller retries in `with_deep_stack`
                 raise
             raise TypeError(explain_pickle_error(self._object, error)) from error
 
@@ -376,34 +384,36 @@ class ObjectMachine:
 
     def discard_state(self) -> None:
         """Drop the object, so that the old and new states are never both in memory. `restore` must follow."""
-        self._replace(None)
+        self._replace_object(None)
 
     def restore(self, stream: BinaryIO) -> None:
         try:
             first = load(stream, self._initial_class.names)
             upgraded = first if isinstance(first, Upgraded) else _NOT_UPGRADED
-            if upgraded != self._upgraded:
-                self._use_class(self._load(upgraded.packed) if upgraded.version else self._initial_class, upgraded)
-            self._restore(load(stream, self._loaded.names) if upgraded.version else first)
+            if upgraded != self._last_upgrade:
+                self._use_class(
+                    self._load_packed_class(upgraded.packed) if upgraded.version else self._initial_class, upgraded
+                )
+            self._restore(load(stream, self._loaded_class.names) if upgraded.version else first)
         except (ImportError, AttributeError, MemoryError) as error:
             raise not_loadable_error(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
 
     def _restore(self, saved: Any) -> None:
-        saved = self.services.unwrap(saved)
+        saved = self.services.unwrap_snapshot(saved)
         attributes, state = saved if isinstance(saved, WithClassState) else ({}, saved)
         self._class_state.replace(attributes)
-        self._replace(state)
+        self._replace_object(state)
 
-    def _replace(self, state: Any) -> None:
+    def _replace_object(self, state: Any) -> None:
         """Replace the object with a new one built from ``state``. Reusing the old one would keep stale attributes."""
-        self._object = with_state(self.cls, state)
-        self._bind()
+        self._object = object_from_state(self.cls, state)
+        self._bind_methods()
 
     def digest(self) -> bytes:
         """Return a hash of the state. Do not change the format: logs contain these digests."""
         state = object_state(self._object)
         used = self.services.summary()
-        return digest_of((*self._upgraded, *used, state) if self.version or used else state)
+        return digest_of((*self._last_upgrade, *used, state) if self.version or used else state)
 
 
 def _rejection_reason(error: BaseException) -> str:

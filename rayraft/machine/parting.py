@@ -43,12 +43,12 @@ def check_reshardable(cls: type) -> None:
         )
 
 
-def keys_of(obj: Any) -> Collection[Any]:
+def all_object_keys(obj: Any) -> Collection[Any]:
     """Return all keys for which the object holds data."""
     if hasattr(obj, "__rayraft_keys__"):
         keys: Collection[Any] = obj.__rayraft_keys__()
         return keys
-    return dict.fromkeys(key for name in _keyed_attributes(obj) for key in getattr(obj, name))
+    return dict.fromkeys(key for name in _partitioned_attributes(obj) for key in getattr(obj, name))
 
 
 def existing_keys(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
@@ -56,7 +56,7 @@ def existing_keys(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
     if hasattr(obj, "__rayraft_keys__"):
         held = obj.__rayraft_keys__()
         return {key: None for key in keys if key in held}
-    parts = [getattr(obj, name) for name in _keyed_attributes(obj)]
+    parts = [getattr(obj, name) for name in _partitioned_attributes(obj)]
     return {key: None for key in keys if any(key in part for part in parts)}
 
 
@@ -65,7 +65,7 @@ def extract_keys(obj: Any, keys: Iterable[Any]) -> Any:
     if hasattr(obj, "__rayraft_leave__"):
         return obj.__rayraft_leave__(keys)
     part: dict[str, Any] = {}
-    for name in _keyed_attributes(obj):
+    for name in _partitioned_attributes(obj):
         held = getattr(obj, name)
         if isinstance(held, dict):
             part[name] = {key: held.pop(key) for key in keys if key in held}
@@ -84,7 +84,7 @@ def insert_keys(obj: Any, part: Any) -> None:
         getattr(obj, name).update(items)
 
 
-def _keyed_attributes(obj: Any) -> tuple[str, ...]:
+def _partitioned_attributes(obj: Any) -> tuple[str, ...]:
     names: tuple[str, ...] = getattr(type(obj), _BY_KEY_ATTRIBUTE, ())
     for name in names:
         if not isinstance(getattr(obj, name, None), (dict, set)):

@@ -13,57 +13,57 @@ from typing import NamedTuple
 from rayraft.machine.requests import Status
 
 _FETCH_PREFIX = b"\xff"  # starts a fetch, which is sent like a query; real queries start with their `Consistency`
-PIECE_BYTES = 4 << 20
-HOLD_SECONDS = 1.0  # how long a node holds a fetch while the query is running
+REPLY_CHUNK_BYTES = 4 << 20
+FETCH_LONG_POLL_SECONDS = 1.0  # how long a node holds a fetch while the query is running
 
-_FETCH = struct.Struct("<cQQ")
-_PIECE = struct.Struct("<BQQQ")
+_FETCH_REQUEST_FORMAT = struct.Struct("<cQQ")
+_CHUNK_HEADER = struct.Struct("<BQQQ")
 # Older nodes accept no extra field in the query header, so the flags overwrite the low bytes of ``max_age``. This
 # changes it by less than one part per million.
 _MAGIC, _FLAGS_OFFSET, _RESENT = b"\xa7\x5e\xc1", 4, 1
 
 
-class Piece(NamedTuple):
+class ReplyChunk(NamedTuple):
     ticket: int
-    total: int  # bytes in the whole body; 0 while unknown
+    total_bytes: int  # bytes in the whole body; 0 while unknown
     offset: int
     data: bytes
 
 
-def encode_piece(ticket: int, total: int = 0, offset: int = 0, data: bytes = b"") -> bytes:
-    return _PIECE.pack(Status.PIECE, ticket, total, offset) + data
+def encode_reply_chunk(ticket: int, total: int = 0, offset: int = 0, data: bytes = b"") -> bytes:
+    return _CHUNK_HEADER.pack(Status.PIECE, ticket, total, offset) + data
 
 
-def has_data(piece: bytes) -> bool:
-    return len(piece) > _PIECE.size
+def chunk_has_data(piece: bytes) -> bool:
+    return len(piece) > _CHUNK_HEADER.size
 
 
-def decode_piece(answer: bytes) -> Piece:
-    _, ticket, total, offset = _PIECE.unpack_from(answer)
-    return Piece(ticket, total, offset, answer[_PIECE.size :])
+def decode_reply_chunk(answer: bytes) -> ReplyChunk:
+    _, ticket, total, offset = _CHUNK_HEADER.unpack_from(answer)
+    return ReplyChunk(ticket, total, offset, answer[_CHUNK_HEADER.size :])
 
 
-def encode_fetch(ticket: int, offset: int) -> bytes:
-    return _FETCH.pack(_FETCH_PREFIX, ticket, offset)
+def encode_chunk_request(ticket: int, offset: int) -> bytes:
+    return _FETCH_REQUEST_FORMAT.pack(_FETCH_PREFIX, ticket, offset)
 
 
-def is_fetch(data: bytes) -> bool:
-    return len(data) == _FETCH.size and data.startswith(_FETCH_PREFIX)
+def is_chunk_request(data: bytes) -> bool:
+    return len(data) == _FETCH_REQUEST_FORMAT.size and data.startswith(_FETCH_PREFIX)
 
 
-def decode_fetch(data: bytes) -> tuple[int, int]:
+def decode_chunk_request(data: bytes) -> tuple[int, int]:
     """Decode a request for a reply chunk into the ID of the deferred query and the byte offset."""
-    return _FETCH.unpack(data)[1:]
+    return _FETCH_REQUEST_FORMAT.unpack(data)[1:]
 
 
-def with_flags(queries: bytes, *, resent: bool = False) -> bytes:
+def with_chunked_reply_flags(queries: bytes, *, resent: bool = False) -> bytes:
     """Flag encoded queries as accepting a chunked reply. ``resent`` means that a node failed to answer them."""
     return b"".join((queries[:1], _MAGIC, b"\1" if resent else b"\0", queries[_FLAGS_OFFSET + 1 :]))
 
 
-def accepts_pieces(queries: bytes) -> bool:
+def accepts_chunked_reply(queries: bytes) -> bool:
     return queries.startswith(_MAGIC, 1)
 
 
-def is_resent(queries: bytes) -> bool:
+def is_resent_query(queries: bytes) -> bool:
     return queries.startswith(_MAGIC, 1) and queries[_FLAGS_OFFSET] == _RESENT

@@ -25,11 +25,11 @@ from rayraft.machine.digest import digest_of
 from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.state import (
-    attributes_in,
     cached_property_names,
     has_custom_state,
     object_state,
-    query_only_caches,
+    query_only_cached_properties,
+    state_attributes,
 )
 
 log = logging.getLogger("rayraft")
@@ -38,22 +38,22 @@ Method = Callable[..., Any]
 CONTAINER_TYPES = frozenset({dict, list, set, bytearray, defaultdict, OrderedDict, Counter, deque})
 SMALL_STATE_BYTES = 64 << 10  # pickled bytes that can be copied before and after a query in well under 1 ms
 SMALL_STATE_ITEMS = 1_000  # the most items that such a state holds in all its containers
-MUTATING_QUERY_FACTOR = 16  # multiplies `SMALL_STATE_BYTES` for a query that is known to mutate the object
-INITIAL_CHECKS = 3  # initial calls of each query that get a full check
+MUTATING_QUERY_SIZE_MULTIPLIER = 16  # multiplies `SMALL_STATE_BYTES` for a query that is known to mutate the object
+INITIAL_FULLY_CHECKED_CALLS = 3  # initial calls of each query that get a full check
 CHECK_INTERVAL_PACKETS = 1_000  # packets between further full checks of each query
 CHECKS_AFTER_DIVERGENCE = 100  # calls of each query that get a full check after a divergence
 MAX_REPORTED_ATTRIBUTES = 3  # attributes listed in a message
 MAX_RECENT_PACKETS = 16  # query packets to remember, each of at most `SMALL_STATE_BYTES`
 
 
-class Outline(NamedTuple):
+class ShallowSnapshot(NamedTuple):
     """A cheap, shallow view of an object: its attributes and the sizes of those that are containers."""
 
     attributes: dict[str, Any]
     containers: list[Any]
     sizes: list[int]
 
-    def changed(self, attributes: dict[str, Any]) -> list[str]:
+    def changed_attributes(self, attributes: dict[str, Any]) -> list[str]:
         """Return the names of the attributes that were added, removed, replaced or resized."""
         held = self.attributes
         grown = {id(item) for item, size in zip(self.containers, self.sizes, strict=True) if len(item) != size}
@@ -72,9 +72,9 @@ class Outline(NamedTuple):
                 del container[size:]
 
 
-def outline(attributes: dict[str, Any]) -> Outline:
+def take_shallow_snapshot(attributes: dict[str, Any]) -> ShallowSnapshot:
     containers = [value for value in attributes.values() if type(value) in CONTAINER_TYPES]
-    return Outline(attributes.copy(), containers, [*map(len, containers)])
+    return ShallowSnapshot(attributes.copy(), containers, [*map(len, containers)])
 
 
 class QueryGuard:
@@ -84,7 +84,7 @@ class QueryGuard:
        every call checked, so no result reflects another query's side effects.
     2. While the state is small, the first calls of each query and occasional later ones get a full check: the whole
        state is compared, and restored if it differs. A query that has mutated the object is checked on every call.
-    3. Cached properties that commands read (all but `query_only_caches`) are removed from the object after a query
+    3. Cached properties that commands read (all but `query_only_cached_properties`) are removed from the object after a query
        fills them, because commands must see the same state on every node. Later queries get the cached values back.
        Call `invalidate` before running commands.
     4. If a query is interrupted (`Interrupter`), the outline is restored, including caches.
@@ -96,61 +96,65 @@ class QueryGuard:
         """``methods`` maps names to queries. ``replace`` builds an object from a state and calls `bind`."""
         self.mutating_queries: dict[str, str] = {}  # query -> the attributes that it mutated
         self._methods = methods
-        self._replace = replace
-        self._call = interrupter.call
-        self._names = loaded.names
+        self._replace_object = replace
+        self._call_interruptibly = interrupter.call_interruptibly
+        self._shipped_classes = loaded.names
         self._object: Any = None
         self._attributes: dict[str, Any] = {}
-        self._outline: Outline | None = None  # current, unless a query has mutated the object
+        self._shallow_snapshot: ShallowSnapshot | None = None  # current, unless a query has mutated the object
         # Attributes outside the state: caches, and anything that `__getstate__` omits, such as connections.
-        self._transient = {*query_only_caches(loaded.cls)}
-        self._shared_caches = (
-            cached_property_names(loaded.cls) - self._transient
+        self._query_only_caches = {*query_only_cached_properties(loaded.cls)}
+        self._caches_read_by_commands = (
+            cached_property_names(loaded.cls) - self._query_only_caches
         )  # cached properties that commands read
         self._unfilled_caches: Set[str] = set()  # the shared caches that no command has filled
         self._hidden_caches: dict[str, Any] = {}  # their values, filled by queries since the last command
         # The number of remaining full checks per query.
         self._remaining_checks = {
-            name: INITIAL_CHECKS for name, mark in marked_methods(loaded.cls).items() if not mark.is_command
+            name: INITIAL_FULLY_CHECKED_CALLS
+            for name, mark in marked_methods(loaded.cls).items()
+            if not mark.is_command
         }
-        self._packets = 0
+        self._packet_count = 0
         self._recent_packets: deque[bytes] = deque(maxlen=MAX_RECENT_PACKETS)
 
     def bind(self, obj: Any) -> None:
         """Run subsequent queries on ``obj``."""
         self._object, self._attributes = obj, getattr(obj, "__dict__", {})
         self.invalidate()
-        self._set_checks(self._remaining_checks)
+        self._schedule_full_checks(self._remaining_checks)
 
     def invalidate(self) -> None:
         """Discard the saved view of the object and the values cached by queries, because commands are about to run."""
-        self._outline = None
+        self._shallow_snapshot = None
         if self._hidden_caches:
             self._hidden_caches.clear()
 
-    def _capture_outline(self) -> Outline:
-        self._unfilled_caches = self._shared_caches - self._attributes.keys()
-        self._outline = outline(self._attributes)
-        return self._outline
+    def _capture_shallow_snapshot(self) -> ShallowSnapshot:
+        self._unfilled_caches = self._caches_read_by_commands - self._attributes.keys()
+        self._shallow_snapshot = take_shallow_snapshot(self._attributes)
+        return self._shallow_snapshot
 
-    def _set_checks(self, checks: dict[str, int]) -> None:
+    def _schedule_full_checks(self, checks: dict[str, int]) -> None:
         """Check the given number of upcoming calls of each query for mutations, using `_run_checked`."""
         self._remaining_checks = checks
         for name, count in checks.items():
             check = count > 0 or name in self.mutating_queries
             method = getattr(self._object, name)
-            self._methods[name] = partial(self._run_checked, name) if check else partial(self._call, method)
+            self._methods[name] = (
+                partial(self._run_checked, name) if check else partial(self._call_interruptibly, method)
+            )
 
-    def check_next(self, calls: int) -> None:
+    def check_upcoming_calls(self, calls: int) -> None:
         """Compare the whole state before and after each of the next ``calls`` calls of every query."""
-        self._set_checks({name: max(calls, count) for name, count in self._remaining_checks.items()})
+        self._schedule_full_checks({name: max(calls, count) for name, count in self._remaining_checks.items()})
 
     def run_queries(self, run: Callable[[bytes], list[Any]], packet: bytes) -> list[Any]:
         """Return ``run(packet)`` for a packet of queries. ``run`` must dispatch through ``methods``."""
-        self._packets += 1
-        if self._packets % CHECK_INTERVAL_PACKETS == 0:
-            self.check_next(1)
-        attributes, before = self._attributes, self._outline or self._capture_outline()
+        self._packet_count += 1
+        if self._packet_count % CHECK_INTERVAL_PACKETS == 0:
+            self.check_upcoming_calls(1)
+        attributes, before = self._attributes, self._shallow_snapshot or self._capture_shallow_snapshot()
         if self._hidden_caches:
             attributes.update(self._hidden_caches)
         try:
@@ -172,43 +176,47 @@ class QueryGuard:
             pass
         if attributes is not self._attributes:  # a full check has already restored the object
             return results
-        self._outline = None
-        if not self._changed(before):
+        self._shallow_snapshot = None
+        if not self._changed_state_attributes(before):
             return results
         before.restore(attributes)
         checks = self._remaining_checks
-        self._set_checks(dict.fromkeys(checks, len(packet)))  # an upper bound on the number of calls
+        self._schedule_full_checks(dict.fromkeys(checks, len(packet)))  # an upper bound on the number of calls
         try:
             return run(packet)
         finally:
-            self._set_checks(checks)
+            self._schedule_full_checks(checks)
 
     def _hide_caches(self) -> None:
         for name in self._unfilled_caches & self._attributes.keys():
             self._hidden_caches[name] = self._attributes.pop(name)
 
-    def _changed(self, before: Outline) -> list[str]:
-        """Return the changed attributes (`Outline.changed`) that are part of the state."""
-        changed = [name for name in before.changed(self._attributes) if name not in self._transient]
+    def _changed_state_attributes(self, before: ShallowSnapshot) -> list[str]:
+        """Return the changed attributes (`Outline.changed_attributes`) that are part of the state."""
+        changed = [name for name in before.changed_attributes(self._attributes) if name not in self._query_only_caches]
         if changed and has_custom_state(type(self._object)):
             state = object_state(self._object)
             saved = state if isinstance(state, dict) else {}
-            self._transient.update(n for n in changed if n not in saved and self._attributes.get(n, self) is not state)
-        return [name for name in changed if name not in self._transient]
+            self._query_only_caches.update(
+                n for n in changed if n not in saved and self._attributes.get(n, self) is not state
+            )
+        return [name for name in changed if name not in self._query_only_caches]
 
     # --- checking one call --------------------------------------------------------------------------------------------
 
     def _run_checked(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run a query and undo its changes."""
         self._hide_caches()
-        before = outline(self._attributes)
+        before = take_shallow_snapshot(self._attributes)
         copy = self._pickle_state(
             before,
-            SMALL_STATE_BYTES if name not in self.mutating_queries else MUTATING_QUERY_FACTOR * SMALL_STATE_BYTES,
+            SMALL_STATE_BYTES
+            if name not in self.mutating_queries
+            else MUTATING_QUERY_SIZE_MULTIPLIER * SMALL_STATE_BYTES,
         )
         try:
-            result = self._call(getattr(self._object, name), *args, **kwargs)
-            if copy is None and type(result) not in PLAIN_TYPES and self._changed(before):
+            result = self._call_interruptibly(getattr(self._object, name), *args, **kwargs)
+            if copy is None and type(result) not in PLAIN_TYPES and self._changed_state_attributes(before):
                 # The result may alias state that is about to be restored.
                 return cloudpickle.loads(cloudpickle.dumps(result))
             return result
@@ -217,12 +225,12 @@ class QueryGuard:
             raise
         finally:
             self._hide_caches()
-            if changed := self._undo(before, copy):
-                self._flag_query(name, changed)
+            if changed := self._undo_mutations(before, copy):
+                self._flag_mutating_query(name, changed)
             if self._remaining_checks[name]:
-                self._set_checks({**self._remaining_checks, name: self._remaining_checks[name] - 1})
+                self._schedule_full_checks({**self._remaining_checks, name: self._remaining_checks[name] - 1})
 
-    def _pickle_state(self, before: Outline, limit: int) -> bytes | None:
+    def _pickle_state(self, before: ShallowSnapshot, limit: int) -> bytes | None:
         """Return the pickled state, or None if it exceeds ``limit`` bytes."""
         if sum(before.sizes) > SMALL_STATE_ITEMS * limit // SMALL_STATE_BYTES:
             return None
@@ -233,27 +241,27 @@ class QueryGuard:
             return None
         return stream.getvalue()
 
-    def _undo(self, before: Outline, copy: bytes | None) -> list[str]:
+    def _undo_mutations(self, before: ShallowSnapshot, copy: bytes | None) -> list[str]:
         """Restore the object, from ``copy`` if available, and return the attributes that had changed."""
-        changed = self._changed(before)
+        changed = self._changed_state_attributes(before)
         if copy is None:
             if changed:
                 before.restore(self._attributes)
         elif changed or self._pickle_state(before, 2 * len(copy) + SMALL_STATE_BYTES) != copy:
             old = cloudpickle.loads(copy)
-            changed = _changed_keys(_digests(old), _digests(object_state(self._object)))
+            changed = _changed_keys(_attribute_digests(old), _attribute_digests(object_state(self._object)))
             if changed:
-                self._replace(old)
+                self._replace_object(old)
         return changed
 
-    def _flag_query(self, query: str, changed: list[str]) -> None:
+    def _flag_mutating_query(self, query: str, changed: list[str]) -> None:
         """Warn once that ``query`` mutates the object, and check all its future calls."""
         if query not in self.mutating_queries:
             self.mutating_queries[query] = ", ".join(changed[:MAX_REPORTED_ATTRIBUTES])
-            self._set_checks(self._remaining_checks)
-            log.warning("%s", self._warning_about(query))
+            self._schedule_full_checks(self._remaining_checks)
+            log.warning("%s", self._mutation_warning(query))
 
-    def _warning_about(self, query: str) -> str:
+    def _mutation_warning(self, query: str) -> str:
         return (
             f"the query {query} of {type(self._object).__name__} changes the object "
             f"({self.mutating_queries[query]}). A query "
@@ -265,45 +273,47 @@ class QueryGuard:
     # --- after a divergence -------------------------------------------------------------------------------------------
 
     def find_mutating_queries(self) -> bytes:
-        """Return the recent queries that mutate the object, encoded for `flag_queries`.
+        """Return the recent queries that mutate the object, encoded for `flag_mutating_queries`.
 
         Call this in a forked child, after the state has been repaired, because a large object is not restored
         afterward.
         """
-        copy = self._pickle_state(outline(self._attributes), MUTATING_QUERY_FACTOR * SMALL_STATE_BYTES)
+        copy = self._pickle_state(
+            take_shallow_snapshot(self._attributes), MUTATING_QUERY_SIZE_MULTIPLIER * SMALL_STATE_BYTES
+        )
         try:
             return msgspec.msgpack.encode(self.mutations_by_query(self._recent_packets))
         finally:
             if copy is not None:
-                self._replace(cloudpickle.loads(copy))
+                self._replace_object(cloudpickle.loads(copy))
 
-    def flag_queries(self, encoded: bytes) -> str:
+    def flag_mutating_queries(self, encoded: bytes) -> str:
         """Check all future calls of the queries from `find_mutating_queries`. Return their warning, if any."""
         queries = msgspec.msgpack.decode(encoded, type=dict[str, list[str]])
         for query, changed in queries.items():
-            self._flag_query(query, changed)
-        return "; ".join(map(self._warning_about, queries))
+            self._flag_mutating_query(query, changed)
+        return "; ".join(map(self._mutation_warning, queries))
 
     def mutations_by_query(self, packets: Iterable[bytes]) -> dict[str, list[str]]:
         """Run queries and return the attributes that each one mutates. The changes are not undone."""
         mutations: dict[str, list[str]] = {}
-        self._capture_outline()
-        state = _digests(object_state(self._object))
-        for name, calls in self._calls_in(packets).items():
+        self._capture_shallow_snapshot()
+        state = _attribute_digests(object_state(self._object))
+        for name, calls in self._decode_packet_calls(packets).items():
             for call in calls:
                 with suppress(BaseException):  # a user's method may raise anything
                     getattr(self._object, name)(*call.args, **call.kwargs)
             self._hide_caches()
-            now = _digests(object_state(self._object))
+            now = _attribute_digests(object_state(self._object))
             if changed := _changed_keys(state, now):
                 mutations[name], state = changed[:MAX_REPORTED_ATTRIBUTES], now
         return mutations
 
-    def _calls_in(self, packets: Iterable[bytes]) -> dict[str, list[Call]]:
+    def _decode_packet_calls(self, packets: Iterable[bytes]) -> dict[str, list[Call]]:
         calls: dict[str, list[Call]] = {name: [] for name in self._remaining_checks}
         for item in (item for packet in packets for item in decode_calls(packet)):
             with suppress(Exception):  # malformed, or not a query of this class
-                call = load_call(item, self._names)
+                call = load_call(item, self._shipped_classes)
                 calls[call.method].append(call)
         return calls
 
@@ -319,9 +329,9 @@ class _SizeLimitedBuffer(io.BytesIO):
         return super().write(data)
 
 
-def _digests(state: Any) -> dict[str, bytes]:
+def _attribute_digests(state: Any) -> dict[str, bytes]:
     """Return a digest of each attribute in a state."""
-    attributes = attributes_in(state)
+    attributes = state_attributes(state)
     parts = {"its state": state} if attributes is None else attributes
     return {str(name): digest_of(value) for name, value in parts.items()}
 

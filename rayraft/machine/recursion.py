@@ -28,10 +28,10 @@ STACK_SIZES = (1 << 30, 1 << 28, 1 << 26)  # thread stack sizes to try, in bytes
 STACK_BYTES_PER_CALL = 2048  # maximum stack bytes per call
 # Since Python 3.12, calls between Python functions use no C stack, but the C pickler stops at a nesting depth of about
 # 1,000 to 10,000 regardless of the stack size.
-FRAMES_ON_HEAP = sys.version_info >= (3, 12)
+PYTHON_FRAMES_USE_HEAP = sys.version_info >= (3, 12)
 MAX_RECURSION_DEPTH = 50_000_000  # the limit when frames use no C stack; memory runs out first
-PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
-_PLAIN = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
+PICKLE_PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
+_BUILTIN_DATA_TYPES = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
 _CODE_TYPES = (type, FunctionType, BuiltinFunctionType, ModuleType)
 _deep_stack_lock = threading.Lock()
 _thread_state = threading.local()
@@ -45,7 +45,7 @@ def _reset_lock_after_fork() -> None:
 os.register_at_fork(after_in_child=_reset_lock_after_fork)
 
 
-def is_too_deep(error: BaseException) -> bool:
+def is_recursion_error(error: BaseException) -> bool:
     """Return whether ``error`` is a RecursionError or was caused by one, as when cloudpickle wraps it."""
     return isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError)
 
@@ -58,13 +58,13 @@ def with_deep_stack(work: Callable[[], Result]) -> Result:
     try:
         return work()
     except Exception as error:
-        if not is_too_deep(error) or has_deep_stack():
+        if not is_recursion_error(error) or has_deep_stack():
             raise
     with _deep_stack_lock:
         limit = sys.getrecursionlimit()
         try:
             for size in STACK_SIZES:
-                sys.setrecursionlimit(MAX_RECURSION_DEPTH if FRAMES_ON_HEAP else size // STACK_BYTES_PER_CALL)
+                sys.setrecursionlimit(MAX_RECURSION_DEPTH if PYTHON_FRAMES_USE_HEAP else size // STACK_BYTES_PER_CALL)
                 with ThreadPoolExecutor(1, "rayraft-deep", setattr, (_thread_state, "has_deep_stack", True)) as thread:
                     before = threading.stack_size(size)
                     try:
@@ -85,7 +85,7 @@ def has_deep_stack() -> bool:
 
 
 @contextmanager
-def compact_memo() -> Iterator[None]:
+def use_compact_pickle_memo() -> Iterator[None]:
     """Let `dump` in this thread trade time for memory. The result is an ordinary pickle."""
     _thread_state.compact = True
     try:
@@ -95,10 +95,10 @@ def compact_memo() -> Iterator[None]:
 
 
 def dump(value: Any, stream: BinaryIO) -> None:
-    """Pickle ``value`` like cloudpickle. If that fails with `is_too_deep`, retry in `with_deep_stack`."""
+    """Pickle ``value`` like cloudpickle. If that fails with `is_recursion_error`, retry in `with_deep_stack`."""
     compact = getattr(_thread_state, "compact", False)
-    pickler: Any = (_DeepPickler if compact or (FRAMES_ON_HEAP and has_deep_stack()) else cloudpickle.Pickler)(
-        stream, PROTOCOL
+    pickler: Any = (_DeepPickler if compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()) else cloudpickle.Pickler)(
+        stream, PICKLE_PROTOCOL
     )
     if compact:
         pickler.memo = CompactMemo()
@@ -136,7 +136,7 @@ class _DeepPickler(pickle._Pickler):
         self.save_reduce = save_reduce
 
     def reducer_override(self, obj: Any) -> Any:
-        return NotImplemented if type(obj) in _PLAIN else self._reduce(obj)
+        return NotImplemented if type(obj) in _BUILTIN_DATA_TYPES else self._reduce(obj)
 
 
 def nesting_depth(value: Any) -> int:

@@ -18,46 +18,46 @@ from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.determinism import ReplayedState, ReplayWork, describe_command
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import pack, unpack
+from rayraft.machine.requests import pack_calls, unpack_calls
 
 _CLOCK_SHIFT_SECONDS = 1_000_003.7  # how far the second process's clock is ahead
 
 
-class SteppingMachine(ObjectMachine):
+class StateRecordingMachine(ObjectMachine):
     """Runs one command at a time and records the state every ``stride`` commands from ``low`` to ``high``."""
 
     def __init__(self, founding: tuple[Any, ...], low: int, high: int, stride: int) -> None:
         super().__init__(*founding)
-        self._low, self._high, self._stride = low, high, stride
-        self._last = (0, b"")  # the entry index and command that produced the current state
+        self._first_recorded_command, self._last_recorded_command, self._recording_interval = low, high, stride
+        self._last_applied_command = (0, b"")  # the entry index and command that produced the current state
         self.commands_applied = 0
-        self.index = 0
-        self.states: list[ReplayedState] = []
+        self.log_index = 0
+        self.recorded_states: list[ReplayedState] = []
 
     def apply(self, packet: bytes) -> bytes:
-        for command in unpack(packet):
-            super().apply(pack([command]))
-            self._last = (self.index, command)
+        for command in unpack_calls(packet):
+            super().apply(pack_calls([command]))
+            self._last_applied_command = (self.log_index, command)
             self.commands_applied += 1
             if (
-                self._low < self.commands_applied <= self._high
-                and (self.commands_applied - self._low) % self._stride == 0
+                self._first_recorded_command < self.commands_applied <= self._last_recorded_command
+                and (self.commands_applied - self._first_recorded_command) % self._recording_interval == 0
             ):
                 self.record_state()
         return encode_results([])
 
     def record_state(self) -> None:
-        if not self.states or self.states[-1].step != self.commands_applied:
-            index, command = self._last
+        if not self.recorded_states or self.recorded_states[-1].step != self.commands_applied:
+            index, command = self._last_applied_command
             call = describe_command(command) if command else "__init__"
-            self.states.append(ReplayedState(self.commands_applied, index, call, self.digest()))
+            self.recorded_states.append(ReplayedState(self.commands_applied, index, call, self.digest()))
 
 
 def replay(work: ReplayWork, *, reseed: bool) -> list[ReplayedState]:
     founding = load_initial_class(work.founding)
     if reseed:
         random.seed()  # override any seed that the user's module has set
-    stepping = SteppingMachine(founding, *work.span)
+    stepping = StateRecordingMachine(founding, *work.span)
     machine = ReplicatedMachine(stepping)
     if work.evidence.snapshot:
         machine.restore(io.BytesIO(work.evidence.snapshot))
@@ -66,16 +66,16 @@ def replay(work: ReplayWork, *, reseed: bool) -> list[ReplayedState]:
     elif work.span[0] == 0:
         stepping.record_state()
     for entry in work.evidence.entries:
-        stepping.index = entry.index
+        stepping.log_index = entry.index
         machine.apply(entry)
         if stepping.commands_applied >= work.span[1]:
             break
     if stepping.commands_applied:
         stepping.record_state()
-    return stepping.states
+    return stepping.recorded_states
 
 
-def perturb_process() -> None:
+def shift_clock_and_addresses() -> None:
     """Shift this process's clock and memory addresses. Call this before loading any user code."""
     clock, clock_ns = time.time, time.time_ns
     time.time = lambda: clock() + _CLOCK_SHIFT_SECONDS
@@ -89,7 +89,7 @@ if __name__ == "__main__":
         os.dup2(2, 1)  # keep output from commands out of the result
         is_second = sys.argv[1] == "1"
         if is_second:
-            perturb_process()
+            shift_clock_and_addresses()
         work: ReplayWork = pickle.load(sys.stdin.buffer)
         sys.path[:] = work.path
         pickle.dump(replay(work, reseed=is_second), answer)

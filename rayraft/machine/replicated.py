@@ -12,7 +12,7 @@ import msgspec
 from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import KEYVALUE
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.query_guard import QueryGuard
 from rayraft.machine.recursion import set_recursion_headroom
 from rayraft.machine.requests import (
@@ -22,31 +22,31 @@ from rayraft.machine.requests import (
     RequestKey,
     Status,
     decode_batch,
-    pack,
+    pack_calls,
+    replace_request_commands,
     reply,
     request_header,
     request_packet,
     session_id,
-    with_packet,
 )
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.shards import Elsewhere, encode_broadcast
 from rayraft.raft.types import Entry, EntryKind
 
-_OK = reply(Status.OK)
-_COMMAND = EntryKind.COMMAND  # an enum member lookup costs a call in Python 3.11
-_LENGTH = struct.Struct("<Q")
+_OK_REPLY = reply(Status.OK)
+_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a call in Python 3.11
+_LENGTH_PREFIX = struct.Struct("<Q")
 
 
 class ReplicatedMachine:
     """Applies log entries in order."""
 
-    __slots__ = ("machine", "services", "sessions", "upgrading")
+    __slots__ = ("machine", "services", "sessions", "upgrade_proposed")
 
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
         self.machine, self.services = machine, machine.services
         self.sessions = SessionTable() if sessions is None else sessions
-        self.upgrading = False  # a class upgrade has been proposed
+        self.upgrade_proposed = False  # a class upgrade has been proposed
 
     @property
     def time(self) -> int:
@@ -55,11 +55,11 @@ class ReplicatedMachine:
 
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         """Apply one entry, and return the reply to each request in it."""
-        if entry.kind is not _COMMAND or not entry.data:  # a witness gets entries without their data
+        if entry.kind is not _COMMAND_ENTRY_KIND or not entry.data:  # a witness gets entries without their data
             return []
         batch = decode_batch(entry.data)
-        self.sessions.advance(batch.time)
-        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_unpickled = (
+        self.sessions.advance_time(batch.time)
+        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = (
             self.sessions.time,
             batch.founded,
             batch.opened,
@@ -71,7 +71,7 @@ class ReplicatedMachine:
         header = request_header(request)
         if header.session == NEW_SESSION:
             session = session_id(header.number, index, position)
-            self.sessions.open(session, ttl=header.answered)
+            self.sessions.open(session, ttl=header.last_reply_received)
             return header[:2], reply(Status.OK, session.to_bytes(8, "little"))
         if header.session == TIMER_SESSION:
             self.machine.apply(request_packet(request))
@@ -83,14 +83,14 @@ class ReplicatedMachine:
             return header[:2], answer
         tracebacks: dict[int, str] = {}
         try:
-            answer = _OK + self.machine.apply(request_packet(request))
+            answer = _OK_REPLY + self.machine.apply(request_packet(request))
             tracebacks = self.machine.tracebacks
         except Elsewhere:
             return header[:2], self.sessions.reject_wrong_shard(header.session)
         # The entry is committed, so raising would crash every node on every restart.
         except msgspec.DecodeError as error:
             answer = reply(Status.FAILED, f"malformed request: {error}".encode())
-        self.sessions.record(header, answer)
+        self.sessions.cache_reply(header, answer)
         return header[:2], answer + encode_tracebacks(tracebacks) if tracebacks else answer
 
     def reject_unloadable_calls(self, request: bytes) -> bytes:
@@ -98,22 +98,22 @@ class ReplicatedMachine:
 
         Only requests that contain `PICKLE_PREFIX` need this.
         """
-        self.upgrading = self.upgrading or UPGRADE.encode() in request
-        return with_packet(request, self.machine.reject_unloadable_calls(request_packet(request)))
+        self.upgrade_proposed = self.upgrade_proposed or UPGRADE_COMMAND.encode() in request
+        return replace_request_commands(request, self.machine.reject_unloadable_calls(request_packet(request)))
 
     def save(self, stream: BinaryIO) -> None:
         sessions = self.sessions.dump()
-        stream.write(_LENGTH.pack(len(sessions)))
+        stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
 
     def restore(self, stream: BinaryIO) -> None:
-        (length,) = _LENGTH.unpack(stream.read(_LENGTH.size))
+        (length,) = _LENGTH_PREFIX.unpack(stream.read(_LENGTH_PREFIX.size))
         self.sessions.load(stream.read(length))
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
 
-    def scan_packet(self, prefix: str, *, exact: bool) -> bytes:
+    def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:
         """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none.
 
         With ``exact``, only the key equal to ``prefix`` is needed. In a `KeyValue` that key comes first.
@@ -121,7 +121,7 @@ class ReplicatedMachine:
         if self.machine.methods.get("scan", True):
             return b""
         args = (prefix, 1) if exact and self.machine.cls.__module__ == KEYVALUE else (prefix,)
-        return pack([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
+        return pack_calls([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
 
     @property
     def guard(self) -> QueryGuard | None:

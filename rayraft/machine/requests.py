@@ -16,15 +16,15 @@ import msgspec
 NEW_SESSION = 0
 CLOSE_SESSION = 0  # the request number that closes a session
 TIMER_SESSION = (1 << 64) - 1  # the pseudo-session in which a leader logs due timers
-_UNIQUE_BIT = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
-_POSITION_BITS = 20
+_UNIQUE_SESSION_ID_BIT = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
+_BATCH_POSITION_BITS = 20
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
-_HEADER = struct.Struct("<QQQ")
+_REQUEST_HEADER = struct.Struct("<QQQ")
 _QUERY_HEADER = struct.Struct("<Bd")
-_HINT = struct.Struct("<QQ")
-_PACKET = struct.Struct(">BI")  # a MessagePack list header
-_LIST = 0xDD
+_LEADER_HINT_FORMAT = struct.Struct("<QQ")
+_MSGPACK_LIST_HEADER = struct.Struct(">BI")  # a MessagePack list header
+_MSGPACK_ARRAY32_TAG = 0xDD
 _new_tuple: Any = tuple.__new__  # builds a named tuple without a Python-level call
 _encoder = msgspec.msgpack.Encoder()
 _packet_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
@@ -41,41 +41,44 @@ class RequestHeader(NamedTuple):
 
     session: int
     number: int
-    answered: int
+    last_reply_received: int
 
     @property
     def key(self) -> RequestKey:
         return self.session, self.number
 
 
-def pack(calls: Sequence[bytes]) -> bytes:
+def pack_calls(calls: Sequence[bytes]) -> bytes:
     """Combine already encoded calls (`rayraft.machine.calls`) into one MessagePack list, called a packet."""
-    return b"".join((_PACKET.pack(_LIST, len(calls)), *calls))
+    return b"".join((_MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(calls)), *calls))
 
 
-def unpack(packet: bytes) -> list[bytes]:
+def unpack_calls(packet: bytes) -> list[bytes]:
     """Split a packet into its encoded calls. The state machine uses the faster, single-pass `decode_calls`."""
     return [bytes(call) for call in _packet_decoder.decode(packet)]
 
 
 def encode_request(session: int, number: int, answered: int, commands: Sequence[bytes]) -> bytes:
-    header, packet = _HEADER.pack(session, number, answered), _PACKET.pack(_LIST, len(commands))
+    header, packet = (
+        _REQUEST_HEADER.pack(session, number, answered),
+        _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(commands)),
+    )
     return b"".join((header, packet, *commands))
 
 
 def encode_open_session(nonce: int, ttl_ms: int) -> bytes:
     """Encode a request that opens a session. ``nonce`` is a random 63-bit number."""
-    return _HEADER.pack(NEW_SESSION, nonce | _UNIQUE_BIT, ttl_ms)
+    return _REQUEST_HEADER.pack(NEW_SESSION, nonce | _UNIQUE_SESSION_ID_BIT, ttl_ms)
 
 
 def encode_timer_request(calls: Sequence[bytes]) -> bytes:
     """Encode the leader's own request to run due timers (`rayraft.machine.timers`)."""
-    return _HEADER.pack(TIMER_SESSION, 0, 0) + pack(calls)
+    return _REQUEST_HEADER.pack(TIMER_SESSION, 0, 0) + pack_calls(calls)
 
 
 def encode_close_session(session: int) -> bytes:
     """Encode a request that closes a session and releases its cached replies."""
-    return _HEADER.pack(session, CLOSE_SESSION, 0) + pack(())
+    return _REQUEST_HEADER.pack(session, CLOSE_SESSION, 0) + pack_calls(())
 
 
 def session_id(nonce: int, index: int, position: int) -> int:
@@ -83,28 +86,28 @@ def session_id(nonce: int, index: int, position: int) -> int:
 
     The ID differs each time the request is applied, and between groups. An ID built from index and position alone would
     repeat in every new group, so a client with a session in an earlier group of the same name could be mistaken for a
-    client of the new one. A nonce without `_UNIQUE_BIT` comes from a log of an older version.
+    client of the new one. A nonce without `_UNIQUE_SESSION_ID_BIT` comes from a log of an older version.
     """
-    unique_here = index << _POSITION_BITS | position
-    return nonce ^ unique_here if nonce & _UNIQUE_BIT else unique_here
+    unique_here = index << _BATCH_POSITION_BITS | position
+    return nonce ^ unique_here if nonce & _UNIQUE_SESSION_ID_BIT else unique_here
 
 
 def request_header(request: bytes) -> RequestHeader:
-    header: RequestHeader = _new_tuple(RequestHeader, _HEADER.unpack_from(request))
+    header: RequestHeader = _new_tuple(RequestHeader, _REQUEST_HEADER.unpack_from(request))
     return header
 
 
 # Returns the packet of commands in a request.
-request_packet: Callable[[bytes], bytes] = itemgetter(slice(_HEADER.size, None))
+request_packet: Callable[[bytes], bytes] = itemgetter(slice(_REQUEST_HEADER.size, None))
 
 
-def with_packet(request: bytes, packet: bytes) -> bytes:
+def replace_request_commands(request: bytes, packet: bytes) -> bytes:
     """Return the request with its packet of commands replaced."""
-    return request[: _HEADER.size] + packet
+    return request[: _REQUEST_HEADER.size] + packet
 
 
 def request_commands(request: bytes) -> list[bytes]:
-    return unpack(request_packet(request))
+    return unpack_calls(request_packet(request))
 
 
 class Consistency(enum.IntEnum):
@@ -182,7 +185,7 @@ class Status(enum.IntEnum):
     OK = 0  # the encoded results follow
     SESSION_EXPIRED = 1
     OUT_OF_ORDER = 2  # an earlier request in the session is not applied yet; resend
-    NOT_LEADER = 3  # a hint follows (`decode_hint`); a command may or may not have been logged
+    NOT_LEADER = 3  # a hint follows (`decode_leader_hint`); a command may or may not have been logged
     BUSY = 4  # nothing was done; retry later
     FAILED = 5  # the node cannot serve; a UTF-8 message follows
     REFUSED = 6  # the admin request was rejected; a UTF-8 reason follows
@@ -195,11 +198,11 @@ def reply(status: Status, body: bytes = b"") -> bytes:
     return bytes((status,)) + body
 
 
-def not_leader(leader: int, term: int) -> bytes:
-    return reply(Status.NOT_LEADER, _HINT.pack(leader, term))
+def not_leader_reply(leader: int, term: int) -> bytes:
+    return reply(Status.NOT_LEADER, _LEADER_HINT_FORMAT.pack(leader, term))
 
 
-def decode_hint(body: bytes) -> tuple[int, int]:
+def decode_leader_hint(body: bytes) -> tuple[int, int]:
     """Return (leader, term) from a NOT_LEADER reply. Leader 0 means unknown."""
-    leader, term = _HINT.unpack(body)
+    leader, term = _LEADER_HINT_FORMAT.unpack(body)
     return leader, term

@@ -12,56 +12,56 @@ from zlib import crc32
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.versions import between_versions
 
-Merge: TypeAlias = Callable[..., Any]
-SLOTS: Final = 1 << 14  # hash slots; each shard owns a range of them
+MergeFunction: TypeAlias = Callable[..., Any]
+HASH_SLOT_COUNT: Final = 1 << 14  # hash slots; each shard owns a range of them
 MAX_SHARDS: Final = 1024
 _MISSING: Final = object()
 
 
-def slot_of(key: Any) -> int:
+def slot_for_key(key: Any) -> int:
     """Return the hash slot of a string, bytes or integer key. It is stable across processes and versions.
 
     If a string contains a tag in braces, as in ``{ann}/name``, only the tag is hashed, so keys with the same tag stay
     together. Keys that are equal in a dict have the same slot.
     """
     if type(key) is str and "{" not in key:  # the common case
-        return crc32(key.encode("utf-8", "surrogatepass")) % SLOTS
+        return crc32(key.encode("utf-8", "surrogatepass")) % HASH_SLOT_COUNT
     if isinstance(key, str):
         text = str.__str__(key)
-        return crc32((tag_of(text) or text).encode("utf-8", "surrogatepass")) % SLOTS
+        return crc32((hash_tag(text) or text).encode("utf-8", "surrogatepass")) % HASH_SLOT_COUNT
     if isinstance(key, bytes):
-        return crc32(b"b" + key) % SLOTS
+        return crc32(b"b" + key) % HASH_SLOT_COUNT
     try:
         number = int(key) if isinstance(key, float) and key.is_integer() else operator.index(key)
     except TypeError:
         raise BadCall(f"a key must be a string, bytes or an integer, not {key!r}") from None
-    return crc32(b"i%d" % number) % SLOTS
+    return crc32(b"i%d" % number) % HASH_SLOT_COUNT
 
 
-def values_at_slots(keys: Collection[Any], values: Sequence[int]) -> set[int]:
+def lookup_by_key_slot(keys: Collection[Any], values: Sequence[int]) -> set[int]:
     """Return ``values[slot]`` for the hash slot of each key. Strings without braces take a fast path."""
     try:
         if "{" not in "".join(keys):
-            return {values[crc32(key.encode()) % SLOTS] for key in keys}
+            return {values[crc32(key.encode()) % HASH_SLOT_COUNT] for key in keys}
     except (TypeError, UnicodeEncodeError):  # a key is not a string or contains a lone surrogate
         pass
-    return {values[slot_of(key)] for key in keys}
+    return {values[slot_for_key(key)] for key in keys}
 
 
-def tag_of(text: str) -> str:
+def hash_tag(text: str) -> str:
     """Return the hash tag: the text in the first pair of braces, if any."""
     tag, closed, _ = text.partition("{")[2].partition("}")
     return tag if closed else ""
 
 
-def shard_of_slot(slot: int, shards: int) -> int:
+def initial_shard_for_slot(slot: int, shards: int) -> int:
     """Return the shard that initially owns a slot, before any resharding."""
-    return slot * shards // SLOTS
+    return slot * shards // HASH_SLOT_COUNT
 
 
-def shard_of(key: Any, shards: int) -> int:
+def initial_shard_for_key(key: Any, shards: int) -> int:
     """Return the shard that initially owns a key, before any resharding."""
-    return shard_of_slot(slot_of(key), shards)
+    return initial_shard_for_slot(slot_for_key(key), shards)
 
 
 @between_versions
@@ -83,17 +83,17 @@ class Route:
     keys: tuple[str, ...] = ()
     split: bool = False
     prefix: str = ""
-    merge: Merge | None = None  # combines the per-shard results
+    merge: MergeFunction | None = None  # combines the per-shard results
     any_time: bool = False  # a broadcast call may run on a shard that has just received keys
 
     @classmethod
-    def of(
+    def from_decorator_arguments(
         cls,
         method: Callable[..., Any],
         key: str | None,
         keys: str | Sequence[str] | None,
         prefix: str | None,
-        merge: Merge | None,
+        merge: MergeFunction | None,
     ) -> Route | None:
         """Return the route described by the arguments of `rayraft.command` or `rayraft.query`, or None.
 
@@ -142,7 +142,7 @@ class Route:
         if self.prefix:
             prefixes = self.argument_value(self.prefix, args, kwargs, "")
             prefixes = [prefixes] if isinstance(prefixes, str) else prefixes
-            if not all(map(tag_of, prefixes)):
+            if not all(map(hash_tag, prefixes)):
                 return None
             call_keys += prefixes
         return call_keys
@@ -150,7 +150,7 @@ class Route:
     def shards(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], owners: Sequence[int]) -> set[int]:
         """Return the shards that a call involves. ``owners`` maps each slot to its shard."""
         keys = self.all_keys(args, kwargs)
-        return set(owners) if keys is None else values_at_slots(keys, owners)
+        return set(owners) if keys is None else lookup_by_key_slot(keys, owners)
 
     def split_by_shard(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], owners: Sequence[int]
@@ -161,10 +161,10 @@ class Route:
         by_shard: dict[int, Any] = {}
         if isinstance(given, Mapping):
             for key, value in given.items():
-                by_shard.setdefault(owners[slot_of(key)], {})[key] = value
+                by_shard.setdefault(owners[slot_for_key(key)], {})[key] = value
         else:
             for key in given:
-                by_shard.setdefault(owners[slot_of(key)], []).append(key)
+                by_shard.setdefault(owners[slot_for_key(key)], []).append(key)
         if position < len(args):
             before, after = args[:position], args[position + 1 :]
             return {shard: ((*before, part, *after), dict(kwargs)) for shard, part in by_shard.items()}

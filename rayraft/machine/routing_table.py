@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from rayraft.machine.routes import SLOTS, shard_of_slot
+from rayraft.machine.routes import HASH_SLOT_COUNT, initial_shard_for_slot
 
-MOVING = -1  # the owner of a slot that is in transit between shards
+SLOT_IN_TRANSIT = -1  # the owner of a slot that is in transit between shards
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
@@ -42,7 +42,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def first(cls, groups: int) -> Table:
         """Return the initial table, before any keys have moved."""
-        owners = array("H", [shard_of_slot(slot, groups) for slot in range(SLOTS)])
+        owners = array("H", [initial_shard_for_slot(slot, groups) for slot in range(HASH_SLOT_COUNT)])
         return cls(0, groups, owners.tobytes(), [0] * groups)
 
     @property
@@ -54,49 +54,49 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         """Return the shard of each slot, or `MOVING`."""
         owners = array("H", self.owners).tolist()
         for slot in self.move.slots if self.move is not None else ():
-            owners[slot] = MOVING
+            owners[slot] = SLOT_IN_TRANSIT
         return owners
 
     def to_move(self) -> int:
         """Return the number of slots that still have to move."""
-        return sum(max(0, count) for count in self._surplus().values())
+        return sum(max(0, count) for count in self._surplus_slots_by_shard().values())
 
     def next_move(self, most: int) -> Move | None:
         """Return the next move of up to ``most`` slots, or None if the shards are balanced."""
-        owners, surplus = array("H", self.owners), self._surplus()
+        owners, surplus = array("H", self.owners), self._surplus_slots_by_shard()
         source, target = max(surplus, key=surplus.__getitem__), min(surplus, key=surplus.__getitem__)
         count = min(surplus[source], -surplus[target], most)
         if count <= 0:
             return None
-        slots = islice((slot for slot in range(SLOTS - 1, -1, -1) if owners[slot] == source), count)
+        slots = islice((slot for slot in range(HASH_SLOT_COUNT - 1, -1, -1) if owners[slot] == source), count)
         return Move(self.last + 1, source, target, list(slots))
 
-    def _surplus(self) -> dict[int, int]:
+    def _surplus_slots_by_shard(self) -> dict[int, int]:
         """Return how many more hash slots each shard owns than its even share. The largest shards keep the
         remainder.
         """
         counts = Counter(dict.fromkeys(range(max(self.groups, len(self.joined))), 0))
         counts.update(array("H", self.owners))
-        share, more = divmod(SLOTS, self.groups)
+        share, more = divmod(HASH_SLOT_COUNT, self.groups)
         staying = sorted(range(self.groups), key=lambda group: -counts[group])
         shares = {group: share + (rank < more) for rank, group in enumerate(staying)}
         return {group: count - shares.get(group, 0) for group, count in counts.items()}
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
-    def _next(self, **changes: Any) -> Table:
+    def _next_version(self, **changes: Any) -> Table:
         return msgspec.structs.replace(self, version=self.version + 1, **changes)
 
     def resized(self, groups: int) -> Table:
         """Return the table with a new target shard count. Start any new shards, then call `with_groups`."""
-        return self._next(groups=groups)
+        return self._next_version(groups=groups)
 
     def with_groups(self, last_moves: Sequence[int]) -> Table:
         """Return the table with new shards. They own no keys now, but may have taken part in earlier moves."""
-        return self._next(joined=[*self.joined, *last_moves])
+        return self._next_version(joined=[*self.joined, *last_moves])
 
     def begun(self, move: Move) -> Table:
-        return self._next(move=move)
+        return self._next_version(move=move)
 
     def ended(self) -> Table:
         """Return the table after the current move completes."""
@@ -106,7 +106,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         for slot in move.slots:
             owners[slot] = move.target
         joined[move.source] = joined[move.target] = move.number
-        return self._next(owners=owners.tobytes(), joined=joined, last=move.number, move=None)
+        return self._next_version(owners=owners.tobytes(), joined=joined, last=move.number, move=None)
 
     def cancelled(self) -> Table:
         """Return the table after the source shard rejects the current move."""
@@ -114,11 +114,11 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         assert move is not None
         joined = list(self.joined)
         joined[move.source] = move.number
-        return self._next(joined=joined, last=move.number, move=None)
+        return self._next_version(joined=joined, last=move.number, move=None)
 
     def without_the_empty(self) -> Table:
         """Return the table without the trailing shards that have been drained."""
-        return self._next(joined=self.joined[: self.groups])
+        return self._next_version(joined=self.joined[: self.groups])
 
 
 def encode_table(table: Table) -> bytes:

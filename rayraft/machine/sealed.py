@@ -88,20 +88,22 @@ def _numpy_scalar(kind: Any, data: bytes) -> Any:
     """Convert a pickled NumPy scalar to a Python number."""
     code, byte_order = kind._parts[0][0], kind._parts[2][1]
     if code not in _NUMPY_FORMATS:
-        return _stub("numpy", "scalar")(kind, data)
+        return _stub_for_class("numpy", "scalar")(kind, data)
     return struct.unpack(("<" if byte_order in "|=<" else ">") + _NUMPY_FORMATS[code], data)[0]
 
 
 @lru_cache(10_000)
-def _stub(module: str, name: str) -> type[PickleOutline]:
+def _stub_for_class(module: str, name: str) -> type[PickleOutline]:
     """Return the stub for a class. It is cached because a value may itself be a class."""
     return type(name.rpartition(".")[2], (PickleOutline,), {"of": (module, name)})
 
 
 # The functions with which cloudpickle rebuilds by-value classes. Only the class name matters here.
 _CLASS_BUILDERS: dict[str, Callable[..., Any]] = {
-    "_make_skeleton_class": lambda kind, name, bases, attributes, *rest: _stub(attributes.get("__module__", ""), name),
-    "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: _stub(module, qualname),
+    "_make_skeleton_class": lambda kind, name, bases, attributes, *rest: _stub_for_class(
+        attributes.get("__module__", ""), name
+    ),
+    "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: _stub_for_class(module, qualname),
     "_class_setstate": lambda cls, state: cls,
 }
 
@@ -119,7 +121,7 @@ class _OutlineUnpickler(pickle.Unpickler):
             return _CLASS_BUILDERS[name]
         if name == "scalar" and module.startswith("numpy."):
             return _numpy_scalar
-        return _stub(module, name)
+        return _stub_for_class(module, name)
 
 
 class _NumberUnpickler(_OutlineUnpickler):
@@ -150,7 +152,7 @@ def same(held: Any, expected: Any) -> bool:
     if type(held) is Sealed and type(expected) is Sealed and held.data == expected.data:
         return True
     if type(held) is Sealed or type(expected) is Sealed:
-        held, expected = _comparable(held), _comparable(expected)
+        held, expected = _comparable_form(held), _comparable_form(expected)
     try:
         differ = held != expected
         if isinstance(differ, bool) or getattr(differ, "shape", None) == ():  # NumPy has its own bool type
@@ -163,7 +165,7 @@ def same(held: Any, expected: Any) -> bool:
         return False
 
 
-def _comparable(value: Any) -> Any:
+def _comparable_form(value: Any) -> Any:
     """Return a value in a form that every node can build, with `PickleOutline` for nonstandard objects.
 
     Values stored by a version without `Sealed` are live objects.

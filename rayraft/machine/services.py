@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rayraft.errors import StaleFence
-from rayraft.machine.feed import Feed
+from rayraft.machine.feed import ChangeFeed
 from rayraft.machine.shards import Shard
 from rayraft.machine.timers import Timers, WithTimers
 
@@ -35,7 +35,7 @@ class Services:
 
     def __init__(self) -> None:
         self.timers = Timers()
-        self.feed = Feed()
+        self.feed = ChangeFeed()
         self._last_token = 0
         self.shard = Shard()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
@@ -72,20 +72,20 @@ class Services:
 
     def checkpoint(self) -> tuple[Any, ...]:
         """Return what `roll_back` needs to undo subsequent changes."""
-        return self.timers.last, dict(self.timers.waiting), self.feed.last, self._last_token
+        return self.timers.last_timer_id, dict(self.timers.pending_calls), self.feed.last_event_number, self._last_token
 
     def roll_back(self, checkpoint: tuple[Any, ...]) -> None:
         last, waiting, events, self._last_token = checkpoint
         self.timers.replace(last, waiting)
         self.feed.truncate(events)
 
-    def wrap(self, saved: Any) -> Any:
+    def wrap_for_snapshot(self, saved: Any) -> Any:
         """Combine the object state ``saved`` with the timers, change feed and tokens, if any were used."""
-        if self.timers.last:
-            saved = WithTimers(self.timers.last, self.timers.waiting, saved)
+        if self.timers.last_timer_id:
+            saved = WithTimers(self.timers.last_timer_id, self.timers.pending_calls, saved)
         parts = {
-            "feed": (self.feed.last, list(self.feed.events)) if self.feed.last else None,
-            "old": self.feed.old,
+            "feed": (self.feed.last_event_number, list(self.feed.events)) if self.feed.last_event_number else None,
+            "old": self.feed.deleted_values,
             "token": self._last_token,
             "fences": self.fences,
             "shard": self.shard.to_snapshot(),
@@ -93,7 +93,7 @@ class Services:
         used = {name: value for name, value in parts.items() if value}
         return WithServices(used, saved) if used else saved
 
-    def unwrap(self, saved: Any) -> Any:
+    def unwrap_snapshot(self, saved: Any) -> Any:
         """Load the timers, change feed and tokens from a snapshot, and return the object's own state."""
         used, saved = saved if isinstance(saved, WithServices) else ({}, saved)
         last, waiting, saved = saved if isinstance(saved, WithTimers) else (0, {}, saved)
@@ -107,9 +107,11 @@ class Services:
 
     def summary(self) -> tuple[Any, ...]:
         """Return the state that is equal on all nodes, or () if no service was used. Logs contain its digest."""
-        summary: tuple[Any, ...] = (self.timers.last, self.timers.summary()) if self.timers.last else ()
-        if self.feed.last or self._last_token or self.fences:
-            summary = *summary, "services", self.feed.last, self._last_token, self.fences
+        summary: tuple[Any, ...] = (
+            (self.timers.last_timer_id, self.timers.summary()) if self.timers.last_timer_id else ()
+        )
+        if self.feed.last_event_number or self._last_token or self.fences:
+            summary = *summary, "services", self.feed.last_event_number, self._last_token, self.fences
         if shard := self.shard.summary():
             summary = *summary, "shard", shard
         return summary

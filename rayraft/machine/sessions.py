@@ -17,12 +17,12 @@ DEFAULT_TTL_MS = 3_600_000  # part of the protocol, so it must never be a per-re
 
 
 class Session(msgspec.Struct, array_like=True):
-    applied: int = 0  # the highest applied request number; there are no gaps
+    last_applied_request: int = 0  # the highest applied request number; there are no gaps
     replies: dict[int, bytes] = msgspec.field(default_factory=dict)
     last_used: int = 0  # the log time of its creation or its last applied request
     ttl: int = DEFAULT_TTL_MS
-    confirmed: int = -1  # the client has all replies up to this number; -1 if saved by an older version
-    wrong_shard: bool = False  # a request went to the wrong shard, so all later ones are rejected too
+    last_reply_confirmed: int = -1  # the client has all replies up to this number; -1 if saved by an older version
+    hit_wrong_shard: bool = False  # a request went to the wrong shard, so all later ones are rejected too
 
     @property
     def deadline(self) -> int:
@@ -74,7 +74,7 @@ class SessionTable:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def advance(self, time: int) -> None:
+    def advance_time(self, time: int) -> None:
         """Advance log time, which never moves backward, and expire idle sessions."""
         self.time = max(self.time, time)
         while self._expiry_heap and self._expiry_heap[0][0] < self.time:
@@ -91,7 +91,9 @@ class SessionTable:
 
         It expires ``ttl`` ms of log time after its last use. 0 means `DEFAULT_TTL_MS`.
         """
-        opened = self._sessions[session] = Session(last_used=self.time, ttl=ttl or DEFAULT_TTL_MS, confirmed=0)
+        opened = self._sessions[session] = Session(
+            last_used=self.time, ttl=ttl or DEFAULT_TTL_MS, last_reply_confirmed=0
+        )
         heappush(self._expiry_heap, (opened.deadline, session))
         while len(self._sessions) > self._max_sessions:
             self.close(next(iter(self._sessions)))
@@ -103,21 +105,21 @@ class SessionTable:
         self._total_reply_bytes -= self._reply_sizes.pop(session, 0)
         return self._sessions.pop(session, None) is not None
 
-    def applied(self, session: int) -> int | None:
+    def last_applied_request(self, session: int) -> int | None:
         """Return a session's highest applied request number, or None if the session is unknown."""
         known = self._sessions.get(session)
-        return None if known is None else known.applied
+        return None if known is None else known.last_applied_request
 
     def reply_without_applying(self, header: RequestHeader) -> bytes | None:
         """Return the reply if the request must not be applied, or None if it is next in its session."""
         known = self._sessions.get(header.session)
         if known is None:
             return reply(Status.SESSION_EXPIRED)
-        if known.wrong_shard and header.number > known.applied:
+        if known.hit_wrong_shard and header.number > known.last_applied_request:
             return reply(Status.WRONG_SHARD)
-        if header.number == known.applied + 1:
+        if header.number == known.last_applied_request + 1:
             return None
-        if header.number > known.applied:
+        if header.number > known.last_applied_request:
             return reply(Status.OUT_OF_ORDER)
         # The reply is missing if it was evicted, or if the client confirmed it and this is a late duplicate.
         return known.replies.get(header.number) or reply(Status.SESSION_EXPIRED)
@@ -128,17 +130,17 @@ class SessionTable:
         The client resends them to the owning shard. If this shard applied a later request first, calls on the same key
         could be reordered.
         """
-        self._sessions[session].wrong_shard = True
+        self._sessions[session].hit_wrong_shard = True
         return reply(Status.WRONG_SHARD)
 
-    def record(self, header: RequestHeader, answer: bytes) -> None:
+    def cache_reply(self, header: RequestHeader, answer: bytes) -> None:
         """Cache the reply to an applied request, and drop the replies that the client has confirmed."""
         session = self._sessions.pop(header.session)
         self._sessions[header.session] = session  # move it to the most recently used end
-        session.applied, session.last_used = header.number, self.time
-        session.confirmed = max(session.confirmed, header.answered)
+        session.last_applied_request, session.last_used = header.number, self.time
+        session.last_reply_confirmed = max(session.last_reply_confirmed, header.last_reply_received)
         replies, size = session.replies, len(answer)
-        while replies and (first := next(iter(replies))) <= header.answered:  # replies are in request order
+        while replies and (first := next(iter(replies))) <= header.last_reply_received:  # replies are in request order
             size -= len(replies.pop(first))
         replies[header.number] = answer
         self._reply_sizes[header.session] = self._reply_sizes.pop(header.session, 0) + size
@@ -160,8 +162,8 @@ class SessionTable:
         dump = msgspec.msgpack.decode(data, type=SessionTableSnapshot)
         self.time, self._sessions = dump.time, dict(dump.sessions)
         for _, known in dump.sessions:
-            if known.confirmed < 0:
-                known.confirmed = min(known.replies, default=known.applied + 1) - 1
+            if known.last_reply_confirmed < 0:
+                known.last_reply_confirmed = min(known.replies, default=known.last_applied_request + 1) - 1
         self._reply_sizes = {session: _reply_bytes(known) for session, known in dump.sessions if known.replies}
         self._total_reply_bytes = sum(self._reply_sizes.values())
         self._evict_replies()
@@ -178,7 +180,13 @@ class SessionTable:
         node replaying an older log would conclude that it has diverged.
         """
         known = [
-            (session, state.applied, list(range(state.confirmed + 1, state.applied + 1)), state.last_used, state.ttl)
+            (
+                session,
+                state.last_applied_request,
+                list(range(state.last_reply_confirmed + 1, state.last_applied_request + 1)),
+                state.last_used,
+                state.ttl,
+            )
             for session, state in self._sessions.items()
         ]
         return hashlib.blake2b(msgspec.msgpack.encode((self.time, known)), digest_size=16).digest()
@@ -198,11 +206,17 @@ class SessionTable:
         for number, session in self._sessions.items():
             assert session.last_used <= self.time <= session.deadline, "4: no session outlives its TTL"
             assert alarms[number] <= session.deadline, "4: no heap entry is later than its deadline"
-            assert 0 <= session.confirmed <= session.applied, "2: only applied requests are confirmed"
+            assert 0 <= session.last_reply_confirmed <= session.last_applied_request, (
+                "2: only applied requests are confirmed"
+            )
             numbers: list[Any] = sorted(session.replies)
-            assert not numbers or numbers[0] == session.confirmed + 1, "2: all unconfirmed replies or none are cached"
-            assert not numbers or numbers[-1] == session.applied, "2: the last reply is cached"
-            assert numbers == list(range(session.applied - len(numbers) + 1, session.applied + 1)), "2: no gaps"
+            assert not numbers or numbers[0] == session.last_reply_confirmed + 1, (
+                "2: all unconfirmed replies or none are cached"
+            )
+            assert not numbers or numbers[-1] == session.last_applied_request, "2: the last reply is cached"
+            assert numbers == list(
+                range(session.last_applied_request - len(numbers) + 1, session.last_applied_request + 1)
+            ), "2: no gaps"
 
 
 def _reply_bytes(session: Session) -> int:

@@ -16,7 +16,7 @@ import cloudpickle
 from rayraft.errors import BadCall
 from rayraft.machine.code.former_names import Name
 from rayraft.machine.code.unpickling import loads
-from rayraft.machine.parting import check_reshardable, existing_keys, extract_keys, insert_keys, keys_of
+from rayraft.machine.parting import all_object_keys, check_reshardable, existing_keys, extract_keys, insert_keys
 from rayraft.machine.routing_table import decode_table
 from rayraft.machine.services import Services
 from rayraft.machine.shards import Shard, SlotIndex
@@ -29,14 +29,14 @@ FINISH_MOVES: Final = "__rayraft_forget__"  # discards a shard's data for comple
 IMPORT_SLOTS: Final = "__rayraft_join__"  # imports keys into the target shard
 
 
-def commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[str, Callable[..., Any]]:
+def bind_shard_commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[str, Callable[..., Any]]:
     """Return the internal resharding commands, bound to an object. ``names`` holds the classes shipped with it."""
     return {
         ASSIGN_SHARD: partial(assign_shard, services),
-        ROUTING_TABLE: partial(swap_table, services),
+        ROUTING_TABLE: partial(compare_and_swap_routing_table, services),
         INDEX_KEYS: partial(index_keys, services, obj),
         EXPORT_SLOTS: partial(export_slots, services, obj),
-        FINISH_MOVES: partial(finish_moves, services),
+        FINISH_MOVES: partial(discard_finished_move_data, services),
         IMPORT_SLOTS: partial(import_slots, services, obj, names),
     }
 
@@ -48,7 +48,7 @@ def assign_shard(services: Services, number: int, of: int, empty: bool = False) 
     return {"number": shard.number, "of": shard.initial_shard_count, "last": shard.last_move}
 
 
-def swap_table(services: Services, version: int, table: bytes) -> bytes:
+def compare_and_swap_routing_table(services: Services, version: int, table: bytes) -> bytes:
     """Compare and swap the routing table by ``version`` (0 if none is stored). Return the stored table."""
     shard = services.shard
     if version == (decode_table(shard.table).version if shard.table else 0):
@@ -62,16 +62,16 @@ def index_keys(services: Services, obj: Any, count: int) -> bool:
     if shard.index is None:
         check_reshardable(type(obj))
         shard.track_ownership()
-        shard.index = SlotIndex(keys_of(obj))
+        shard.index = SlotIndex(all_object_keys(obj))
     return shard.index.index_batch(count)
 
 
-def finish_moves(services: Services, move: int) -> None:
+def discard_finished_move_data(services: Services, move: int) -> None:
     """Discard the data kept for completed moves, up to and including number ``move``."""
     shard = services.shard
     shard.index = None
-    if shard.exported is not None and shard.exported.move <= move:
-        shard.exported = None
+    if shard.last_export is not None and shard.last_export.move_number <= move:
+        shard.last_export = None
 
 
 def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> bytes:
@@ -82,14 +82,14 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
     """
     shard = services.shard
     if not shard.begin_move(move):
-        if shard.exported is None or shard.exported.move != move:
+        if shard.last_export is None or shard.last_export.move_number != move:
             raise BadCall(f"move {move} has already completed")
-        return shard.exported.part
-    if services.timers.waiting and not hasattr(obj, "__rayraft_leave__"):
+        return shard.last_export.pickled_data
+    if services.timers.pending_calls and not hasattr(obj, "__rayraft_leave__"):
         reason = "has ordered calls with rayraft.after, which cannot go with its keys: wait until they were made"
         return _reject_move(shard, move, f"a {type(obj).__name__} {reason}")
     if shard.index is None:
-        shard.index = SlotIndex(keys_of(obj))
+        shard.index = SlotIndex(all_object_keys(obj))
     keys = existing_keys(obj, shard.index.pop_slots(slots))
     part = extract_keys(obj, keys)
     try:
@@ -98,13 +98,13 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
         insert_keys(obj, part)
         shard.index = None
         return _reject_move(shard, move, f"what a {type(obj).__name__} has of some keys cannot be pickled: {error}")
-    shard.release(move, slots, packed)
+    shard.release_slots(move, slots, packed)
     return packed
 
 
 def _reject_move(shard: Shard, move: int, reason: str) -> bytes:
     answer = reason.encode()
-    shard.release(move, (), answer)
+    shard.release_slots(move, (), answer)
     return answer
 
 
@@ -122,6 +122,6 @@ def import_slots(
         keys, part, fences = loads(packed, names)
         insert_keys(obj, part)
         services.merge_fences(fences)
-        shard.acquire(move, slots)
+        shard.acquire_slots(move, slots)
         if shard.index is not None:
             shard.index.enqueue(keys)

@@ -8,14 +8,21 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from rayraft.errors import BadCall
-from rayraft.machine.calls import FENCED_CALL, decode_item, load_call
+from rayraft.machine.calls import FENCED_CALL_METHOD, decode_msgpack_call, load_call
 from rayraft.machine.code.former_names import Name
 from rayraft.machine.feed import Poll
-from rayraft.machine.routes import SLOTS, Route, shard_of_slot, slot_of, tag_of, values_at_slots
+from rayraft.machine.routes import (
+    HASH_SLOT_COUNT,
+    Route,
+    hash_tag,
+    initial_shard_for_slot,
+    lookup_by_key_slot,
+    slot_for_key,
+)
 
-BROADCAST: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
+BROADCAST_CALL: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
 THIS_SHARD_ONLY: Final = -1  # as the move number: run the call on whichever keys this shard owns
-STALE_BROADCAST: Final = "__rayraft_late__"  # replaces a broadcast call if keys have moved since it was routed
+STALE_BROADCAST_CALL: Final = "__rayraft_late__"  # replaces a broadcast call if keys have moved since it was routed
 
 
 class Elsewhere(Exception):
@@ -31,14 +38,14 @@ def raise_wrong_shard() -> None:
 
 def encode_broadcast(call: bytes, last: int) -> bytes:
     """Wrap an encoded call for all shards. A shard runs it only if its latest key migration is number ``last``."""
-    return msgspec.msgpack.encode((BROADCAST, last, call)) if last else call
+    return msgspec.msgpack.encode((BROADCAST_CALL, last, call)) if last else call
 
 
-class Exported(NamedTuple):
+class ExportedSlotData(NamedTuple):
     """The pickled keys and values that resharding removed from this shard."""
 
-    move: int
-    part: bytes
+    move_number: int
+    pickled_data: bytes
 
 
 class Shard:
@@ -51,7 +58,7 @@ class Shard:
     4. A packet is applied or rejected as a whole.
     """
 
-    __slots__ = ("exported", "index", "initial_shard_count", "last_move", "number", "owned", "table")
+    __slots__ = ("index", "initial_shard_count", "last_export", "last_move", "number", "owned_slots", "table")
 
     def __init__(self, stored: Mapping[str, Any] = {}) -> None:
         self.number: int = stored.get("number", 0)
@@ -59,8 +66,8 @@ class Shard:
             "of", 0
         )  # the shard count at bootstrap; 0 if the object is not sharded
         self.last_move: int = stored.get("last", 0)  # the last move that involved this shard
-        self.owned = bytearray(stored["owned"]) if "owned" in stored else None
-        self.exported = Exported(*stored["left"]) if "left" in stored else None
+        self.owned_slots = bytearray(stored["owned"]) if "owned" in stored else None
+        self.last_export = ExportedSlotData(*stored["left"]) if "left" in stored else None
         self.table: bytes = stored.get(
             "table", b""
         )  # the routing table (`rayraft.machine.routing_table`); first shard only
@@ -69,8 +76,8 @@ class Shard:
     def to_snapshot(self) -> dict[str, Any]:
         """Return the state to store in a snapshot."""
         state: dict[str, Any] = self.summary()
-        if self.exported is not None:
-            state["left"] = tuple(self.exported)
+        if self.last_export is not None:
+            state["left"] = tuple(self.last_export)
         if self.table:
             state["table"] = self.table
         return state
@@ -80,13 +87,17 @@ class Shard:
         if not self.initial_shard_count:
             return {}
         summary: dict[str, Any] = {"number": self.number, "of": self.initial_shard_count}
-        return summary if self.owned is None else {**summary, "last": self.last_move, "owned": bytes(self.owned)}
+        return (
+            summary
+            if self.owned_slots is None
+            else {**summary, "last": self.last_move, "owned": bytes(self.owned_slots)}
+        )
 
     def assign(self, number: int, of: int, *, empty: bool = False) -> None:
         """Set the shard number unless it is already set. An ``empty`` shard starts without slots."""
         if not self.initial_shard_count:
             self.number, self.initial_shard_count = number, of
-            self.owned = bytearray(SLOTS) if empty else None
+            self.owned_slots = bytearray(HASH_SLOT_COUNT) if empty else None
 
     # --- moves --------------------------------------------------------------------------------------------------------
 
@@ -101,30 +112,32 @@ class Shard:
 
     def track_ownership(self) -> None:
         """Start checking the keys of every call against the owned slots."""
-        if self.owned is None:
-            self.owned = bytearray(
-                shard_of_slot(slot, self.initial_shard_count) == self.number for slot in range(SLOTS)
+        if self.owned_slots is None:
+            self.owned_slots = bytearray(
+                initial_shard_for_slot(slot, self.initial_shard_count) == self.number for slot in range(HASH_SLOT_COUNT)
             )
 
-    def release(self, move: int, slots: Iterable[int], part: bytes) -> None:
-        assert self.owned is not None
+    def release_slots(self, move: int, slots: Iterable[int], part: bytes) -> None:
+        assert self.owned_slots is not None
         for slot in slots:
-            self.owned[slot] = False
-        self.last_move, self.exported = move, Exported(move, part)
+            self.owned_slots[slot] = False
+        self.last_move, self.last_export = move, ExportedSlotData(move, part)
 
-    def acquire(self, move: int, slots: Iterable[int]) -> None:
-        assert self.owned is not None
+    def acquire_slots(self, move: int, slots: Iterable[int]) -> None:
+        assert self.owned_slots is not None
         for slot in slots:
-            self.owned[slot] = True
+            self.owned_slots[slot] = True
         self.last_move = move
 
-    def has_topics_of(self, poll: Poll) -> bool:
+    def owns_polled_topics(self, poll: Poll) -> bool:
         """Return whether this shard publishes the changes for the poll's key or prefix."""
         if poll.topic.startswith("@"):
             return True
-        if poll.exact or tag_of(poll.topic):
-            return self.owned is None or bool(self.owned[slot_of(poll.topic)])
-        return not poll.whole or (self.initial_shard_count <= 1 if self.owned is None else False not in self.owned)
+        if poll.exact or hash_tag(poll.topic):
+            return self.owned_slots is None or bool(self.owned_slots[slot_for_key(poll.topic)])
+        return not poll.whole or (
+            self.initial_shard_count <= 1 if self.owned_slots is None else False not in self.owned_slots
+        )
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -149,28 +162,30 @@ class Shard:
                 method = call[0] if type(call) is list and len(call) > 1 else ""
                 if 0 < (position := positions.get(method, 0)) < len(call):
                     keys.append(call[position])
-                elif method == BROADCAST:
+                elif method == BROADCAST_CALL:
                     calls[number] = (
-                        decode_item(call[2]) if call[1] in (self.last_move, THIS_SHARD_ONLY) else [STALE_BROADCAST]
+                        decode_msgpack_call(call[2])
+                        if call[1] in (self.last_move, THIS_SHARD_ONLY)
+                        else [STALE_BROADCAST_CALL]
                     )
                 else:
                     keys += self._decode_keys(calls, number, routes, names)
-        assert self.owned is not None
+        assert self.owned_slots is not None
         try:
             if self.index is None and all(map(held.__contains__, keys)):  # three times faster than hashing to slots
                 return
         except TypeError:  # the method will reject such a key
             pass
         try:
-            ownership = values_at_slots(keys, self.owned)
+            ownership = lookup_by_key_slot(keys, self.owned_slots)
         except BadCall:  # the method will reject such a key
             keys = [key for key in keys if isinstance(key, (str, bytes, int))]
-            ownership = values_at_slots(keys, self.owned)
+            ownership = lookup_by_key_slot(keys, self.owned_slots)
         if False in ownership:
             raise Elsewhere
         if self.index is not None:
             for key in keys:
-                self.index.add(slot_of(key), key)
+                self.index.add(slot_for_key(key), key)
 
     def _decode_keys(
         self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[Name, type]
@@ -178,8 +193,8 @@ class Shard:
         """Return the keys of a pickled or multi-key call, and leave the decoded call in ``calls``."""
         try:
             call = calls[number] = load_call(calls[number], names)
-            if call.method == FENCED_CALL:
-                call = load_call(decode_item(call.args[2]), names)
+            if call.method == FENCED_CALL_METHOD:
+                call = load_call(decode_msgpack_call(call.args[2]), names)
         except Exception:  # running the call raises this again for the caller
             return []
         if (route := routes.get(call.method)) is None:
@@ -198,24 +213,24 @@ class SlotIndex:
     """
 
     def __init__(self, keys: Iterable[Any]) -> None:
-        self._unindexed = list(keys)
-        self._slots: dict[int, dict[Any, None]] = {}
+        self._unindexed_keys = list(keys)
+        self._keys_by_slot: dict[int, dict[Any, None]] = {}
 
     def add(self, slot: int, key: Any) -> None:
-        self._slots.setdefault(slot, {})[key] = None
+        self._keys_by_slot.setdefault(slot, {})[key] = None
 
     def enqueue(self, keys: Iterable[Any]) -> None:
         """Queue keys imported from another shard for indexing."""
-        self._unindexed += keys
+        self._unindexed_keys += keys
 
     def index_batch(self, count: int) -> bool:
         """Index up to ``count`` more keys. Return whether any remain."""
-        for key in self._unindexed[-count:]:
-            self.add(slot_of(key), key)
-        del self._unindexed[-count:]
-        return bool(self._unindexed)
+        for key in self._unindexed_keys[-count:]:
+            self.add(slot_for_key(key), key)
+        del self._unindexed_keys[-count:]
+        return bool(self._unindexed_keys)
 
     def pop_slots(self, slots: Iterable[int]) -> list[Any]:
         """Remove and return the keys in ``slots``."""
-        self.index_batch(len(self._unindexed) or 1)
-        return [key for slot in slots for key in self._slots.pop(slot, ())]
+        self.index_batch(len(self._unindexed_keys) or 1)
+        return [key for slot in slots for key in self._keys_by_slot.pop(slot, ())]

@@ -15,7 +15,7 @@ from rayraft.machine.code.functions import functions_for, nested_code_objects, u
 from rayraft.machine.marks import marked_methods
 
 
-def with_state(cls: type, state: Any) -> Any:
+def object_from_state(cls: type, state: Any) -> Any:
     """Build an object from the result of `object_state`, as pickle does."""
     obj: Any = object.__new__(cls)
     if state is not None and hasattr(obj, "__setstate__"):
@@ -31,14 +31,14 @@ def with_state(cls: type, state: Any) -> Any:
 def object_state(obj: Any) -> Any:
     """Return the state that pickle would store (``__getstate__``, ``__dict__``, slots), minus query-only caches."""
     cls: type = type(obj)
-    caches = query_only_caches(cls)
+    caches = query_only_cached_properties(cls)
     if caches and not caches.isdisjoint(vars(obj)):
-        obj = _copy_without(obj, caches)
+        obj = _copy_without_attributes(obj, caches)
     reduced = obj.__reduce_ex__(2)
     return reduced[2] if len(reduced) > 2 else None
 
 
-def _copy_without(obj: Any, names: frozenset[str]) -> Any:
+def _copy_without_attributes(obj: Any, names: frozenset[str]) -> Any:
     """Return a shallow copy without ``names``. The state itself cannot be filtered, as it may have any form."""
     copy: Any = object.__new__(type(obj))
     vars(copy).update({name: value for name, value in vars(obj).items() if name not in names})
@@ -53,7 +53,7 @@ def _split_state(state: Any) -> tuple[Any, Any]:
     return state if isinstance(state, tuple) and len(state) == 2 else (state, None)
 
 
-def attributes_in(state: Any) -> dict[str, Any] | None:
+def state_attributes(state: Any) -> dict[str, Any] | None:
     """Return all attributes in a result of `object_state`, or None if ``__getstate__`` gave it another form."""
     parts = [part or {} for part in _split_state(state)]
     return {**parts[0], **parts[1]} if all(isinstance(part, dict) for part in parts) else None
@@ -75,7 +75,7 @@ def cached_property_names(cls: type) -> frozenset[str]:
 
 
 @lru_cache(maxsize=1024)
-def query_only_caches(cls: type) -> frozenset[str]:
+def query_only_cached_properties(cls: type) -> frozenset[str]:
     """Return the cached properties that no command reads, according to the class's bytecode.
 
     They are not part of the state: queries fill them on only one node, and they can be recomputed. A cached property
@@ -83,10 +83,10 @@ def query_only_caches(cls: type) -> frozenset[str]:
     example is `self.orders[number] = order`, where ``orders`` is a cached property that starts as an empty dict.
     """
     names = cached_property_names(cls)
-    return names - _read_by_commands(cls) if names else names
+    return names - _attributes_read_by_commands(cls) if names else names
 
 
-def _read_by_commands(cls: type) -> set[str]:
+def _attributes_read_by_commands(cls: type) -> set[str]:
     """Return the attribute names that commands, special methods and the functions they call may read."""
     try:
         commands = {name for name, mark in marked_methods(cls).items() if mark.is_command}
@@ -100,11 +100,11 @@ def _read_by_commands(cls: type) -> set[str]:
         for function in functions:  # grows during iteration
             called = [each for each in used_globals(function).values() if isinstance(each, FunctionType)]
             functions += [each for each in called if each.__module__ == function.__module__ and each not in functions]
-        new = {name for function in functions for name in _read_by(function, cls)} - read
+        new = {name for function in functions for name in _attributes_read_by(function, cls)} - read
     return read
 
 
-def _read_by(function: FunctionType, cls: type) -> Iterator[str]:
+def _attributes_read_by(function: FunctionType, cls: type) -> Iterator[str]:
     """Yield the attributes that a function reads. Setting or deleting an attribute does not count."""
     for code in nested_code_objects(function.__code__):
         for instruction in dis.get_instructions(code):

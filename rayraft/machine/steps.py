@@ -13,7 +13,7 @@ from rayraft.versions import between_versions
 
 LEADER_SPANS: Final = ("turn", "write", "sync", "followers", "apply")
 FOLLOWER_SPANS: Final = ("link", "turn", "write", "sync")
-_SIZE = struct.Struct("<H")
+_LENGTH_PREFIX = struct.Struct("<H")
 
 
 @between_versions
@@ -42,7 +42,7 @@ class LeaderSteps(msgspec.Struct, frozen=True, array_like=True):
         return self.turn + self.write + self.sync + self.followers + self.apply
 
 
-def average(steps: Sequence[LeaderSteps]) -> LeaderSteps:
+def average_spans(steps: Sequence[LeaderSteps]) -> LeaderSteps:
     """Return the mean of each span. ``steps`` must not be empty."""
     turn, write, sync, waiting, apply = (_mean(name, steps) for name in LEADER_SPANS)
     followers = [one.follower for one in steps if one.follower is not None]
@@ -56,11 +56,11 @@ def _mean(name: str, steps: Sequence[LeaderSteps] | Sequence[FollowerSteps]) -> 
 
 def prepend_spans(steps: LeaderSteps, answer: bytes) -> bytes:
     encoded = msgspec.msgpack.encode(steps)
-    return b"".join((_SIZE.pack(len(encoded)), encoded, answer))
+    return b"".join((_LENGTH_PREFIX.pack(len(encoded)), encoded, answer))
 
 
 def split_spans(answer: bytes) -> tuple[LeaderSteps, bytes]:
     """Split a traced reply into the latency breakdown that `prepend_spans` added and the reply itself."""
-    (size,) = _SIZE.unpack_from(answer)
-    end = _SIZE.size + size
-    return msgspec.msgpack.decode(answer[_SIZE.size : end], type=LeaderSteps), answer[end:]
+    (size,) = _LENGTH_PREFIX.unpack_from(answer)
+    end = _LENGTH_PREFIX.size + size
+    return msgspec.msgpack.decode(answer[_LENGTH_PREFIX.size : end], type=LeaderSteps), answer[end:]

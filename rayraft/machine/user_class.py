@@ -7,12 +7,12 @@ from typing import Any
 
 from rayraft.errors import BadConfiguration
 
-MARK = "__rayraft__"  # the attribute that the decorators set on a command or query
-_BUILTINS = (dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
-_RAY_WRAPPERS = frozenset({"ActorClass", "ActorOptionWrapper", "ActorHandle"})
+MARK_ATTRIBUTE = "__rayraft__"  # the attribute that the decorators set on a command or query
+_BUILTIN_BASE_TYPES = (dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
+_RAY_WRAPPER_CLASS_NAMES = frozenset({"ActorClass", "ActorOptionWrapper", "ActorHandle"})
 
 
-def plain_class(given: Any) -> type:
+def unwrap_user_class(given: Any) -> type:
     """Return the user's class, unwrapping ``@ray.remote``. Raises BadConfiguration if ``given`` is not a class."""
     if inspect.isclass(given):
         return given
@@ -35,16 +35,18 @@ def without_ray_remote(value: Any) -> Any:
     if not isinstance(original, type) or not _is_ray_wrapper(value):
         return value
     members = (member for base in original.__mro__ for member in vars(base).values())
-    return original if any(inspect.isfunction(member) and hasattr(member, MARK) for member in members) else value
+    return (
+        original if any(inspect.isfunction(member) and hasattr(member, MARK_ATTRIBUTE) for member in members) else value
+    )
 
 
 def _is_ray_wrapper(value: Any) -> bool:
-    return any(base.__name__ in _RAY_WRAPPERS for base in type(value).__mro__)
+    return any(base.__name__ in _RAY_WRAPPER_CLASS_NAMES for base in type(value).__mro__)
 
 
-def check_state_is_visible(cls: type) -> None:
+def check_state_is_snapshottable(cls: type) -> None:
     """Raise BadConfiguration if instances of the class have state that a snapshot would miss."""
-    if builtin := next((base.__name__ for base in _BUILTINS if issubclass(cls, base)), None):
+    if builtin := next((base.__name__ for base in _BUILTIN_BASE_TYPES if issubclass(cls, base)), None):
         raise BadConfiguration(
             f"{cls.__name__} is a subclass of {builtin}, and snapshots save only an object's attributes, so the "
             f"contents of the {builtin} would be lost. Remove the base class and keep the data in an attribute: "

@@ -22,7 +22,7 @@ class _YieldingStream(io.BytesIO):
         return filled
 
 
-def stream_of(data: bytes) -> io.BytesIO:
+def gil_yielding_stream(data: bytes) -> io.BytesIO:
     return _YieldingStream(data) if len(data) > CHUNK_BYTES else io.BytesIO(data)
 
 
@@ -30,7 +30,7 @@ def unpickle(data: bytes) -> Any:
     return pickle.load(_YieldingStream(data)) if len(data) > CHUNK_BYTES else pickle.loads(data)
 
 
-def contains(data: bytes, part: bytes) -> bool:
+def contains_bytes(data: bytes, part: bytes) -> bool:
     if len(data) <= CHUNK_BYTES:
         return part in data
     return any(

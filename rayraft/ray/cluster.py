@@ -19,7 +19,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, Par
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.errors import BadConfiguration, GroupExists, NoSuchGroup, WrongVersion
 from rayraft.machine.arguments import SealedArguments
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.client import values
 from rayraft.ray.client.sharing import close_shared, shared_access
@@ -237,7 +237,7 @@ class Cluster(GroupActors):
         """
         self.look_again()
         upgrade = repairing.upgrade_stuck if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
-        version = upgrade(self, plain_class(machine), without_absent=without_absent)
+        version = upgrade(self, unwrap_user_class(machine), without_absent=without_absent)
         self._update_methods(newest_class_report(self.reports()))
         return version
 

@@ -8,7 +8,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray import cluster
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.session import is_connected
@@ -42,7 +42,7 @@ def connect(
     Raises NoSuchGroup, NoQuorum if no node responds, or BadConfiguration if the group runs a different class than
     ``machine``.
     """
-    cls = None if machine is None else plain_class(machine)
+    cls = None if machine is None else unwrap_user_class(machine)
     return check_handle_class(cls, _connect(name, timeout_s, config))
 
 

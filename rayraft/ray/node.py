@@ -229,7 +229,7 @@ class Node(Lifecycle):
         if machine is None:
             return []
         _check_upgrade_fits(self, 0)
-        return _when_not_paused(self, lambda _: machine.orphaned_classes(packed))
+        return _when_not_paused(self, lambda _: machine.classes_lost_by_upgrade(packed))
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""

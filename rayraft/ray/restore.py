@@ -12,7 +12,7 @@ import cloudpickle
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError
 from rayraft.machine.parting import check_reshardable
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import is_shard, shard_number_of
@@ -74,7 +74,7 @@ def restore(
     sharded = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
     if machine is None:
         machine, args, kwargs = _class_from_backup(header, path)
-    machine = plain_class(machine)
+    machine = unwrap_user_class(machine)
     voters = tuple(range(1, nodes + 1))
     configuration = Configuration(voters=voters, witnesses=voters[nodes - witnesses :])
 

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from rayraft.machine.requests import Status, not_leader, reply
+from rayraft.machine.requests import Status, not_leader_reply, reply
 from rayraft.raft.membership import ChangePending, MembershipChange
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import NotLeader, ProposalRefused, TransferInProgress
@@ -84,7 +84,7 @@ class AdminRequestHandler:
             request = _decoder.decode(data)
             index = self._begin(request)
         except NotLeader as error:
-            answer(not_leader(error.leader, raft.term))
+            answer(not_leader_reply(error.leader, raft.term))
         except (ChangePending, TransferInProgress):
             answer(reply(Status.BUSY))
         except (ProposalRefused, msgspec.DecodeError) as error:
@@ -143,9 +143,9 @@ class AdminRequestHandler:
                 return reply(Status.OK)
             if raft.is_leader and not raft.transferring:
                 return reply(Status.REFUSED, b"the target did not take over within an election timeout. Is it healthy?")
-            return None if raft.is_leader or not raft.leader else not_leader(raft.leader, raft.term)
+            return None if raft.is_leader or not raft.leader else not_leader_reply(raft.leader, raft.term)
         if not raft.is_leader:
-            return not_leader(raft.leader, raft.term)
+            return not_leader_reply(raft.leader, raft.term)
         if isinstance(item.request, RepairEntry):
             return reply(Status.OK) if item.index <= raft.log.commit else None
         configurations = raft.log.configurations

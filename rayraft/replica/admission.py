@@ -57,7 +57,7 @@ class Admission:
         if waiting is not None:  # a retry of an in-flight request
             waiting.append(answer)
             return []
-        applied = self._sessions.applied(session)
+        applied = self._sessions.last_applied_request(session)
         if applied is None or session == NEW_SESSION or number == CLOSE_SESSION:
             # Only the log can prove that a session has expired, because a deposed leader may not know the newest
             # sessions.
@@ -118,10 +118,12 @@ class Admission:
         Held requests are rejected if their session has expired.
         """
         done = [
-            session for session, number in self._proposed.items() if self._sessions.applied(session) in (None, number)
+            session
+            for session, number in self._proposed.items()
+            if self._sessions.last_applied_request(session) in (None, number)
         ]
         for session in done:
             del self._proposed[session]
-        gone = [session for session in self._out_of_order if self._sessions.applied(session) is None]
+        gone = [session for session in self._out_of_order if self._sessions.last_applied_request(session) is None]
         for _, answer in [held for session in gone for held in self._out_of_order.pop(session).values()]:
             answer(reply(Status.BUSY))

@@ -222,7 +222,7 @@ class DivergenceCheck:
 
     def _on_query_search_result(self, result: bytes) -> None:
         guard = self._machine.guard
-        cause = guard.flag_queries(result) if result and guard is not None else ""
+        cause = guard.flag_mutating_queries(result) if result and guard is not None else ""
         if cause and self._health.divergence is not None:
             self._health.divergence = replace(self._health.divergence, culprit=cause, by_query=True)
 
@@ -239,7 +239,7 @@ class DivergenceCheck:
         suspects = verdict.suspects() if len(set(verdict.digests.values())) > 1 else ()
         is_wrong = own is not None and agreed is not None and own != agreed
         if (is_wrong or suspects) and self._machine.guard is not None:
-            self._machine.guard.check_next(CHECKS_AFTER_DIVERGENCE)
+            self._machine.guard.check_upcoming_calls(CHECKS_AFTER_DIVERGENCE)
         if is_wrong:
             self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, id})), True)
             self._halt(HaltReason.DIVERGED, index)

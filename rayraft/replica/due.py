@@ -41,26 +41,26 @@ class DueTimers:
     @property
     def awaited_processes(self) -> list[str]:
         """The processes that have an exit callback and are not known to be dead."""
-        return [one for one in self.timers.by_process if one not in self._liveness.dead]
+        return [one for one in self.timers.timer_ids_by_process if one not in self._liveness.dead]
 
     def record_keepalive(self, process: str, *, polling: bool) -> None:
         """Record a keepalive from ``process``. ``polling`` is whether it came with a long poll."""
         self._liveness.tick(self._raft.term, self._clock.read())
-        self._liveness.record_keepalive(process, awaited=process in self.timers.by_process, polling=polling)
+        self._liveness.record_keepalive(process, awaited=process in self.timers.timer_ids_by_process, polling=polling)
 
     def propose(self) -> None:
         """Propose the calls that are due, or set ``next_due``. Call this only on a leader that may propose."""
         raft, now, timers = self._raft, self._clock.turn_start, self.timers
         if raft.log.applied < self._last_proposed_index <= raft.log.last:
             return
-        if timers.by_process:
+        if timers.timer_ids_by_process:
             self._liveness.tick(raft.term, now)
         time = self._log_time.read(now)
         numbers = self._due_exit_callbacks(timers)
-        if (next_due := timers.next_due) is not None:
+        if (next_due := timers.next_due_time) is not None:
             due = min(next_due, self._machine.time + int(LOG_TIME_CHECKPOINT_SECONDS * 1000))
             if time >= due:
-                numbers += timers.due(time)
+                numbers += timers.due_timer_ids(time)
             elif not numbers:
                 self.next_due = now + (due - time) / 1000
                 return
@@ -75,9 +75,9 @@ class DueTimers:
     def _due_exit_callbacks(self, timers: Timers) -> list[int]:
         over = self._liveness.dead
         present = timers.process_generation, self._liveness.death_count
-        if not timers.by_process or not over or present == self._last_empty_check:
+        if not timers.timer_ids_by_process or not over or present == self._last_empty_check:
             return []
-        due = timers.due_on_exit(over)
+        due = timers.timer_ids_for_exited_processes(over)
         if not due:
             self._last_empty_check = present
         return due

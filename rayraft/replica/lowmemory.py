@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, BinaryIO, Final, cast
 
-from rayraft.machine.recursion import compact_memo, with_deep_stack
+from rayraft.machine.recursion import use_compact_pickle_memo, with_deep_stack
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.forked import POLL_SECONDS, machine_wide_lock
 from rayraft.replica.headroom import UNLIMITED, headroom, heap_bytes, megabytes, memo_bytes
@@ -42,7 +42,7 @@ def save_in_process(
 
     def attempt(budget: int, *, compact: bool) -> None:
         def write(stream: BinaryIO) -> None:
-            with compact_memo() if compact else nullcontext():
+            with use_compact_pickle_memo() if compact else nullcontext():
                 save(cast(BinaryIO, _MemoryLimitedWriter(stream, budget, check_cancelled)))
 
         with_deep_stack(lambda: store.save(meta, write))

@@ -16,13 +16,13 @@ from typing import Any, BinaryIO, TypeAlias
 import msgspec
 
 from rayraft.errors import QueryAborted
-from rayraft.machine.calls import Raised, decode_item, encode_results
+from rayraft.machine.calls import Raised, decode_msgpack_call, encode_results
 from rayraft.machine.interrupter import QueryTimeLimitExceeded
-from rayraft.machine.oversized import PAGINATION_ADVICE, InlineBudget, Oversized, write_results
-from rayraft.machine.pieces import HOLD_SECONDS, PIECE_BYTES, decode_fetch, encode_piece
+from rayraft.machine.oversized import PAGINATION_ADVICE, ResultSizeBudget, ResultsTooLarge, write_results
+from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, REPLY_CHUNK_BYTES, decode_chunk_request, encode_reply_chunk
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status, reply, unpack
-from rayraft.machine.shards import BROADCAST, Elsewhere
+from rayraft.machine.requests import Status, reply, unpack_calls
+from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
 from rayraft.raft.raft import Raft
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
@@ -81,7 +81,7 @@ class DeferredQuery:
 class QueryRunner:
     """Runs the queries that are ready to be served.
 
-    1. A packet runs on the node's thread until it exceeds its time limit or `InlineBudget`, then is deferred. Once a
+    1. A packet runs on the node's thread until it exceeds its time limit or `ResultSizeBudget`, then is deferred. Once a
        turn has used up its time for queries, the remaining packets are deferred too.
     2. All results of a packet come from one state, because a forked child has its own copy and a thread pauses the
        node.
@@ -122,7 +122,7 @@ class QueryRunner:
         job.ticket, job.last_request_at = secrets.randbits(64), self._clock.read()  # unique across restarts
         self.jobs[job.ticket] = job
         if pieces:
-            answer(encode_piece(job.ticket))
+            answer(encode_reply_chunk(job.ticket))
         else:
             job.answer = answer
 
@@ -150,18 +150,20 @@ class QueryRunner:
             ):
                 job.methods = job.methods or _methods_in(question.packet)
             if job.methods and self._is_suspect(job):
-                machine.calls_in(question.packet)
+                machine.decode_packet_calls(question.packet)
             elif self._forks:
                 return question.reply(
-                    machine.interrupter.run_with_time_limit(self._limit, machine.query, question.packet, InlineBudget())
+                    machine.interrupter.run_with_time_limit(
+                        self._limit, machine.query, question.packet, ResultSizeBudget()
+                    )
                 )
             else:
-                return question.reply(machine.query(question.packet, InlineBudget()))
+                return question.reply(machine.query(question.packet, ResultSizeBudget()))
         except Elsewhere:
             return reply(question.wrong_shard_status)
         except msgspec.DecodeError as error:
             return reply(Status.FAILED, f"malformed queries: {error}".encode())
-        except Oversized as oversized:
+        except ResultsTooLarge as oversized:
             job.oversized, results = True, oversized.results
         except QueryTimeLimitExceeded:
             job.slow, job.methods = True, _methods_in(question.packet)
@@ -233,12 +235,12 @@ class QueryRunner:
 
     def fetch(self, request: bytes, answer: ReplyCallback) -> None:
         """Send the client the next chunk of a deferred query's reply, once that chunk is ready."""
-        ticket, offset = decode_fetch(request)
+        ticket, offset = decode_chunk_request(request)
         job = self.jobs.get(ticket)
         if job is None:
             answer(reply(Status.BUSY))
             return
-        self._release(job, encode_piece(ticket))
+        self._release(job, encode_reply_chunk(ticket))
         job.answer, job.last_request_at = answer, self._clock.read()
         self._deliver(job, offset)
 
@@ -255,8 +257,8 @@ class QueryRunner:
                 halted = self._health.halted is not None
                 job.reply = self._health.rejection_reply() if halted else self._attempt_in_turn(job, may_pause=True)
             self._deliver(job, 0)
-            if job.pieces and now - job.last_request_at >= HOLD_SECONDS:
-                self._release(job, encode_piece(job.ticket))
+            if job.pieces and now - job.last_request_at >= FETCH_LONG_POLL_SECONDS:
+                self._release(job, encode_reply_chunk(job.ticket))
 
     def _may_start(self, job: DeferredQuery) -> bool:
         return not (job.oversized or self._is_suspect(job)) or self._has_free_spool()
@@ -289,8 +291,8 @@ class QueryRunner:
         if job.reply is not None:
             self._end(job, job.reply)
         elif job.pieces and job.spool is not None and (size := job.spool.size):
-            piece = encode_piece(job.ticket, size, offset, job.spool.read(offset, PIECE_BYTES))
-            (self._end if offset + PIECE_BYTES >= size else self._release)(job, piece)
+            piece = encode_reply_chunk(job.ticket, size, offset, job.spool.read(offset, REPLY_CHUNK_BYTES))
+            (self._end if offset + REPLY_CHUNK_BYTES >= size else self._release)(job, piece)
 
     def _release(self, job: DeferredQuery, data: bytes) -> None:
         """Reply to the client request that is waiting on this deferred query, if any."""
@@ -322,17 +324,17 @@ def _aborted(question: PreparedQuery, why: str) -> bytes:
     error = Raised.of(
         QueryAborted(f"the node aborted this query, which is slow or has a large reply: {why}. {PAGINATION_ADVICE}")
     )
-    return question.reply(encode_results([error] * len(unpack(question.packet))))
+    return question.reply(encode_results([error] * len(unpack_calls(question.packet))))
 
 
 def _methods_in(packet: bytes) -> frozenset[str]:
     """Return the names of the methods that a packet calls, without unpickling any argument."""
     names = set()
-    for call in unpack(packet):
+    for call in unpack_calls(packet):
         name = ""
         with suppress(Exception):  # a malformed call is reported when it runs
-            item = decode_item(call)
-            item = decode_item(item[2]) if type(item) is list and item[0] == BROADCAST else item
+            item = decode_msgpack_call(call)
+            item = decode_msgpack_call(item[2]) if type(item) is list and item[0] == BROADCAST_CALL else item
             strings = (value for _, value, _ in pickletools.genops(item)) if type(item) is bytes else item
             name = next(value for value in strings if type(value) is str)
         names.add(name)

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from rayraft.machine.pieces import accepts_pieces, is_resent
+from rayraft.machine.pieces import accepts_chunked_reply, is_resent_query
 from rayraft.machine.requests import (
     Consistency,
     Status,
     consistency_of,
     is_monitoring_read,
-    not_leader,
+    not_leader_reply,
     query_header,
     query_packet,
     reply,
@@ -84,7 +84,7 @@ class ReadHandler:
                 else:
                     handlers[header.consistency](pending)
             except NotLeader as error:
-                self._reply(pending, not_leader(error.leader, self._raft.term))
+                self._reply(pending, not_leader_reply(error.leader, self._raft.term))
             except ValueError as error:
                 self._reply(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
@@ -100,7 +100,7 @@ class ReadHandler:
 
     def reject_reads(self, tokens: list[PendingRead]) -> None:
         for pending in tokens:
-            self._reply(pending, not_leader(self._raft.leader, self._raft.term))
+            self._reply(pending, not_leader_reply(self._raft.leader, self._raft.term))
 
     def serve_confirmed(self) -> None:
         """Serve the reads whose index has been applied."""
@@ -123,7 +123,7 @@ class ReadHandler:
         """Serve the queries from the current state, or from a later one if they are deferred."""
         self._counters.reads += not is_monitoring_read(queries)  # monitoring queries are not counted
         ask = partial(self._prepare_query, queries)
-        self._querying.run(ask, answer, pieces=accepts_pieces(queries), resent=is_resent(queries))
+        self._querying.run(ask, answer, pieces=accepts_chunked_reply(queries), resent=is_resent_query(queries))
 
     def _prepare_query(self, queries: bytes) -> PreparedQuery | bytes:
         raft = self._raft

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 
 from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.determinism import Evidence
-from rayraft.machine.pieces import is_fetch
+from rayraft.machine.pieces import is_chunk_request
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import CommandBatch, Status, encode_batch, not_leader, reply
+from rayraft.machine.requests import CommandBatch, Status, encode_batch, not_leader_reply, reply
 from rayraft.raft.quorum import UNBOUNDED
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -249,7 +249,7 @@ class Replica:
 
     def query(self, queries: bytes, answer: ReplyCallback) -> None:
         """Accept encoded queries, which specify their consistency. The reply may come before this returns."""
-        if is_fetch(queries):
+        if is_chunk_request(queries):
             self.query_runner.fetch(queries, answer)
         elif self._reading.is_ready(queries, max(self._turn_clock.turn_start, self.clock())):
             self._reading.run(queries, answer)
@@ -261,7 +261,7 @@ class Replica:
         if self._must_hold_requests():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
-            answer(not_leader(self.raft.leader, self.raft.term))
+            answer(not_leader_reply(self.raft.leader, self.raft.term))
         elif self._health.halted is not None:
             answer(self._health.rejection_reply())
         else:
@@ -311,7 +311,7 @@ class Replica:
             clock.turn_start = now
         raft.tick(clock.turn_start)
         due_calls.next_due = FOREVER  # a leader has a turn at every heartbeat anyway
-        if raft.leading is not None and due_calls.timers.waiting and self.may_propose:
+        if raft.leading is not None and due_calls.timers.pending_calls and self.may_propose:
             due_calls.propose()
         self._serve()
         self._housekeeping()
@@ -343,14 +343,14 @@ class Replica:
                 admitted.append(
                     self.machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
                 )
-            if self.machine.upgrading:
+            if self.machine.upgrade_proposed:
                 self._requests = requests[taken:]
                 break
         if admitted:
             leading.propose(self._batches(admitted))
             self.timing.in_flight.append((self.raft.log.last, self.clock(), len(admitted)))
-            if self.machine.upgrading:
-                self.machine.upgrading, self._upgrade_index = False, self.raft.log.last
+            if self.machine.upgrade_proposed:
+                self.machine.upgrade_proposed, self._upgrade_index = False, self.raft.log.last
 
     def _batches(self, requests: list[bytes]) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows."""
@@ -453,7 +453,7 @@ class Replica:
             return
         if self.raft.leading is None:
             self.raft.wake()
-            refusal = not_leader(self.raft.leader, self.raft.term)
+            refusal = not_leader_reply(self.raft.leader, self.raft.term)
         elif self._health.halted is not None and self._health.halted.reason is HaltReason.STUCK:
             refusal = self._health.rejection_reply()
         else:
@@ -526,7 +526,7 @@ class Replica:
             self._watchdog.on_became_leader(self.clock(), handed_over=self.raft.elections.campaigned_by_transfer)
         else:
             self.timing.drop_in_flight()
-            self.reject_all(not_leader(self.raft.leader, self.raft.term))
+            self.reject_all(not_leader_reply(self.raft.leader, self.raft.term))
             self.sender.stop_all()
 
     def _run_watchdog(self) -> None:

@@ -9,11 +9,18 @@ from collections.abc import Callable, Collection
 from typing import Any, cast
 
 from rayraft.errors import CommandFailed
-from rayraft.machine.calls import Raised, decode_item, decode_results, encode_call, encode_results
+from rayraft.machine.calls import Raised, decode_msgpack_call, decode_results, encode_call, encode_results
 from rayraft.machine.determinism import describe_command
-from rayraft.machine.objects import FIRE_TIMER, UPGRADE, ObjectMachine
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import RequestKey, decode_batch, pack, request_commands, request_packet, unpack
+from rayraft.machine.requests import (
+    RequestKey,
+    decode_batch,
+    pack_calls,
+    request_commands,
+    request_packet,
+    unpack_calls,
+)
 from rayraft.raft.types import Entry
 
 Position = tuple[int, int]  # zero-based (request, call) within an entry
@@ -39,16 +46,16 @@ class CallByCall:
     def apply(self, packet: bytes) -> bytes:
         request = self._packets.index(packet, self._next)
         self._next = request + 1
-        self._machine.calls_in(packet)  # raises if `apply` would
+        self._machine.decode_packet_calls(packet)  # raises if `apply` would
         results: list[Any] = []
         self.tracebacks = {}
-        for number, call in enumerate(unpack(packet)):
+        for number, call in enumerate(unpack_calls(packet)):
             if (request, number) in self._skipped:
                 results.append(Raised.of(_skipped_error(call)))
                 _cancel_if_due(self._machine, call)
                 continue
             self._begin(request, number)
-            results += decode_results(self._machine.apply(pack([call])))
+            results += decode_results(self._machine.apply(pack_calls([call])))
             if self._machine.tracebacks:
                 self.tracebacks[number] = self._machine.tracebacks[0]
         return encode_results(results)
@@ -68,7 +75,7 @@ def apply_call_by_call(
 
 def upgrade(machine: ObjectMachine, packed: bytes) -> None:
     """Replace the object's class with the one in ``packed``, as an upgrade entry would."""
-    machine.apply(pack([encode_call(UPGRADE, (machine.version, packed), {})]))
+    machine.apply(pack_calls([encode_call(UPGRADE_COMMAND, (machine.version, packed), {})]))
 
 
 def call_at(entry: Entry, position: Position) -> bytes:
@@ -79,7 +86,7 @@ def call_at(entry: Entry, position: Position) -> bytes:
 
 def format_call(call: bytes) -> str:
     """Format a call as Python code, without running any code contained in its pickled arguments."""
-    item = decode_item(call)
+    item = decode_msgpack_call(call)
     if type(item) is not bytes:
         return describe_command(call)
     try:
@@ -99,8 +106,8 @@ class _PlainValueUnpickler(pickle.Unpickler):
 
 def _cancel_if_due(machine: ObjectMachine, call: bytes) -> None:
     """Cancel a skipped `rayraft.after` call, which every leader would otherwise propose again."""
-    item = decode_item(call)
-    if type(item) is list and item[0] == FIRE_TIMER:
+    item = decode_msgpack_call(call)
+    if type(item) is list and item[0] == FIRE_TIMER_COMMAND:
         machine.services.timers.pop(item[1])
 
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from rayraft.machine.steps import FollowerSteps, LeaderSteps, average, prepend_spans
+from rayraft.machine.steps import FollowerSteps, LeaderSteps, average_spans, prepend_spans
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready
@@ -85,7 +85,7 @@ class Tracing:
         """The mean spans of the recent samples, or None if there are none."""
         since = self._clock() - RECENT_SECONDS
         samples = [steps for at, steps in self._samples if at > since]
-        return average(samples) if samples else None
+        return average_spans(samples) if samples else None
 
     # --- the phases of a turn, in order -------------------------------------------------------------------------------
 

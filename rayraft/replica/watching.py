@@ -12,7 +12,7 @@ import msgspec
 
 from rayraft.machine.feed import (
     MAX_RESPONSE_BYTES,
-    Feed,
+    ChangeFeed,
     NumberedEvent,
     Poll,
     PollResponse,
@@ -87,12 +87,12 @@ class WatchHandler:
         feed = self._services.feed
         if process := process_of(poll):
             self._due_timers.record_keepalive(process, polling=True)
-        if not self._services.shard.has_topics_of(poll):
+        if not self._services.shard.owns_polled_topics(poll):
             answer(reply(Status.WRONG_SHARD))
-        elif poll.home != self._group_id or poll.after < feed.first - 1:
+        elif poll.home != self._group_id or poll.after < feed.first_event_number - 1:
             self._reply_with_state(poll, answer)
         elif self._topic_index.has_events(feed, poll):
-            answer(self._encode_events(feed, poll, _matching_events(poll, feed.since(poll.after))))
+            answer(self._encode_events(feed, poll, _matching_events(poll, feed.events_after(poll.after))))
         else:
             hold = self._liveness.keepalive_interval if process else HOLD_SECONDS
             self._add(WaitingPoll(poll, answer, link, self._clock.turn_start + hold))
@@ -102,14 +102,14 @@ class WatchHandler:
         if poll.state:
             self._querying.run(partial(self._prepare_state_query, poll), answer, pieces=poll.pieces)
         else:
-            answer(self._encode_response(poll, self._services.feed.last, [], b""))
+            answer(self._encode_response(poll, self._services.feed.last_event_number, [], b""))
 
     def _prepare_state_query(self, poll: Poll) -> PreparedQuery | bytes:
         """Return the query for the current state, together with the matching feed position."""
-        position, process = self._services.feed.last, process_of(poll)
-        if not self._services.shard.has_topics_of(poll):
+        position, process = self._services.feed.last_event_number, process_of(poll)
+        if not self._services.shard.owns_polled_topics(poll):
             return reply(Status.WRONG_SHARD)
-        if not (packet := self._machine.scan_packet(poll.topic, exact=poll.exact)):
+        if not (packet := self._machine.encode_scan_query(poll.topic, exact=poll.exact)):
             return self._encode_response(poll, position, [], b"")
         return PreparedQuery(
             packet,
@@ -121,7 +121,7 @@ class WatchHandler:
     ) -> bytes:
         process = process_of(poll)
         trust = self._lease_seconds(process) if process else None
-        old = self._services.feed.old if poll.old else {}
+        old = self._services.feed.deleted_values if poll.old else {}
         gone = {number: old[number] for number, _, _ in events if number in old} if old else {}
         return reply(Status.OK, encode(PollResponse(self._group_id, position, events, state, trust, gone)))
 
@@ -132,16 +132,16 @@ class WatchHandler:
             return 0.0
         return self._liveness.lease_seconds(process, self._clock.read() - leading.lease_start())
 
-    def _encode_events(self, feed: Feed, poll: Poll, events: Iterable[NumberedEvent]) -> bytes:
+    def _encode_events(self, feed: ChangeFeed, poll: Poll, events: Iterable[NumberedEvent]) -> bytes:
         """Encode as many events as fit in one response. The next poll gets the rest."""
         batch: list[NumberedEvent] = []
         size = 0
         for event in events:
-            size += len(event[2] or feed.old.get(event[0], b"")) + len(event[1])
+            size += len(event[2] or feed.deleted_values.get(event[0], b"")) + len(event[1])
             if batch and size > MAX_RESPONSE_BYTES:
                 return self._encode_response(poll, batch[-1][0], batch)
             batch.append(event)
-        return self._encode_response(poll, feed.last, batch)
+        return self._encode_response(poll, feed.last_event_number, batch)
 
     def publish(self) -> None:
         """Respond to the polls that have new events. Call this after applying entries."""
@@ -149,20 +149,20 @@ class WatchHandler:
         if services.shard.last_move != self._last_move:
             self._last_move = services.shard.last_move
             for watcher in [*self.waiting]:
-                if not services.shard.has_topics_of(watcher.poll):
+                if not services.shard.owns_polled_topics(watcher.poll):
                     self._remove(watcher)
                     watcher.answer(reply(Status.WRONG_SHARD))
-        if services.feed.last == self._published:
+        if services.feed.last_event_number == self._published:
             return
         feed, published = services.feed, self._published
-        self._published = feed.last
-        if published < feed.first - 1:  # more events arrived at once than the feed retains
+        self._published = feed.last_event_number
+        if published < feed.first_event_number - 1:  # more events arrived at once than the feed retains
             for watcher in [*self.waiting]:
                 self._remove(watcher)
                 self._reply_with_state(watcher.poll, watcher.answer)
             return
         hits: dict[WaitingPoll, list[NumberedEvent]] = {}
-        for event in feed.since(published):
+        for event in feed.events_after(published):
             for length, prefixes in self._by_prefix.items():
                 for watcher in prefixes.get(event[1][:length], ()):
                     hits.setdefault(watcher, []).append(event)
@@ -189,7 +189,7 @@ class WatchHandler:
 
     def _add(self, watcher: WaitingPoll) -> None:
         if not self.waiting:
-            self._published, self._last_move = self._services.feed.last, self._services.shard.last_move
+            self._published, self._last_move = self._services.feed.last_event_number, self._services.shard.last_move
         self.waiting[watcher] = None
         if process_of(watcher.poll):
             self._keepalive_polls[watcher] = None
@@ -246,9 +246,9 @@ class TopicIndex:
         self._names: list[str] = []  # the sorted topics; incomplete if topics were added since the last sort
         self._seen = 0
 
-    def has_events(self, feed: Feed, poll: Poll) -> bool:
+    def has_events(self, feed: ChangeFeed, poll: Poll) -> bool:
         """Return whether there is an event for ``poll``."""
-        if poll.after >= feed.last:
+        if poll.after >= feed.last_event_number:
             return False
         self._catch_up(feed)
         if poll.exact:
@@ -263,12 +263,14 @@ class TopicIndex:
                 return True
         return False
 
-    def _catch_up(self, feed: Feed) -> None:
-        if feed.last < self._seen:  # the state was replaced by an older one
+    def _catch_up(self, feed: ChangeFeed) -> None:
+        if feed.last_event_number < self._seen:  # the state was replaced by an older one
             self._seen = 0
-        for number, topic, _ in feed.since(self._seen):
+        for number, topic, _ in feed.events_after(self._seen):
             self._numbers[topic] = number
-        self._seen = feed.last
+        self._seen = feed.last_event_number
         if len(self._numbers) > 2 * len(feed.events) + 1000:
-            self._numbers = {name: number for name, number in self._numbers.items() if number >= feed.first}
+            self._numbers = {
+                name: number for name, number in self._numbers.items() if number >= feed.first_event_number
+            }
             self._names = []

@@ -19,8 +19,8 @@ from rayraft.client.hints import reject_await
 from rayraft.client.results import Packet, Result
 from rayraft.errors import BadCall, ClientClosed, CommandFailed
 from rayraft.machine.arguments import SealedArguments
-from rayraft.machine.routes import Route, slot_of, tag_of, values_at_slots
-from rayraft.machine.routing_table import MOVING, Table, decode_table, encode_table
+from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
+from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.shards import Elsewhere, encode_broadcast
 from rayraft.spread.router import Router, Routing, SplittableCall
 from rayraft.versions import pickled_as, stored_with
@@ -107,15 +107,15 @@ class ShardedHandle(Handle):
 
     def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         router = self._router
-        if not (exact or tag_of(topic)) and len(router.fetch_table().joined) > 1:
+        if not (exact or hash_tag(topic)) and len(router.fetch_table().joined) > 1:
             return self
-        slot = slot_of(topic)
+        slot = slot_for_key(topic)
         if again and router.fetch_table().owner_of_slots()[slot] != router.routing.owners[slot]:
             router.wake()
         while True:
             routing = router.routing
             number = routing.owners[slot]
-            if number != MOVING and not router.client(routing.handles[number]).halted:
+            if number != SLOT_IN_TRANSIT and not router.client(routing.handles[number]).halted:
                 return self._shard_handle(routing, number)
             router.wait_for_new_routing(routing, self._timeout_s)
 
@@ -186,7 +186,7 @@ class ShardedMethod:
 
     def _method(self, routing: Routing, number: int) -> Method:
         """Return the method for one shard. Raise Elsewhere if the keys are being moved."""
-        if number == MOVING:
+        if number == SLOT_IN_TRANSIT:
             raise Elsewhere
         try:
             self._router.client(routing.handles[number])
@@ -204,7 +204,7 @@ class ShardedMethod:
             return self._send_with_retry(args, kwargs)
         while True:
             routing = self._router.routing
-            owner = routing.owners[slot_of(args[self._key_position])]
+            owner = routing.owners[slot_for_key(args[self._key_position])]
             known = self._methods.get(owner)
             try:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
@@ -234,7 +234,7 @@ class ShardedMethod:
                     f"{_COMMON_TAG_HINT}"
                 )
             return AllShardsResult(self, args, kwargs)
-        owners = values_at_slots(keys, routing.owners) or {0}
+        owners = lookup_by_key_slot(keys, routing.owners) or {0}
         if len(owners) == 1:
             method = self._method(routing, owners.pop())
             if self._in_parts:  # resharding may separate its keys before it arrives
@@ -242,7 +242,7 @@ class ShardedMethod:
             if waits and type(method) is Method:
                 return method.marked(bytes, args, kwargs, waits=True)
             return method.remote(*args, **kwargs)
-        if MOVING in owners:
+        if SLOT_IN_TRANSIT in owners:
             raise Elsewhere
         if not route.split:
             raise BadCall(
@@ -271,7 +271,7 @@ class ShardedMethod:
             return self._send_with_retry(args, kwargs, waits=True).result()
         while True:
             routing = self._router.routing
-            owner = routing.owners[slot_of(args[self._key_position])]
+            owner = routing.owners[slot_for_key(args[self._key_position])]
             known = self._methods.get(owner)
             try:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
@@ -409,7 +409,7 @@ class ShardedBatch:
         for number, batch in self._batches.items():
             batch._packet.whole = not self._handle._in_parts
             try:
-                if number == MOVING:
+                if number == SLOT_IN_TRANSIT:
                     raise Elsewhere
                 batch.__exit__(kind, error, trace)
             except Elsewhere:

@@ -18,11 +18,11 @@ from rayraft.client.interrupts import wait_for
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout
-from rayraft.machine.calls import FENCED_CALL, Raised, decode_call, encode_call, freeze
-from rayraft.machine.routes import Route, slot_of
-from rayraft.machine.routing_table import MOVING, Table
+from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_call, encode_call, freeze_result
+from rayraft.machine.routes import Route, slot_for_key
+from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
-from rayraft.machine.shards import BROADCAST, Elsewhere
+from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
 from rayraft.spread.resharding import decode_stored_table
 
 log = logging.getLogger("rayraft")
@@ -215,7 +215,7 @@ class Router:
     def _apply_table(self, table: Table) -> bool:
         """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""
         routing, owners, groups = self.routing, table.owner_of_slots(), len(table.joined)
-        lost = {was for was, now in zip(routing.owners, owners, strict=True) if was not in (now, MOVING)}
+        lost = {was for was, now in zip(routing.owners, owners, strict=True) if was not in (now, SLOT_IN_TRANSIT)}
         losers = [
             number
             for number, handle in enumerate(routing.handles)
@@ -277,7 +277,7 @@ class Router:
         rejected.sort(key=lambda one: one.packet.sort_key)
         held: list[RejectedCalls] = []
         ready: list[tuple[RejectedCalls, set[int]]] = []
-        blocked = {slot for slot, owner in enumerate(owners) if owner == MOVING}
+        blocked = {slot for slot, owner in enumerate(owners) if owner == SLOT_IN_TRANSIT}
         for one in rejected:
             slots = one.slots or frozenset()
             if not blocked.isdisjoint(slots):
@@ -295,7 +295,7 @@ class Router:
             else:
                 self._send_parts(one, owners, clients)
         for slot in blocked:
-            owners[slot] = MOVING
+            owners[slot] = SLOT_IN_TRANSIT
         return held
 
     def _send_parts(self, rejected: RejectedCalls, owners: list[int], clients: Mapping[int, Client]) -> None:
@@ -340,14 +340,14 @@ class Router:
 
     def _slots(self, call: bytes) -> frozenset[int] | None:
         name, args, kwargs = decode_call(call)
-        if name == FENCED_CALL:
+        if name == FENCED_CALL_METHOD:
             name, args, kwargs = decode_call(args[2])
         route = self._routes.get(name)
         if route is None:
-            return None if name == BROADCAST else frozenset()
+            return None if name == BROADCAST_CALL else frozenset()
         try:
             keys = route.all_keys(args, kwargs)
-            return None if keys is None else frozenset(map(slot_of, keys))
+            return None if keys is None else frozenset(map(slot_for_key, keys))
         except BadCall:  # let the shard report the error
             return frozenset()
 
@@ -364,7 +364,7 @@ def split_packet(
     def result(*parts: Packet) -> Any:
         """Return the result of one call as `rayraft.machine.calls.decode_results` would."""
         try:
-            return parts[0].results()[0] if join is None else freeze(join([part.outcome(0) for part in parts]))
+            return parts[0].results()[0] if join is None else freeze_result(join([part.outcome(0) for part in parts]))
         except BaseException as error:
             return Raised.of(error)
 

@@ -14,7 +14,7 @@ from rayraft.machine.code.by_value import dumps_visiting
 from rayraft.machine.code.class_state import ClassState, class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.code.unpickling import ShippedClasses, loads
-from rayraft.machine.determinism import Evidence, first_difference
+from rayraft.machine.determinism import Evidence, find_first_divergence
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry
@@ -76,7 +76,9 @@ class Blueprint:
             return
         difference = None
         with suppress(CommandFailed):
-            difference = first_difference(self._pickled_constructor, Evidence(b"", entries), timeout_s=SEARCH_SECONDS)
+            difference = find_first_divergence(
+                self._pickled_constructor, Evidence(b"", entries), timeout_s=SEARCH_SECONDS
+            )
         cause = difference or "a command depends on something that has since changed, or a query modified the object"
         raise StateDiverged(
             f"replaying the log of {self.cls.__name__} produces a different state, so its replicas would diverge: "

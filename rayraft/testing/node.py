@@ -126,7 +126,7 @@ class LocalNode:
 
     def next_timer(self) -> float:
         """Return the seconds until the next call scheduled with `rayraft.after`."""
-        due = self._replica.machine.services.timers.next_due
+        due = self._replica.machine.services.timers.next_due_time
         return inf if due is None else max(0.0, (due - self._log_time()) / 1000)
 
     def catch_up(self) -> None:

@@ -14,7 +14,7 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.connecting import check_handle_class
 from rayraft.ray.names import check_group_name
 from rayraft.ray.starting import start as start_on_ray
@@ -78,7 +78,7 @@ class Sandbox:
         self._check_open()
         _check_deployment(deployment)
         check_timeout(timeout_s)
-        marked_methods(cls := plain_class(machine))
+        marked_methods(cls := unwrap_user_class(machine))
         check_group_name(name := cls.__name__ if name is None else name)
         if (group := self._groups.get(name)) is None:
             blueprint = Blueprint(cls, args, kwargs or {})
@@ -106,7 +106,7 @@ class Sandbox:
     ) -> Any:
         """Return a new handle for an object in this sandbox, like `rayraft.connect`. Raises NoSuchGroup."""
         check_timeout(timeout_s)
-        cls = None if machine is None else plain_class(machine)
+        cls = None if machine is None else unwrap_user_class(machine)
         return check_handle_class(cls, self._group(name).connect(timeout_s, config))
 
     def restart(self, name: str | None = None) -> None:

@@ -49,7 +49,7 @@ from rayraft.lab.bench.sections.workflows import workflow_results
 from rayraft.lab.bench.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name
-from rayraft.machine.routes import shard_of
+from rayraft.machine.routes import initial_shard_for_key
 from rayraft.machine.steps import FOLLOWER_SPANS
 from rayraft.ray.settings import Settings
 from tests.bench.test_sections import text
@@ -273,7 +273,7 @@ def test_a_caller_has_the_keys_of_one_group() -> None:
     for groups in (1, 4):
         callers = keys_per_caller(16_000, groups)
         assert len(callers) == CALLERS_PER_SHARD * groups
-        assert all(len({shard_of(key_name(key), groups) for key in keys}) == 1 for keys in callers)
+        assert all(len({initial_shard_for_key(key_name(key), groups) for key in keys}) == 1 for keys in callers)
         assert len({key for keys in callers for key in keys}) == len(callers) * KEYS_PER_CALL
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS, CountingStore, Store
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.parting import extract_keys, insert_keys
 from tests.machine.support import ask, restored, run, saved
 
@@ -14,7 +14,7 @@ def test_upgrades_to_and_fro_keep_the_data() -> None:
     for version in range(1, 5):
         run(machine, "append", "list", version)
         run(machine, "increment", "number")
-        assert run(machine, UPGRADE, version - 1, pack_class(STORE_CLASS_VERSIONS[version % 2])) == version
+        assert run(machine, UPGRADE_COMMAND, version - 1, pack_class(STORE_CLASS_VERSIONS[version % 2])) == version
         assert machine.cls is STORE_CLASS_VERSIONS[version % 2]
         assert ask(machine, "scan") == [("list", tuple(range(1, version + 1))), ("number", version)]
         assert restored(Store, saved(machine)).digest() == machine.digest()

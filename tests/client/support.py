@@ -16,16 +16,16 @@ from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.leader import View
 from rayraft.client.results import Result
 from rayraft.errors import RayraftError
-from rayraft.machine.calls import decode_call, encode_call, encode_results, freeze
+from rayraft.machine.calls import decode_call, encode_call, encode_results, freeze_result
 from rayraft.machine.requests import (
     RequestHeader,
     Status,
-    not_leader,
+    not_leader_reply,
     query_packet,
     reply,
     request_commands,
     request_header,
-    unpack,
+    unpack_calls,
 )
 from rayraft.machine.sessions import DEFAULT_TTL_MS
 from rayraft.machine.shards import Elsewhere
@@ -54,18 +54,18 @@ class Call:
     @property
     def contents(self) -> list[Any]:
         """Return the first argument of every command or query in this request."""
-        calls = unpack(query_packet(self.data)) if self.kind == "query" else request_commands(self.data)
+        calls = unpack_calls(query_packet(self.data)) if self.kind == "query" else request_commands(self.data)
         return [decode_call(call).args[0] for call in calls]
 
     def ok(self) -> None:
         """Serve the call: each command returns its argument."""
-        self.done(reply(Status.OK, encode_results([freeze(content) for content in self.contents])))
+        self.done(reply(Status.OK, encode_results([freeze_result(content) for content in self.contents])))
 
     def refuse(self, status: Status) -> None:
         self.done(reply(status))
 
     def not_leader(self, leader: NodeId = 0, term: int = 0) -> None:
-        self.done(not_leader(leader, term))
+        self.done(not_leader_reply(leader, term))
 
     def fail(self) -> None:
         self.done(ConnectionError("the node is gone"))
@@ -285,14 +285,14 @@ class FlakyGroup:
             self._move_leader()
         if self._forgets and self._chance(self._forgets):
             sessions = self.log.machine.sessions
-            sessions.advance(sessions.time + DEFAULT_TTL_MS + 1)
+            sessions.advance_time(sessions.time + DEFAULT_TTL_MS + 1)
         if self._chance(0.1):
             done(ConnectionError("the call was lost"))
             return
         if self._chance(0.2):
             self._soon(lambda: self._on_request(node, request, lambda answer: None))  # a copy that comes late
         if node != self.leader:
-            done(not_leader(self.leader if self._chance(0.7) else 0, self.term))
+            done(not_leader_reply(self.leader if self._chance(0.7) else 0, self.term))
         elif self._chance(0.1):
             done(reply(Status.BUSY))
         else:
@@ -308,7 +308,7 @@ class FlakyGroup:
 
     def _on_query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> None:
         if node != self.leader:
-            done(not_leader(self.leader, self.term))
+            done(not_leader_reply(self.leader, self.term))
         else:
             try:
                 answer = reply(Status.OK, self.log.machine.machine.query(query_packet(queries)))
@@ -325,7 +325,7 @@ class FlakyGroup:
     def _move_leader(self) -> None:
         self.term += 1
         self.leader = self.rng.choice([node for node in NODES if node != self.leader])
-        self.admission.reject_all(not_leader(self.leader, self.term))
+        self.admission.reject_all(not_leader_reply(self.leader, self.term))
         watching, self._watching = self._watching, []
         for done in watching:
             view = View(self.term, self.leader).encode()

@@ -22,8 +22,8 @@ from rayraft.client.pipeline import MAX_LANES
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout, Overloaded, SessionExpired, TooStale
-from rayraft.machine.calls import encode_call, encode_results, freeze
-from rayraft.machine.pieces import is_resent
+from rayraft.machine.calls import encode_call, encode_results, freeze_result
+from rayraft.machine.pieces import is_resent_query
 from rayraft.machine.requests import CLOSE_SESSION, NEW_SESSION, Status, reply
 from tests.client.support import (
     NODES,
@@ -120,7 +120,7 @@ def test_queries_travel_beside_the_commands_and_open_no_session() -> None:
 
 
 def answer_query(call: Call, *values: Any) -> None:
-    call.done(reply(Status.OK, encode_results([freeze(value) for value in values])))
+    call.done(reply(Status.OK, encode_results([freeze_result(value) for value in values])))
 
 
 def test_queries_with_large_answers_leave_beside_each_other() -> None:
@@ -458,7 +458,7 @@ def test_a_session_with_something_under_way_is_not_left() -> None:
 def test_the_request_that_opens_a_session_names_its_time_to_live() -> None:
     with story(session_ttl=1.5) as s:
         s.note("a")
-        assert s.next().header.answered == 1500
+        assert s.next().header.last_reply_received == 1500
 
 
 @pytest.mark.parametrize("ttl", [0.0, -1.0, float("nan"), float("inf")])
@@ -576,7 +576,7 @@ def test_a_query_that_somebody_waits_for_is_asked_again_where_it_is_not_running(
         answer = other.submit(slow.result, PATIENCE)
         calls = [s.next() for _ in NODES]
         assert {call.node for call in calls} == set(NODES)
-        assert [is_resent(call.data) for call in calls] == [False, True, True]
+        assert [is_resent_query(call.data) for call in calls] == [False, True, True]
         calls[1].refuse(Status.BUSY)
         call = s.next()
         assert (call.node, call.contents) == (calls[1].node, ["slow"])

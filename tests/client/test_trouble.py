@@ -13,7 +13,7 @@ from rayraft.client import client as module
 from rayraft.client.node_errors import NodeErrors
 from rayraft.errors import CommandTimeout, DiskFull, NoQuorum, NoSuchGroup, Overloaded
 from rayraft.machine.calls import decode_node_error, encode_node_error
-from rayraft.machine.requests import Status, not_leader, reply
+from rayraft.machine.requests import Status, not_leader_reply, reply
 from tests.client.support import PATIENCE, SESSION, Call, Scripted, Story, story, story_in_session
 
 FULL = reply(Status.FAILED, encode_node_error(DiskFull("the disk of /d is full")))
@@ -38,7 +38,7 @@ def test_what_a_node_said_itself_stands_while_it_cannot_be_reached() -> None:
     trouble.record_reply(1, reply(Status.FAILED, encode_node_error(DiskFull("full"))))
     trouble.record_unreachable(1, ConnectionError())
     assert str(trouble) == "node 1: full; node 2: unreachable (ConnectionError)"
-    trouble.record_reply(1, not_leader(3, 1))
+    trouble.record_reply(1, not_leader_reply(3, 1))
     assert str(trouble) == "node 2: unreachable (ConnectionError)"
     trouble.clear()
     assert not str(trouble)
@@ -46,8 +46,8 @@ def test_what_a_node_said_itself_stands_while_it_cannot_be_reached() -> None:
 
 def test_the_cause_is_what_a_node_says_of_itself() -> None:
     trouble = NodeErrors()
-    trouble.record_reply(1, not_leader(0, 1))
-    trouble.record_reply(2, not_leader(0, 1))
+    trouble.record_reply(1, not_leader_reply(0, 1))
+    trouble.record_reply(2, not_leader_reply(0, 1))
     assert str(trouble) == "nodes 1 and 2: no known leader"
     assert isinstance(trouble.cause, NoQuorum)
     trouble.record_reply(3, reply(Status.FAILED, encode_node_error(DiskFull("full"))))

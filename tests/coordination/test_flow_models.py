@@ -16,8 +16,8 @@ from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import ask, restored, run, saved
 from tests.stateful import run_machine
 
@@ -70,8 +70,8 @@ class Model(RuleBasedStateMachine):
         self.has[ticket] = name
 
     def hear(self) -> None:
-        events = self.machine.services.feed.since(self.seen)
-        self.seen = self.machine.services.feed.last
+        events = self.machine.services.feed.events_after(self.seen)
+        self.seen = self.machine.services.feed.last_event_number
         for ticket, answer in [decode_value(data) for _, _, data in events if data is not None]:
             if ticket in self.waits:
                 self.got(ticket, answer)
@@ -184,16 +184,16 @@ class Model(RuleBasedStateMachine):
     def end_process(self, process: str) -> None:
         self.waits = {ticket: name for ticket, name in self.waits.items() if not ticket.startswith(process)}
         self.has = {ticket: name for ticket, name in self.has.items() if not ticket.startswith(process)}
-        for number in self.machine.services.timers.due_on_exit([process]):
-            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
+        for number in self.machine.services.timers.timer_ids_for_exited_processes([process]):
+            self.machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {})]))
         self.hear()
 
     @rule(seconds=st.sampled_from([0.3, 8.0, 700.0]))
     def pass_time(self, seconds: float) -> None:
         assert APPLY_CONTEXT.time is not None
         APPLY_CONTEXT.time += int(seconds * 1000)
-        while due := self.machine.services.timers.due(APPLY_CONTEXT.time):
-            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {}) for number in due]))
+        while due := self.machine.services.timers.due_timer_ids(APPLY_CONTEXT.time):
+            self.machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {}) for number in due]))
         self.hear()
 
     # --- what people do -----------------------------------------------------------------------------------------------
@@ -317,8 +317,8 @@ class Lifecycle(RuleBasedStateMachine):
         }
         assert APPLY_CONTEXT.time is not None
         APPLY_CONTEXT.time += 8000
-        while due := self.machine.services.timers.due(APPLY_CONTEXT.time):
-            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {}) for number in due]))
+        while due := self.machine.services.timers.due_timer_ids(APPLY_CONTEXT.time):
+            self.machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {}) for number in due]))
         assert done & self.states().keys() == (done if self.retention is None else set())
 
     @invariant()

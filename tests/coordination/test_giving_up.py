@@ -280,7 +280,7 @@ def test_what_was_given_up_is_told_again_when_the_group_has_forgotten_the_client
     coord, other = group.connect(), group.connect()
     held = rayraft.Lock(coord, "l").acquire()
     assert held is not None
-    group.do(lambda: group.replica.machine.sessions.advance(group.replica.machine.sessions.time + 10**10))
+    group.do(lambda: group.replica.machine.sessions.advance_time(group.replica.machine.sessions.time + 10**10))
     held.release()
     assert rayraft.Lock(other, "l").acquire(timeout=PATIENCE) is not None
 

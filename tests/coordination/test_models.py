@@ -23,8 +23,8 @@ from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.requests import pack_calls
 from tests.coordination.support import Solo
 from tests.machine.support import run
 from tests.stateful import run_machine
@@ -52,8 +52,8 @@ class Lines(RuleBasedStateMachine):
 
     def told(self) -> list[tuple[str, Any]]:
         """Return what the object has told processes since the last time."""
-        events = self.machine.services.feed.since(self.seen)
-        self.seen = self.machine.services.feed.last
+        events = self.machine.services.feed.events_after(self.seen)
+        self.seen = self.machine.services.feed.last_event_number
         return [tuple(decode_value(data)) for _, topic, data in events if data is not None and topic[0] == "@"]
 
     def expect(self, *quietly: str) -> None:
@@ -113,8 +113,8 @@ class Lines(RuleBasedStateMachine):
 
     @rule(process=st.sampled_from(PROCESSES))
     def end(self, process: str) -> None:
-        for number in self.machine.services.timers.due_on_exit([process]):
-            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
+        for number in self.machine.services.timers.timer_ids_for_exited_processes([process]):
+            self.machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {})]))
         self.held = {ticket: amount for ticket, amount in self.held.items() if not ticket.startswith(process)}
         self.line = [each for each in self.line if not each[0].startswith(process)]
         self.expect()

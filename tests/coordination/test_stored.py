@@ -16,8 +16,8 @@ from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.coordination.pools import Pool
 from rayraft.machine.coordination.registry import KINDS
 from rayraft.machine.coordination.runs import Run
-from rayraft.machine.objects import FIRE_TIMER, UPGRADE, ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import ask, run
 from tests.releases.support import StoredGroup, samples
 
@@ -37,7 +37,7 @@ def machine(tmp_path: Path) -> Iterator[ObjectMachine]:
 
 def test_it_goes_on_after_an_upgrade(machine: ObjectMachine) -> None:
     before = ask(machine, "overview")
-    assert run(machine, UPGRADE, machine.version, pack_class(rayraft.Coordinator)) == 1
+    assert run(machine, UPGRADE_COMMAND, machine.version, pack_class(rayraft.Coordinator)) == 1
     coordinator: Any = machine._object
     coordinator.check()
     assert ask(machine, "overview") == before
@@ -55,8 +55,8 @@ def test_it_goes_on_after_an_upgrade(machine: ObjectMachine) -> None:
     assert run(machine, "work", "progress/1", "m/3/c#3") is False
     assert ask(machine, "counts", "progress/1") == {"todo": 0, "doing": 0, "done": 3}
     coordinator.check()
-    for number in machine.services.timers.due_on_exit(["m/1/a", "m/2/b"]):
-        machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
+    for number in machine.services.timers.timer_ids_for_exited_processes(["m/1/a", "m/2/b"]):
+        machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {})]))
     coordinator.check()
 
 

@@ -230,7 +230,7 @@ def test_keys_end_by_themselves(store: Solo) -> None:
     store.pass_time(31)
     assert seen(watch, 1) == [("delete", "longer", None)]
     assert kv.scan() == [("kept", 2)]
-    assert not store.do(lambda: store.replica.machine.services.timers.waiting)
+    assert not store.do(lambda: store.replica.machine.services.timers.pending_calls)
 
 
 def test_a_version_shows_every_change(store: Solo) -> None:
@@ -272,7 +272,7 @@ def test_whatever_sets_a_key_decides_when_it_ends(store: Solo) -> None:
     assert kv.put_if("new", 1, 0, owned=True)
     assert not kv.put_if("new", 1, 0, ttl=1)
     assert kv.compare_and_swap("free", None, 1, ttl=30)
-    assert len(store.do(lambda: store.replica.machine.services.timers.waiting)) == 5
+    assert len(store.do(lambda: store.replica.machine.services.timers.pending_calls)) == 5
 
 
 @rayraft.transaction

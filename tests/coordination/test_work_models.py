@@ -18,8 +18,8 @@ from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import ask, restored, run, saved
 from tests.stateful import run_machine
 
@@ -114,8 +114,8 @@ class Model(RuleBasedStateMachine):
             else:
                 continue
             self.line.remove(asking)
-        events = self.machine.services.feed.since(self.seen)
-        self.seen = self.machine.services.feed.last
+        events = self.machine.services.feed.events_after(self.seen)
+        self.seen = self.machine.services.feed.last_event_number
         told = [decode_value(data) for _, _, data in events if data is not None]
         assert {ticket: answer for ticket, answer in told if answer is not None} == {
             ticket: answer for ticket, answer in answers.items() if ticket != quietly
@@ -169,8 +169,8 @@ class Model(RuleBasedStateMachine):
 
     @rule(process=st.sampled_from(PROCESSES))
     def end_process(self, process: str) -> None:
-        for number in self.machine.services.timers.due_on_exit([process]):
-            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
+        for number in self.machine.services.timers.timer_ids_for_exited_processes([process]):
+            self.machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {})]))
         self.line = [asking for asking in self.line if not asking.ticket.startswith(process)]
         for ticket in [ticket for ticket in self.has if ticket.startswith(process)]:
             self.fail(ticket)
@@ -180,8 +180,8 @@ class Model(RuleBasedStateMachine):
     def pass_time(self, seconds: float) -> None:
         assert APPLY_CONTEXT.time is not None
         APPLY_CONTEXT.time += int(seconds * 1000)
-        while due := self.machine.services.timers.due(APPLY_CONTEXT.time):
-            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {}) for number in due]))
+        while due := self.machine.services.timers.due_timer_ids(APPLY_CONTEXT.time):
+            self.machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {}) for number in due]))
         self.rested()
         self.expect()
 

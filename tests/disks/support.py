@@ -17,8 +17,8 @@ import pytest
 import rayraft
 from rayraft.lab.chaos import disks, sync_errors
 from rayraft.lab.chaos.disks import LoopDisk
-from rayraft.machine.calls import decode_results, encode_call, unwrap
-from rayraft.machine.requests import Status, encode_queries, pack
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.raft.ready import RaftConfig
 from rayraft.ray.node import Node
 from rayraft.ray.spec import NodeSpec, NodeState
@@ -141,14 +141,14 @@ def node_on(order: Order) -> Iterator[Node]:
 
 def numbers_of(node: Node) -> list[str]:
     """Return the state, by a linearizable query."""
-    queries = encode_queries(pack([encode_call("all", (), {})]))
+    queries = encode_queries(pack_calls([encode_call("all", (), {})]))
     node.campaign()
     deadline = time.monotonic() + 60
     while (answer := node.query(queries))[0] != Status.OK:
         assert time.monotonic() < deadline, answer
         time.sleep(0.02)
     (numbers,) = decode_results(answer[1:])
-    return list(unwrap(numbers))
+    return list(unwrap_result(numbers))
 
 
 def assert_kept(order: Order, acknowledged: list[str]) -> None:

@@ -11,7 +11,7 @@ import cloudpickle
 
 import rayraft
 from rayraft.errors import CommandFailed
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.repairs import Repair
@@ -96,6 +96,6 @@ def test_a_node_stays_up_at_the_command_that_has_ended_it(tmp_path: Path) -> Non
 
 def _told(result: object) -> str:
     try:
-        return str(unwrap(result))
+        return str(unwrap_result(result))
     except CommandFailed as error:
         return str(error)

@@ -8,11 +8,19 @@ from typing import Any
 from hypothesis import settings
 
 from rayraft.machine import recursion
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.marks import command, query
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import NEW_SESSION, CommandBatch, RequestKey, Status, encode_batch, encode_request, pack
+from rayraft.machine.requests import (
+    NEW_SESSION,
+    CommandBatch,
+    RequestKey,
+    Status,
+    encode_batch,
+    encode_request,
+    pack_calls,
+)
 from rayraft.raft.types import Entry, EntryKind
 
 QUICK = settings(max_examples=40, deadline=None)  # a busy machine must not fail a test
@@ -20,12 +28,12 @@ QUICK = settings(max_examples=40, deadline=None)  # a busy machine must not fail
 
 def run(machine: ObjectMachine, method: str, *args: Any, **kwargs: Any) -> Any:
     """Run a command, and return or raise what it does."""
-    return unwrap(decode_results(machine.apply(pack([encode_call(method, args, kwargs)])))[0])
+    return unwrap_result(decode_results(machine.apply(pack_calls([encode_call(method, args, kwargs)])))[0])
 
 
 def ask(machine: ObjectMachine, method: str, *args: Any, **kwargs: Any) -> Any:
     """Run a query, and return or raise what it does."""
-    return unwrap(decode_results(machine.query(pack([encode_call(method, args, kwargs)])))[0])
+    return unwrap_result(decode_results(machine.query(pack_calls([encode_call(method, args, kwargs)])))[0])
 
 
 def saved(machine: ObjectMachine | ReplicatedMachine) -> bytes:
@@ -94,4 +102,4 @@ def value(answer: bytes) -> Any:
     """Return the result of the only command of a successful request."""
     assert answer[0] == Status.OK, Status(answer[0])
     [result] = decode_results(answer[1:])
-    return unwrap(result)
+    return unwrap_result(result)

@@ -20,11 +20,11 @@ from rayraft.machine.calls import (
     decode_results,
     encode_call,
     encode_results,
-    freeze,
+    freeze_result,
     load_call,
-    unwrap,
+    unwrap_result,
 )
-from rayraft.machine.requests import pack
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import QUICK
 
 plain = (
@@ -55,7 +55,7 @@ def test_a_call_arrives_as_it_was_made(method: str, args: list[Any], kwargs: dic
     ],
 )
 def test_an_argument_keeps_its_value_and_type_however_it_travels(arg: Any) -> None:
-    [item] = decode_calls(pack([encode_call("put", (arg,), {})]))
+    [item] = decode_calls(pack_calls([encode_call("put", (arg,), {})]))
     [arrived] = load_call(item).args
     assert (arrived, type(arrived)) == (arg, type(arg))
 
@@ -69,10 +69,10 @@ def test_what_is_flat_travels_without_a_pickle() -> None:
 @pytest.mark.parametrize("result", [{"a": 1}, [1, "b"], {"a": [1]}, [[1]]])
 def test_a_result_is_frozen_and_belongs_to_its_caller(result: Any) -> None:
     before = copy.deepcopy(result)
-    frozen = freeze(result)
+    frozen = freeze_result(result)
     result.clear()
-    unwrap(frozen).clear()
-    assert unwrap(frozen) == before
+    unwrap_result(frozen).clear()
+    assert unwrap_result(frozen) == before
 
 
 def test_a_call_of_an_older_log_is_still_understood() -> None:
@@ -84,7 +84,9 @@ def test_a_call_of_an_older_log_is_still_understood() -> None:
 @QUICK
 @given(st.lists(values))
 def test_results_arrive_in_order_and_as_they_were(results: list[Any]) -> None:
-    assert [unwrap(item) for item in decode_results(encode_results([freeze(item) for item in results]))] == results
+    assert [
+        unwrap_result(item) for item in decode_results(encode_results([freeze_result(item) for item in results]))
+    ] == results
 
 
 def test_flat_results_travel_without_a_pickle_and_older_ones_are_still_understood() -> None:
@@ -114,7 +116,7 @@ def test_each_caller_gets_an_exception_of_its_own() -> None:
     assert raised.error() is not raised.error()
     again = pickle.loads(pickle.dumps(raised))
     with pytest.raises(ValueError, match="no"):
-        unwrap(again)
+        unwrap_result(again)
 
 
 def test_an_exception_leaves_its_trace_and_so_the_nodes_variables_behind() -> None:

@@ -17,7 +17,7 @@ import rayraft
 from rayraft.errors import BadCall, CommandFailed, StateDiverged
 from rayraft.machine import determinism
 from rayraft.machine.calls import encode_call
-from rayraft.machine.determinism import Evidence, ReplayedState, check_determinism, first_difference
+from rayraft.machine.determinism import Evidence, ReplayedState, check_determinism, find_first_divergence
 from rayraft.machine.requests import (
     CommandBatch,
     encode_batch,
@@ -98,7 +98,7 @@ class Gallery:
 @pytest.fixture
 def agreeing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the two processes agree without starting them, for what is checked afterwards in the caller's own."""
-    monkeypatch.setattr(determinism, "first_difference", lambda founding, evidence: None)
+    monkeypatch.setattr(determinism, "find_first_divergence", lambda founding, evidence: None)
 
 
 # In two processes another one of them comes first in the set, with each version of Python.
@@ -151,7 +151,7 @@ def test_an_object_that_is_made_differently_is_not_blamed_on_a_call() -> None:
 
 
 def test_a_node_that_looks_for_the_command_is_told_that_it_is_none() -> None:
-    found = first_difference(cloudpickle.dumps((Born, (), {})), Evidence(b"", log_of([("keep", (1,))])))
+    found = find_first_divergence(cloudpickle.dumps((Born, (), {})), Evidence(b"", log_of([("keep", (1,))])))
     assert str(found) == "__init__ is not deterministic: running it twice produces different states"
 
 
@@ -237,7 +237,7 @@ def test_a_process_that_dies_or_hangs_ends_the_search() -> None:
     machine = cloudpickle.dumps((Gallery, (), {}))
     hanging = Evidence(b"", log_of([("keep", (1,))]))
     with pytest.raises(CommandFailed):
-        first_difference(machine, hanging, timeout_s=0.0)
+        find_first_divergence(machine, hanging, timeout_s=0.0)
 
 
 def log_of(calls: list[tuple[str, tuple[Any, ...]]]) -> list[Entry]:
@@ -255,7 +255,7 @@ def log_of(calls: list[tuple[str, tuple[Any, ...]]]) -> list[Entry]:
 def test_the_one_command_among_many_is_found_in_passes() -> None:
     calls: list[tuple[str, tuple[Any, ...]]] = [("keep", (number,)) for number in range(2000)]
     calls[1499] = ("token", ())
-    found = first_difference(cloudpickle.dumps((Gallery, (), {})), Evidence(b"", log_of(calls)))
+    found = find_first_divergence(cloudpickle.dumps((Gallery, (), {})), Evidence(b"", log_of(calls)))
     assert found is not None
     assert (found.step, found.index, found.call) == (1500, 1501, "token()")
 
@@ -266,23 +266,23 @@ def test_it_is_found_wherever_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     def replay(work: determinism.ReplayWork, timeout_s: float) -> list[tuple[ReplayedState, ...]]:
         low, high, stride = work.span
         steps = [*range(low + stride, high, stride), high]
-        assert len(steps) <= determinism.DIGESTS_PER_PASS, "each state costs a digest"
+        assert len(steps) <= determinism.STATE_DIGESTS_PER_REPLAY, "each state costs a digest"
         return [tuple(ReplayedState(step, step, "", bytes([step >= place and i])) for i in (0, 1)) for step in steps]
 
     monkeypatch.setattr(determinism, "_replay_twice", replay)
     for place in (1, 2, 31, 32, 33, 63, 64, 1024, 1025, 1999, 2000, 2001):
-        found = first_difference(b"", Evidence(b"", log))
+        found = find_first_divergence(b"", Evidence(b"", log))
         assert (found.step if found else 2001) == place
 
 
 def test_a_request_that_came_twice_counts_once() -> None:
     log = log_of([("keep", (1,)), ("token", ())])
     again = [log[0], log[1], Entry(3, 1, EntryKind.COMMAND, log[1].data), Entry(4, 1, EntryKind.COMMAND, log[2].data)]
-    found = first_difference(cloudpickle.dumps((Gallery, (), {})), Evidence(b"", again))
+    found = find_first_divergence(cloudpickle.dumps((Gallery, (), {})), Evidence(b"", again))
     assert found is not None
     assert (found.step, found.index, found.call) == (2, 4, "token()")
 
 
 def test_entries_without_commands_take_no_processes() -> None:
     entries = [Entry(1, 1, EntryKind.NOOP), Entry(2, 1, EntryKind.DIGEST)]
-    assert first_difference(b"not even looked at", Evidence(b"", entries)) is None
+    assert find_first_divergence(b"not even looked at", Evidence(b"", entries)) is None

@@ -12,11 +12,11 @@ import pytest
 
 from rayraft.errors import BadCall, Unreadable
 from rayraft.machine import arguments
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code.unpickling import load
 from rayraft.machine.foreign import Foreign, ForeignClass
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import Journal, restored, saved
 
 
@@ -63,9 +63,9 @@ def kinds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def call(machine: ObjectMachine, method: str, *args: Any) -> Any:
-    packet = pack([encode_call(method, args, {})])
+    packet = pack_calls([encode_call(method, args, {})])
     run = machine.apply if machine.methods[method] else machine.query
-    return unwrap(decode_results(run(packet))[0])
+    return unwrap_result(decode_results(run(packet))[0])
 
 
 def test_what_it_is_kept_with_outlives_the_system() -> None:

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from rayraft.machine import query_guard
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.marks import command, query
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import ask, restored, run, saved
 
 
@@ -82,7 +82,7 @@ CALLS: list[tuple[str, tuple[Any, ...], Any]] = [
 def used(machine: ObjectMachine) -> ObjectMachine:
     """Return a machine whose first queries were checked and changed nothing."""
     run(machine, "vote", "ann")
-    for _ in range(query_guard.INITIAL_CHECKS + 1):
+    for _ in range(query_guard.INITIAL_FULLY_CHECKED_CALLS + 1):
         for name, args in (("votes_for", ("ann",)), ("votes_at", ("here", "ann")), ("total", ())):
             ask(machine, name, *args)
     return machine
@@ -103,8 +103,8 @@ def test_what_a_query_does_to_the_object_is_undone_and_no_answer_shows_it(
         for _ in range(5):
             assert ask(machine, name, *args) == result
             assert machine.digest() == before
-    packet = pack([encode_call(name, args, {})] * 3)
-    assert [unwrap(answer) for answer in decode_results(machine.query(packet))] == [result] * 3
+    packet = pack_calls([encode_call(name, args, {})] * 3)
+    assert [unwrap_result(answer) for answer in decode_results(machine.query(packet))] == [result] * 3
     assert machine.digest() == before
     assert [record.getMessage().split(" changes")[0] for record in caplog.records] == [f"the query {name} of Votes"]
     run(machine, "vote", "bob")
@@ -182,7 +182,7 @@ def test_what_is_left_out_of_the_state_is_the_business_of_the_query(caplog: pyte
     assert (Connected.opened, len(machine._object.memo)) == (1, 20)
     assert caplog.records == []
     run(machine, "add", "x")
-    for _ in range(query_guard.INITIAL_CHECKS + 1):
+    for _ in range(query_guard.INITIAL_FULLY_CHECKED_CALLS + 1):
         ask(machine, "look_up", "x")
     before = machine.digest()
     ask(machine, "look_up", "y")
@@ -265,7 +265,7 @@ def test_what_queries_cache_is_no_part_of_the_state(cls: type[Catalogue]) -> Non
 def test_a_cache_that_no_command_reads_is_kept_until_a_command_removes_it() -> None:
     machine = ObjectMachine(Catalogue)
     run(machine, "add", "Austen", "Emma")
-    for _ in range(query_guard.INITIAL_CHECKS + 1):
+    for _ in range(query_guard.INITIAL_FULLY_CHECKED_CALLS + 1):
         ask(machine, "find", "Austen")
     made = Catalogue.made
     for _ in range(5):
@@ -319,7 +319,7 @@ def test_what_queries_cache_in_the_objects_of_a_state_does_not_count_when_states
 
 def test_a_malformed_packet_leaves_no_cache_where_a_command_would_find_it() -> None:
     machine = ObjectMachine(Catalogue)
-    for _ in range(query_guard.INITIAL_CHECKS + 1):
+    for _ in range(query_guard.INITIAL_FULLY_CHECKED_CALLS + 1):
         ask(machine, "lent_to", "Emma")
     with pytest.raises(msgspec.DecodeError):
         machine.query(b"\xc1")

@@ -16,12 +16,12 @@ from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 def interrupter() -> Interrupter:
     """Return one without a monitor thread: the test calls `check`."""
     made = Interrupter()
-    made._wake = lambda interval: None  # type: ignore[method-assign]
+    made._wake_monitor = lambda interval: None  # type: ignore[method-assign]
     return made
 
 
 def check_from_another_thread(interrupter: Interrupter) -> None:
-    thread = threading.Thread(target=interrupter.check)
+    thread = threading.Thread(target=interrupter.interrupt_if_overdue)
     thread.start()
     thread.join()
 
@@ -30,16 +30,18 @@ def test_the_work_between_two_calls_is_not_interrupted(interrupter: Interrupter)
     steps: list[str] = []
 
     def work() -> None:
-        interrupter.call(steps.append, "first")
+        interrupter.call_interruptibly(steps.append, "first")
         check_from_another_thread(interrupter)
         steps.append("between")
-        interrupter.call(steps.append, "second")
+        interrupter.call_interruptibly(steps.append, "second")
 
     with pytest.raises(QueryTimeLimitExceeded):
         interrupter.run_with_time_limit(0.0, work)
     assert steps == ["first", "between"]
-    assert interrupter.run_with_time_limit(0.0, interrupter.call, len, steps) == 2, "the next packet begins anew"
-    assert not interrupter.check()
+    assert interrupter.run_with_time_limit(0.0, interrupter.call_interruptibly, len, steps) == 2, (
+        "the next packet begins anew"
+    )
+    assert not interrupter.interrupt_if_overdue()
 
 
 def test_an_import_is_not_interrupted(
@@ -50,7 +52,7 @@ def test_an_import_is_not_interrupted(
     monkeypatch.setattr(sys, "while_importing", lambda: check_from_another_thread(interrupter), raising=False)
     try:
         assert interrupter.run_with_time_limit(
-            0.0, interrupter.call, importlib.import_module, "slow_to_import"
+            0.0, interrupter.call_interruptibly, importlib.import_module, "slow_to_import"
         ).complete
     finally:
         sys.modules.pop("slow_to_import", None)

@@ -8,11 +8,11 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, StateDiverged, UpgradeFailed
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import UPGRADE, ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.requests import pack_calls
 
 
 class Lease:
@@ -90,8 +90,10 @@ def test_a_slip_is_explained(seconds: float, method: object, problem: str) -> No
 def test_an_upgrade_keeps_the_methods_that_are_still_to_be_called(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "time", 5_000)  # as on a node
     machine = ObjectMachine(Lease)
-    machine.apply(pack([encode_call("take", ("ann",), {})]))
-    [result] = decode_results(machine.apply(pack([encode_call(UPGRADE, (0, pack_class(WithoutEnd)), {})])))
+    machine.apply(pack_calls([encode_call("take", ("ann",), {})]))
+    [result] = decode_results(
+        machine.apply(pack_calls([encode_call(UPGRADE_COMMAND, (0, pack_class(WithoutEnd)), {})]))
+    )
     with pytest.raises(UpgradeFailed, match="scheduled calls of end,"):
-        unwrap(result)
+        unwrap_result(result)
     assert machine.cls is Lease

@@ -9,14 +9,14 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.feed import Poll
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack
-from rayraft.machine.routes import SLOTS, shard_of_slot, slot_of
-from rayraft.machine.routing_table import MOVING, Table, decode_table, encode_table
+from rayraft.machine.requests import pack_calls
+from rayraft.machine.routes import HASH_SLOT_COUNT, initial_shard_for_slot, slot_for_key
+from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.shard_commands import (
     ASSIGN_SHARD,
     EXPORT_SLOTS,
@@ -45,15 +45,15 @@ def group(number: int, cls: type = KeyValue) -> ObjectMachine:
 
 def here(machine: ObjectMachine, method: str, *args: Any) -> Any:
     """Ask about what this group has."""
-    return unwrap(
-        decode_results(machine.query(pack([encode_broadcast(encode_call(method, args, {}), THIS_SHARD_ONLY)])))[0]
+    return unwrap_result(
+        decode_results(machine.query(pack_calls([encode_broadcast(encode_call(method, args, {}), THIS_SHARD_ONLY)])))[0]
     )
 
 
 def test_a_part_goes_once_however_often_it_is_ordered() -> None:
     old, new = group(0), group(1)
     run(old, "put_many", dict.fromkeys(KEYS, 1))
-    slots = [slot_of(key) for key in KEYS[:10]]
+    slots = [slot_for_key(key) for key in KEYS[:10]]
     part = run(old, EXPORT_SLOTS, 1, slots)
     assert run(old, EXPORT_SLOTS, 1, slots) == part
     run(new, IMPORT_SLOTS, 1, slots, part)
@@ -73,10 +73,10 @@ def test_who_watches_all_keys_is_refused_by_a_group_that_has_some() -> None:
     shards = [machine.services.shard for machine in (old, new)]
 
     def watched(topic: str, **how: bool) -> list[bool]:
-        return [shard.has_topics_of(Poll("", 0, topic, exact=False, **how)) for shard in shards]
+        return [shard.owns_polled_topics(Poll("", 0, topic, exact=False, **how)) for shard in shards]
 
     assert watched("model/", whole=True) == [True, False]
-    run(new, IMPORT_SLOTS, 1, [slot_of("{b}")], run(old, EXPORT_SLOTS, 1, [slot_of("{b}")]))
+    run(new, IMPORT_SLOTS, 1, [slot_for_key("{b}")], run(old, EXPORT_SLOTS, 1, [slot_for_key("{b}")]))
     assert watched("model/", whole=True) == [False, False]
     assert watched("model/") == [True, True], "one who looks at a group alone"
     assert watched("{a}/", whole=True) == [True, False]
@@ -86,7 +86,7 @@ def test_who_watches_all_keys_is_refused_by_a_group_that_has_some() -> None:
 def test_a_part_is_kept_until_its_move_is_over() -> None:
     old = group(0)
     run(old, "put_many", dict.fromkeys(KEYS, 1))
-    slots = [slot_of(KEYS[0])]
+    slots = [slot_for_key(KEYS[0])]
     part = run(old, EXPORT_SLOTS, 4, slots)
     run(old, FINISH_MOVES, 3)  # from somebody who has not seen this move
     old = restored(KeyValue, saved(old))
@@ -104,7 +104,7 @@ def test_a_node_that_was_restored_in_the_middle_gives_the_same() -> None:
     for machine in (first, second):
         run(machine, "put", "later", 1)
         run(machine, "delete", KEYS[3])
-        run(machine, EXPORT_SLOTS, 1, [slot for slot in range(SLOTS) if slot % 2])
+        run(machine, EXPORT_SLOTS, 1, [slot for slot in range(HASH_SLOT_COUNT) if slot % 2])
     assert first.digest() == second.digest()
     assert here(first, "scan") == here(second, "scan")
 
@@ -114,9 +114,15 @@ def test_keys_take_their_ends_and_versions_along() -> None:
     run(old, "put", "a", 1, ttl=3.0)
     run(old, "put", "b", 1, owned="host/1/x")
     version = run(old, "version", "a")
-    run(new, IMPORT_SLOTS, 1, [slot_of("a"), slot_of("b")], run(old, EXPORT_SLOTS, 1, [slot_of("a"), slot_of("b")]))
-    assert not old.services.timers.waiting
-    assert sorted(str(later[0]) for later in new.services.timers.waiting.values()) == ["8000", "host/1/x"]
+    run(
+        new,
+        IMPORT_SLOTS,
+        1,
+        [slot_for_key("a"), slot_for_key("b")],
+        run(old, EXPORT_SLOTS, 1, [slot_for_key("a"), slot_for_key("b")]),
+    )
+    assert not old.services.timers.pending_calls
+    assert sorted(str(later[0]) for later in new.services.timers.pending_calls.values()) == ["8000", "host/1/x"]
     assert run(new, "version", "a") == version
     run(new, "put", "a", 2)
     assert run(new, "version", "a") > version
@@ -144,17 +150,17 @@ def test_what_cannot_go_stays() -> None:
     machine = group(0, Things)
     run(machine, "add", "a", 1)
     machine._object.things["a"] = threading.Lock()
-    assert b"what a Things has of some keys cannot be pickled" in run(machine, EXPORT_SLOTS, 1, [slot_of("a")])
+    assert b"what a Things has of some keys cannot be pickled" in run(machine, EXPORT_SLOTS, 1, [slot_for_key("a")])
     assert "a" in machine._object.things
     assert "a" in machine._object.names
     del machine._object.things["a"]
     run(machine, "clear_later", "a")
-    reason = run(machine, EXPORT_SLOTS, 2, [slot_of("a")])
+    reason = run(machine, EXPORT_SLOTS, 2, [slot_for_key("a")])
     assert b"a Things has ordered calls with rayraft.after, which cannot go with its keys" in reason
     machine.services.timers.pop(1)
-    assert run(machine, EXPORT_SLOTS, 2, [slot_of("a")]) == reason, "who repeats the move gets the same answer"
+    assert run(machine, EXPORT_SLOTS, 2, [slot_for_key("a")]) == reason, "who repeats the move gets the same answer"
     run(machine, "add", "a", 2)
-    assert is_exported_data(run(machine, EXPORT_SLOTS, 3, [slot_of("a")]))
+    assert is_exported_data(run(machine, EXPORT_SLOTS, 3, [slot_for_key("a")]))
 
 
 def test_a_class_is_told_what_to_add() -> None:
@@ -180,18 +186,20 @@ def test_as_few_keys_move_as_possible(before: int, after: int) -> None:
     moved = 0
     while (move := table.next_move(1_000)) is not None:
         table = table.begun(move)
-        assert table.owner_of_slots().count(MOVING) == len(move.slots)
+        assert table.owner_of_slots().count(SLOT_IN_TRANSIT) == len(move.slots)
         assert decode_table(encode_table(table)) == table
         table, moved = table.ended(), moved + len(move.slots)
     counts = [table.owner_of_slots().count(group) for group in range(max(before, after))]
-    assert moved == expected <= SLOTS * abs(after - before) // max(before, after) + after
+    assert moved == expected <= HASH_SLOT_COUNT * abs(after - before) // max(before, after) + after
     assert max(counts[:after]) - min(counts[:after]) <= 1
     assert not any(counts[after:])
 
 
 def test_a_new_table_says_what_the_numbers_of_groups_do() -> None:
     for groups in (1, 3, 1000):
-        assert Table.first(groups).owner_of_slots() == [shard_of_slot(slot, groups) for slot in range(SLOTS)]
+        assert Table.first(groups).owner_of_slots() == [
+            initial_shard_for_slot(slot, groups) for slot in range(HASH_SLOT_COUNT)
+        ]
         assert Table.first(groups).settled
 
 

@@ -27,7 +27,7 @@ def numbers_may_overtake(patch: pytest.MonkeyPatch) -> None:
     answer = SessionTable.reply_without_applying
 
     def lenient(self: SessionTable, header: RequestHeader) -> bytes | None:
-        applied = self.applied(header.session)
+        applied = self.last_applied_request(header.session)
         return None if applied is not None and header.number > applied else answer(self, header)
 
     patch.setattr(SessionTable, "reply_without_applying", lenient)
@@ -35,24 +35,24 @@ def numbers_may_overtake(patch: pytest.MonkeyPatch) -> None:
 
 def replies_dropped_too_early(patch: pytest.MonkeyPatch) -> None:
     """Replies are dropped as if the client had confirmed everything before its newest request."""
-    record = SessionTable.record
+    record = SessionTable.cache_reply
     patch.setattr(
         SessionTable,
-        "record",
+        "cache_reply",
         lambda self, header, answer: record(self, header._replace(answered=header.number - 1), answer),
     )
 
 
 def the_wrong_session_expires(patch: pytest.MonkeyPatch) -> None:
     """Sessions expire in the order in which they were opened, not last used."""
-    record = SessionTable.record
+    record = SessionTable.cache_reply
 
     def keep_place(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
         order = list(self._sessions)
         record(self, header, answer)
         self._sessions = {session: self._sessions[session] for session in order}
 
-    patch.setattr(SessionTable, "record", keep_place)
+    patch.setattr(SessionTable, "cache_reply", keep_place)
 
 
 @pytest.mark.parametrize(
@@ -93,8 +93,8 @@ def replies_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
 
 
 def sessions_expire_by_a_local_clock(patch: pytest.MonkeyPatch) -> None:
-    advance = SessionTable.advance
-    patch.setattr(SessionTable, "advance", lambda self, now: advance(self, int(time.time() * 1000)))
+    advance = SessionTable.advance_time
+    patch.setattr(SessionTable, "advance_time", lambda self, now: advance(self, int(time.time() * 1000)))
 
 
 def times_of_use_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
@@ -141,11 +141,11 @@ def test_the_story_of_a_snapshot_catches(plant: Plant, monkeypatch: pytest.Monke
 
 
 def a_set_is_hashed_by_its_size(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(digest, "_feed_set", lambda hasher, items, above: None)
+    patch.setattr(digest, "_hash_set", lambda hasher, items, above: None)
 
 
 def attributes_are_not_hashed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(digest, "_feed_object", lambda hasher, value, above: hasher.update(type(value).__qualname__.encode()))
+    patch.setattr(digest, "_hash_object", lambda hasher, value, above: hasher.update(type(value).__qualname__.encode()))
 
 
 @pytest.mark.parametrize("plant", [a_set_is_hashed_by_its_size, attributes_are_not_hashed])
@@ -159,7 +159,7 @@ def a_set_is_hashed_in_its_own_order(patch: pytest.MonkeyPatch) -> None:
         for item in items:
             hasher.update(digest.digest_of(item))
 
-    patch.setattr(digest, "_feed_set", in_order)
+    patch.setattr(digest, "_hash_set", in_order)
 
 
 def test_the_gallery_of_equal_states_catches_a_set_in_its_own_order(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,23 +168,23 @@ def test_the_gallery_of_equal_states_catches_a_set_in_its_own_order(monkeypatch:
 
 
 def test_results_that_are_not_frozen_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects, "freeze", lambda result: result)
+    monkeypatch.setattr(objects, "freeze_result", lambda result: result)
     caught_by(test_objects.test_a_result_is_what_it_was_when_its_command_returned)
 
 
 def test_a_roll_back_on_the_same_object_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects.ObjectMachine, "_replace", lambda self, state: vars(self._object).update(state))
+    monkeypatch.setattr(objects.ObjectMachine, "_replace_object", lambda self, state: vars(self._object).update(state))
     caught_by(lambda: test_objects.test_rolling_back_removes_attributes_that_the_command_made(test_objects.Drafts))
 
 
 def test_methods_that_stay_bound_to_the_object_before_a_roll_back_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    bind = objects.ObjectMachine._bind
+    bind = objects.ObjectMachine._bind_methods
 
     def anew(self: objects.ObjectMachine) -> None:
         self._commands, self._queries = {}, {}
         bind(self)
 
-    monkeypatch.setattr(objects.ObjectMachine, "_bind", anew)
+    monkeypatch.setattr(objects.ObjectMachine, "_bind_methods", anew)
     caught_by(test_objects.check_commands_behind_a_roll_back_count)
 
 

@@ -16,11 +16,11 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration, CommandFailed
-from rayraft.machine.calls import decode_results, encode_call, encode_tracebacks, unwrap
-from rayraft.machine.marks import RESERVED_NAMES, command, marked_methods, query
+from rayraft.machine.calls import decode_results, encode_call, encode_tracebacks, unwrap_result
+from rayraft.machine.marks import RESERVED_METHOD_NAMES, command, marked_methods, query
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import MAX_TRACEBACKS, ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import Journal, ask, restored, run, saved
 
 
@@ -78,12 +78,12 @@ def test_wrong_arguments_are_the_callers_error() -> None:
     "item", [b"nonsense", b"", pickle.dumps(3), [], [1], [["deposit"]], {"deposit": 1}, None, ["deposit", "ann", "ten"]]
 )
 def test_what_is_no_call_is_an_error_of_that_call_alone(item: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(APPLY_CONTEXT, "leader_unpickled", False)  # other tests have made nodes in this process
+    monkeypatch.setattr(APPLY_CONTEXT, "leader_validated_calls", False)  # other tests have made nodes in this process
     machine, broken_call = ObjectMachine(Ledger), msgspec.msgpack.encode(item)
-    broken, sound = decode_results(machine.apply(pack([broken_call, encode_call("deposit", ("ann", 1), {})])))
-    assert unwrap(sound) == 1
+    broken, sound = decode_results(machine.apply(pack_calls([broken_call, encode_call("deposit", ("ann", 1), {})])))
+    assert unwrap_result(sound) == 1
     with pytest.raises(Exception, match=r".*"):
-        unwrap(broken)
+        unwrap_result(broken)
 
 
 def test_marked_methods_are_inherited_and_so_are_the_marks_of_overridden_ones() -> None:
@@ -201,14 +201,14 @@ def test_a_method_that_waits_or_yields_is_refused() -> None:
         assert "plain method" in refusal_of(cls)
 
 
-@pytest.mark.parametrize("name", [*sorted(RESERVED_NAMES), "_private", "__call__"])
+@pytest.mark.parametrize("name", [*sorted(RESERVED_METHOD_NAMES), "_private", "__call__"])
 def test_names_that_a_handle_uses_itself_are_refused(name: str) -> None:
     assert "handles reserve that name" in refusal_of(type("Taken", (), {name: command(lambda self: None)}))
 
 
 def test_every_public_name_of_handles_and_batches_is_reserved() -> None:
     public = {name for cls in (rayraft.Handle, rayraft.Batch) for name in dir(cls) if not name.startswith("_")}
-    assert public == RESERVED_NAMES
+    assert public == RESERVED_METHOD_NAMES
 
 
 # --- what is raised ---------------------------------------------------------------------------------------------------
@@ -288,11 +288,13 @@ def test_what_ends_a_process_does_not_end_the_node_but_reaches_the_caller(kind: 
 @pytest.mark.parametrize("kind", ["NeedsTwo", "HoldsALock", "Unspeakable", "ExitsWhenPickled", "TurnsIntoText"])
 def test_an_exception_that_can_not_travel_is_described_and_spoils_no_neighbour(kind: str) -> None:
     machine = ObjectMachine(Raiser)
-    results = decode_results(machine.apply(pack([encode_call("fail", (name,), {}) for name in (kind, "KeyError")])))
+    results = decode_results(
+        machine.apply(pack_calls([encode_call("fail", (name,), {}) for name in (kind, "KeyError")]))
+    )
     with pytest.raises(CommandFailed, match=kind):
-        unwrap(results[0])
+        unwrap_result(results[0])
     with pytest.raises(KeyError):
-        unwrap(results[1])
+        unwrap_result(results[1])
     assert ask(machine, "count") == 2
 
 
@@ -308,10 +310,10 @@ def check_commands_behind_a_roll_back_count() -> None:
     """A rollback replaces the object. The later commands of the same packet must run on the new one."""
     machine = ObjectMachine(Ledger)
     calls = [("deposit", ("ann", 1)), ("move", ("ann", "bob", 5)), ("deposit", ("ann", 2)), ("deposit", ("cid", 7))]
-    results = decode_results(machine.apply(pack([encode_call(name, args, {}) for name, args in calls])))
+    results = decode_results(machine.apply(pack_calls([encode_call(name, args, {}) for name, args in calls])))
     with pytest.raises(ValueError, match="not enough"):
-        unwrap(results[1])
-    assert [unwrap(result) for result in (results[0], *results[2:])] == [1, 3, 7]
+        unwrap_result(results[1])
+    assert [unwrap_result(result) for result in (results[0], *results[2:])] == [1, 3, 7]
     assert ask(machine, "all") == {"bank": 0, "ann": 3, "cid": 7}
 
 
@@ -389,10 +391,10 @@ def test_a_result_is_what_it_was_when_its_command_returned() -> None:
             return self.items
 
     machine = ObjectMachine(Grows)
-    results = decode_results(machine.apply(pack([encode_call("add", (n,), {}) for n in (1, 2)])))
-    assert [unwrap(result) for result in results] == [[1], [1, 2]]
-    unwrap(results[1]).append("scribbled")
-    assert unwrap(results[1]) == [1, 2]
+    results = decode_results(machine.apply(pack_calls([encode_call("add", (n,), {}) for n in (1, 2)])))
+    assert [unwrap_result(result) for result in results] == [[1], [1, 2]]
+    unwrap_result(results[1]).append("scribbled")
+    assert unwrap_result(results[1]) == [1, 2]
     assert run(machine, "add", 3) == [1, 2, 3]
 
 
@@ -513,7 +515,7 @@ class Deep:
 
 def notes_of(result: Any) -> str:
     with pytest.raises(Exception, match=r"rock|dark|no command") as caught:
-        unwrap(result)
+        unwrap_result(result)
     return "\n".join(getattr(caught.value, "__notes__", []))
 
 
@@ -521,22 +523,22 @@ def notes_of(result: Any) -> str:
 def test_an_exception_says_where_it_was_raised() -> None:
     machine = ObjectMachine(Deep)
     calls = [("dig", (0,)), ("nonsense", ()), ("dig", (100,))]
-    answer = machine.apply(pack([encode_call(name, args, {}) for name, args in calls]))
+    answer = machine.apply(pack_calls([encode_call(name, args, {}) for name, args in calls]))
     assert [notes_of(result) for result in decode_results(answer)] == ["", "", ""]
     near, none, far = map(notes_of, decode_results(answer + encode_tracebacks(machine.tracebacks)))
     assert re.search(r'test_objects.py", line \d+, in dig\n .*test_objects.py", line \d+, in _dig$', near)
     assert none == "", "nobody's code has raised it"
     assert far.count("in _dig") == 20
-    [seen] = decode_results(machine.query(pack([encode_call("look", (), {})])))
+    [seen] = decode_results(machine.query(pack_calls([encode_call("look", (), {})])))
     assert "in look" in notes_of(seen)
 
 
 def test_only_the_last_packet_and_the_first_that_have_raised_say_where() -> None:
     machine = ObjectMachine(Deep)
-    machine.apply(pack([encode_call("dig", (0,), {})] * 100))
-    machine.apply(pack([encode_call("dig", (0,), {})]))
+    machine.apply(pack_calls([encode_call("dig", (0,), {})] * 100))
+    machine.apply(pack_calls([encode_call("dig", (0,), {})]))
     assert list(machine.tracebacks) == [0]
-    machine.apply(pack([encode_call("dig", (0,), {})] * 100))
+    machine.apply(pack_calls([encode_call("dig", (0,), {})] * 100))
     assert list(machine.tracebacks) == list(range(MAX_TRACEBACKS))
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.marks import command
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
@@ -20,7 +20,7 @@ from rayraft.machine.requests import (
     Status,
     encode_open_session,
     encode_request,
-    pack,
+    pack_calls,
     request_header,
     session_id,
 )
@@ -108,9 +108,9 @@ def test_many_commands_travel_in_one_request_and_one_that_fails_does_not_stop_th
     calls = [encode_call("note", ("a",), {}), encode_call("nonsense", (), {}), encode_call("note", ("b",), {})]
     [(_, answer)] = log.commit(encode_request(session, 1, 0, calls))
     first, second, third = decode_results(answer[1:])
-    assert (unwrap(first), unwrap(third)) == (1, 2)
+    assert (unwrap_result(first), unwrap_result(third)) == (1, 2)
     with pytest.raises(TypeError, match="nonsense"):
-        unwrap(second)
+        unwrap_result(second)
 
 
 def test_where_a_command_has_raised_is_told_once_and_kept_nowhere() -> None:
@@ -232,7 +232,7 @@ def test_commands_may_recurse_equally_deep_whatever_thread_applies_them_at_whate
     results = [decode_results(answer[1:])[0] for answer in outcomes[0][1]]
     assert results[0] == 850
     with pytest.raises(RecursionError):
-        unwrap(results[-1])
+        unwrap_result(results[-1])
 
 
 # --- sessions that expire ---------------------------------------------------------------------------------------------
@@ -308,7 +308,7 @@ def test_replicas_that_differ_in_state_or_sessions_have_other_digests() -> None:
     digests.add(log.machine.digest())
     log.send(session, 4, "nonsense")  # changes the session, not the state
     digests.add(log.machine.digest())
-    log.machine.machine.apply(pack([encode_call("note", ("outside the log",), {})]))
+    log.machine.machine.apply(pack_calls([encode_call("note", ("outside the log",), {})]))
     digests.add(log.machine.digest())
     assert len(digests) == 4
 

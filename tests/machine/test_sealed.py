@@ -15,10 +15,10 @@ import numpy
 import pytest
 
 from rayraft.errors import Unreadable
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.requests import pack_calls
 from rayraft.machine.sealed import Sealed, number, same
 from tests.machine.support import restored, saved
 
@@ -40,9 +40,9 @@ class Store:
         self.machine = ObjectMachine(KeyValue)
 
     def __call__(self, method: str, *args: Any, **kwargs: Any) -> Any:
-        packet = pack([encode_call(method, args, kwargs, self.machine.sealed.get(method, {}))])
+        packet = pack_calls([encode_call(method, args, kwargs, self.machine.sealed.get(method, {}))])
         run = self.machine.apply if self.machine.methods[method] else self.machine.query
-        return unwrap(decode_results(run(packet))[0])
+        return unwrap_result(decode_results(run(packet))[0])
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,11 @@ import pytest
 import rayraft
 from rayraft.errors import BadCall
 from rayraft.machine import feed, services
-from rayraft.machine.calls import decode_results, encode_call, encode_fenced, unwrap
-from rayraft.machine.feed import Feed, decode_value, encode_value
+from rayraft.machine.calls import decode_results, encode_call, encode_fenced, unwrap_result
+from rayraft.machine.feed import ChangeFeed, decode_value, encode_value
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.requests import pack_calls
 from tests.machine.support import ask, restored, run, saved
 
 
@@ -61,7 +61,7 @@ def on_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def events(machine: ObjectMachine) -> list[tuple[int, str, Any]]:
-    found = machine.services.feed.since(0)
+    found = machine.services.feed.events_after(0)
     return [(number, topic, None if data is None else decode_value(data)) for number, topic, data in found]
 
 
@@ -70,9 +70,9 @@ def test_the_end_of_a_process_is_a_call_in_the_log() -> None:
     number = run(machine, "sit", "ann")
     run(machine, "sit", "bob")
     assert run(machine, "leave", "bob")
-    assert machine.services.timers.due_on_exit(["ann", "bob", "cid"]) == [number]
-    machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
-    assert machine.services.timers.due_on_exit(["ann"]) == []
+    assert machine.services.timers.timer_ids_for_exited_processes(["ann", "bob", "cid"]) == [number]
+    machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {})]))
+    assert machine.services.timers.timer_ids_for_exited_processes(["ann"]) == []
     assert events(machine) == [(1, "ann", "sits"), (2, "bob", "sits"), (3, "ann", None)]
     machine.services.check()
 
@@ -81,15 +81,15 @@ def test_a_snapshot_has_all_of_it() -> None:
     machine = ObjectMachine(Desk)
     run(machine, "sit", "ann")
     first = run(machine, "token")
-    machine.apply(pack([encode_fenced("lock", 9, encode_call("token", (), {}))]))
+    machine.apply(pack_calls([encode_fenced("lock", 9, encode_call("token", (), {}))]))
     other = restored(Desk, saved(machine))
     other.services.check()
     assert other.digest() == machine.digest()
     assert events(other) == events(machine)
     assert run(other, "token") == run(machine, "token") == first + 2
-    [refused] = decode_results(other.apply(pack([encode_fenced("lock", 8, encode_call("token", (), {}))])))
+    [refused] = decode_results(other.apply(pack_calls([encode_fenced("lock", 8, encode_call("token", (), {}))])))
     with pytest.raises(rayraft.StaleFence):
-        unwrap(refused)
+        unwrap_result(refused)
 
 
 def test_what_is_undone_was_never_announced() -> None:
@@ -104,10 +104,10 @@ def test_what_is_undone_was_never_announced() -> None:
 
 def test_a_fence_lets_nothing_else_through() -> None:
     machine = ObjectMachine(Desk)
-    for call in (encode_call("stand_up", ("ann",), {}), encode_call(FIRE_TIMER, (1,), {})):
-        [refused] = decode_results(machine.apply(pack([encode_fenced("lock", 1, call)])))
+    for call in (encode_call("stand_up", ("ann",), {}), encode_call(FIRE_TIMER_COMMAND, (1,), {})):
+        [refused] = decode_results(machine.apply(pack_calls([encode_fenced("lock", 1, call)])))
         with pytest.raises(BadCall, match="no command or query"):
-            unwrap(refused)
+            unwrap_result(refused)
 
 
 def test_fences_are_forgotten_in_the_order_of_their_use(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,39 +121,39 @@ def test_fences_are_forgotten_in_the_order_of_their_use(monkeypatch: pytest.Monk
 
 
 def test_the_feed_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(feed, "MAX_BYTES", 100)
-    found = Feed()
+    monkeypatch.setattr(feed, "MAX_RETAINED_BYTES", 100)
+    found = ChangeFeed()
     for number in range(10):
         found.add(str(number), bytes(30))
     found.trim()
-    assert (found.first, found.last, found.bytes) == (8, 10, 90)
+    assert (found.first_event_number, found.last_event_number, found.retained_bytes) == (8, 10, 90)
     found.add("large", bytes(1_000))
     found.trim()
-    assert [number for number, _, _ in found.since(0)] == [11]
+    assert [number for number, _, _ in found.events_after(0)] == [11]
     found.check()
 
 
 def test_what_was_there_before_is_kept_as_long_as_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(feed, "MAX_BYTES", 100)
-    found = Feed()
+    monkeypatch.setattr(feed, "MAX_RETAINED_BYTES", 100)
+    found = ChangeFeed()
     for topic, old in (("a", bytes(40)), ("b", None), ("c", bytes(40)), ("d", bytes(40))):
         found.add_deletion(topic, old)
     found.truncate(3)
-    assert found.old == {1: bytes(40), 3: bytes(40)}
+    assert found.deleted_values == {1: bytes(40), 3: bytes(40)}
     found.add("e", bytes(50))
     found.trim()
     found.check()
-    assert (found.first, found.old, found.bytes) == (2, {3: bytes(40)}, 90)
+    assert (found.first_event_number, found.deleted_values, found.retained_bytes) == (2, {3: bytes(40)}, 90)
 
 
 def test_what_was_there_before_is_in_snapshots() -> None:
     one, other = services.Services(), services.Services()
     one.feed.add_deletion("a", None)
-    assert one.wrap("state").used.keys() == {"feed"}, "as without old values"
+    assert one.wrap_for_snapshot("state").used.keys() == {"feed"}, "as without old values"
     one.feed.add_deletion("b", encode_value(["old"]))
-    assert other.unwrap(one.wrap("state")) == "state"
+    assert other.unwrap_snapshot(one.wrap_for_snapshot("state")) == "state"
     other.check()
-    assert {number: decode_value(data) for number, data in other.feed.old.items()} == {2: ["old"]}
+    assert {number: decode_value(data) for number, data in other.feed.deleted_values.items()} == {2: ["old"]}
 
 
 def test_slips_are_explained() -> None:

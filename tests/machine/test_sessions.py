@@ -27,7 +27,7 @@ def apply(table: SessionTable, session: int, number: int, answered: int = 0) -> 
     answer = table.reply_without_applying(header)
     if answer is None:
         answer = ok(session, number)
-        table.record(header, answer)
+        table.cache_reply(header, answer)
     return answer
 
 
@@ -39,14 +39,14 @@ def test_a_retry_gets_the_first_answer_and_is_not_applied_again() -> None:
     table.open(5)
     assert apply(table, 5, 1) == ok(5, 1)
     assert table.reply_without_applying(RequestHeader(5, 1, 0)) == ok(5, 1)
-    assert table.applied(5) == 1
+    assert table.last_applied_request(5) == 1
 
 
 def test_a_number_that_overtook_another_is_sent_back() -> None:
     table = SessionTable()
     table.open(5)
     assert apply(table, 5, 2) == OUT_OF_ORDER
-    assert table.applied(5) == 0
+    assert table.last_applied_request(5) == 0
 
 
 def test_replies_are_kept_until_the_client_has_confirmed_them() -> None:
@@ -61,7 +61,7 @@ def test_replies_are_kept_until_the_client_has_confirmed_them() -> None:
 def test_an_unknown_session_is_told_so_and_nothing_is_applied() -> None:
     table = SessionTable()
     assert apply(table, 9, 1) == EXPIRED
-    assert table.applied(9) is None
+    assert table.last_applied_request(9) is None
 
 
 def test_the_session_that_was_used_least_recently_goes_first() -> None:
@@ -70,7 +70,7 @@ def test_the_session_that_was_used_least_recently_goes_first() -> None:
     table.open(2)
     apply(table, 1, 1)
     table.open(3)
-    assert [table.applied(session) for session in (1, 2, 3)] == [1, None, 0]
+    assert [table.last_applied_request(session) for session in (1, 2, 3)] == [1, None, 0]
 
 
 def test_a_table_brought_back_from_bytes_forgets_the_same_session_next() -> None:
@@ -83,7 +83,7 @@ def test_a_table_brought_back_from_bytes_forgets_the_same_session_next() -> None
     for each in (table, other):
         each.open(3)
     assert other.dump() == table.dump()
-    assert other.applied(2) is None
+    assert other.last_applied_request(2) is None
 
 
 def test_the_digest_tells_tables_apart_and_ignores_how_a_reply_was_pickled_and_whether_it_is_kept() -> None:
@@ -92,7 +92,7 @@ def test_the_digest_tells_tables_apart_and_ignores_how_a_reply_was_pickled_and_w
         for session in (1, 2):
             made.open(session)
             for number in numbers:
-                made.record(RequestHeader(session, number, answered), answer)
+                made.cache_reply(RequestHeader(session, number, answered), answer)
         return made.digest()
 
     assert table(1, 2) == table(1, 2, answer=b"pickled otherwise") == table(1, 2, max_reply_bytes=1)
@@ -109,17 +109,17 @@ def check_an_older_log_still_agrees() -> None:
     A node that replays the log compares them.
     """
     table = SessionTable()
-    table.advance(1000)
+    table.advance_time(1000)
     long, brief = 5, 2**63 + 7
     table.open(long)
     table.open(brief, ttl=500)
     for number in (1, 2, 3):
-        table.record(RequestHeader(long, number, 0), b"r%d" % number)
-    table.advance(1200)
-    table.record(RequestHeader(long, 4, 2), b"r4")
-    table.record(RequestHeader(brief, 1, 0), b"x")
-    table.record(RequestHeader(long, 5, 4), b"r5")
-    table.record(RequestHeader(long, 6, 4), b"r6")
+        table.cache_reply(RequestHeader(long, number, 0), b"r%d" % number)
+    table.advance_time(1200)
+    table.cache_reply(RequestHeader(long, 4, 2), b"r4")
+    table.cache_reply(RequestHeader(brief, 1, 0), b"x")
+    table.cache_reply(RequestHeader(long, 5, 4), b"r5")
+    table.cache_reply(RequestHeader(long, 6, 4), b"r6")
     older = SessionTable()
     older.load(bytes.fromhex(OLDER_DUMP))
     for each in (table, older):
@@ -133,16 +133,16 @@ def test_an_older_log_still_agrees() -> None:
 
 def test_a_session_that_was_idle_for_longer_than_its_time_to_live_is_gone() -> None:
     table = SessionTable()
-    table.advance(100)
+    table.advance_time(100)
     table.open(1, ttl=50)
     table.open(2)
-    table.advance(150)
+    table.advance_time(150)
     assert apply(table, 1, 1) == ok(1, 1)
-    table.advance(200)
-    assert table.applied(1) == 1
-    table.advance(201)
-    assert [table.applied(session) for session in (1, 2)] == [None, 0]
-    table.advance(100 + DEFAULT_TTL_MS + 1)
+    table.advance_time(200)
+    assert table.last_applied_request(1) == 1
+    table.advance_time(201)
+    assert [table.last_applied_request(session) for session in (1, 2)] == [None, 0]
+    table.advance_time(100 + DEFAULT_TTL_MS + 1)
     assert len(table) == 0
     table.check()
 
@@ -152,9 +152,9 @@ def test_asking_again_for_an_answer_does_not_keep_a_session_alive() -> None:
     table = SessionTable()
     table.open(1, ttl=10)
     apply(table, 1, 1)
-    table.advance(9)
+    table.advance_time(9)
     assert apply(table, 1, 1) == ok(1, 1)
-    table.advance(11)
+    table.advance_time(11)
     assert apply(table, 1, 1) == EXPIRED
 
 
@@ -163,8 +163,8 @@ def test_alarms_of_sessions_that_had_to_go_do_not_pile_up() -> None:
     for session in range(1, 100):
         table.open(session, ttl=session)
         table.check()
-    table.advance(98)
-    assert [table.applied(session) for session in (97, 98, 99)] == [None, 0, 0]
+    table.advance_time(98)
+    assert [table.last_applied_request(session) for session in (97, 98, 99)] == [None, 0, 0]
 
 
 def test_a_session_that_was_ended_is_gone() -> None:
@@ -175,7 +175,7 @@ def test_a_session_that_was_ended_is_gone() -> None:
     assert apply(table, 1, 2) == apply(table, 1, 1) == EXPIRED
     assert not table.close(1)
     table.check()
-    table.advance(DEFAULT_TTL_MS + 1)
+    table.advance_time(DEFAULT_TTL_MS + 1)
     assert len(table) == 0
 
 
@@ -185,8 +185,8 @@ def test_of_too_many_bytes_of_replies_those_of_who_was_silent_for_longest_go() -
     for session in (1, 2, 3):
         table.open(session)
     for session in (1, 2, 1, 3):
-        number = (table.applied(session) or 0) + 1
-        table.record(RequestHeader(session, number, number - 1), b"four")
+        number = (table.last_applied_request(session) or 0) + 1
+        table.cache_reply(RequestHeader(session, number, number - 1), b"four")
         table.check()
     assert [table.reply_without_applying(RequestHeader(*key, 0)) for key in ((1, 2), (2, 1), (3, 1))] == [
         b"four",
@@ -195,7 +195,7 @@ def test_of_too_many_bytes_of_replies_those_of_who_was_silent_for_longest_go() -
     ]
     assert apply(table, 2, 2) == ok(2, 2)
     large = reply(Status.OK, bytes(100))
-    table.record(RequestHeader(3, 2, 1), large)
+    table.cache_reply(RequestHeader(3, 2, 1), large)
     table.check()
     assert table.reply_without_applying(RequestHeader(3, 2, 0)) == large, "the last one is kept, however large"
     assert table.reply_without_applying(RequestHeader(2, 2, 0)) == EXPIRED
@@ -274,7 +274,7 @@ class TableStory(RuleBasedStateMachine):
 
     @rule(step=st.integers(-1, 4))
     def the_clock_of_the_log_goes_on(self, step: int) -> None:
-        self.table.advance(self.time + step)
+        self.table.advance_time(self.time + step)
         self.time = max(self.time, self.time + step)
         self.alive = [session for session in self.alive if self.deadline[session] >= self.time]
 
@@ -290,7 +290,7 @@ class TableStory(RuleBasedStateMachine):
         self.table.check()
         for session, applied in self.applied.items():
             expected = len(applied) if session in self.alive else None
-            assert self.table.applied(session) == expected
+            assert self.table.last_applied_request(session) == expected
 
 
 TestTableStory: Any = TableStory.TestCase

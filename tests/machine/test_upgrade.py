@@ -14,14 +14,14 @@ import pytest
 
 from rayraft.errors import BadCall, ClassNotLoadable, UpgradeFailed
 from rayraft.machine import objects
-from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap
+from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap_result
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import PackedClass, load_class, pack_class, unpack_class
 from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.marks import command, query
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import encode_request, pack
+from rayraft.machine.requests import encode_request, pack_calls
 from tests.machine.support import Log, ask, replicated, run, saved, value
 
 SHOP = """
@@ -140,7 +140,7 @@ def full(cls: type = Purse) -> ObjectMachine:
 
 
 def upgrade(machine: ObjectMachine, cls: type) -> Any:
-    return run(machine, UPGRADE, machine.version, pack_class(cls))
+    return run(machine, UPGRADE_COMMAND, machine.version, pack_class(cls))
 
 
 def twin(machine: ObjectMachine, founding: type = Purse) -> ObjectMachine:
@@ -189,10 +189,10 @@ def test_commands_behind_the_upgrade_in_the_same_request_run_on_the_new_class() 
     log = Log(replicated(Purse))
     session = log.open_session()
     value(log.send(session, 1, "put", 5))
-    calls: list[tuple[Any, ...]] = [("put", 7), (UPGRADE, 0, pack_class(Wallet)), ("put", 1)]
+    calls: list[tuple[Any, ...]] = [("put", 7), (UPGRADE_COMMAND, 0, pack_class(Wallet)), ("put", 1)]
     encoded = [encode_call(name, tuple(args), {}) for name, *args in calls]
     [(_, answer)] = log.commit(encode_request(session, 2, 0, encoded))
-    assert [unwrap(result) for result in decode_results(answer[1:])] == [2, 1, 13]
+    assert [unwrap_result(result) for result in decode_results(answer[1:])] == [2, 1, 13]
 
 
 # --- an upgrade that fails --------------------------------------------------------------------------------------------
@@ -220,20 +220,20 @@ def test_of_two_upgrades_at_once_one_wins() -> None:
     machine = full()
     upgrade(machine, Wallet)
     with pytest.raises(UpgradeFailed, match="it is at version 1, not 0"):
-        run(machine, UPGRADE, 0, pack_class(Sack))
+        run(machine, UPGRADE_COMMAND, 0, pack_class(Sack))
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", pack_class(Wallet)[:-9]])
 def test_a_malformed_class_fails_on_every_node_alike(packed: bytes) -> None:
     with pytest.raises(UpgradeFailed, match="cannot be decoded"):
-        run(full(), UPGRADE, 0, packed)
+        run(full(), UPGRADE_COMMAND, 0, packed)
 
 
 def test_a_damaged_class_fails_on_every_node_alike() -> None:
     found = unpack_class(pack_class(Wallet))
     damaged = PackedClass(found.name, found.python, found.pickle, found.crc ^ 1)
     with pytest.raises(UpgradeFailed, match="checksum"):
-        run(full(), UPGRADE, 0, msgspec.msgpack.encode(damaged))
+        run(full(), UPGRADE_COMMAND, 0, msgspec.msgpack.encode(damaged))
 
 
 def check_a_node_that_can_not_load_the_class_stops(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -249,7 +249,7 @@ def check_a_node_that_can_not_load_the_class_stops(monkeypatch: pytest.MonkeyPat
     machine = full()
     before = machine.digest()
     with pytest.raises(ClassNotLoadable, match="only_elsewhere"):
-        machine.apply(pack([encode_call(UPGRADE, (0, packed), {})]))
+        machine.apply(pack_calls([encode_call(UPGRADE_COMMAND, (0, packed), {})]))
     assert machine.digest() == before
 
 
@@ -296,7 +296,7 @@ def check_a_snapshot_carries_the_class() -> None:
     assert (other.version, other.methods, ask(other, "count")) == (1, machine.methods, 12)
     packed = pack_class(Sack)  # pickled once, as in a log: after loading, the bytes may differ
     for each in (machine, other):
-        run(each, UPGRADE, each.version, packed)
+        run(each, UPGRADE_COMMAND, each.version, packed)
     assert other.digest() == machine.digest()
     assert other.version == 2
 
@@ -335,7 +335,7 @@ def test_the_digest_tells_two_classes_with_one_state_apart() -> None:
 def test_the_log_replayed_and_the_snapshot_restored_are_equal() -> None:
     log = Log(replicated(Purse))
     session = log.open_session()
-    for number, (name, *args) in enumerate([("put", 5), (UPGRADE, 0, pack_class(Wallet)), ("put", 3)], 1):
+    for number, (name, *args) in enumerate([("put", 5), (UPGRADE_COMMAND, 0, pack_class(Wallet)), ("put", 3)], 1):
         value(log.send(session, number, name, *args))
     late = ReplicatedMachine(ObjectMachine(Purse))
     late.restore(io.BytesIO(saved(log.machine)))
@@ -377,7 +377,7 @@ def test_arguments_and_values_in_the_state_become_those_of_the_new_class(shop: A
     assert run(machine, "put", old.Item("tea")) == [True, 1, True]
     packed = pack_class(shop(2, "!").Shop)
     sys.modules["shop"] = old  # a node that imported the module long ago
-    assert run(machine, UPGRADE, 0, packed) == 1
+    assert run(machine, UPGRADE_COMMAND, 0, packed) == 1
     assert run(machine, "put", old.Item("milk")) == [True, 2, True], "an argument from a caller with the old module"
     assert ask(machine, "shouts") == [("tea!", True), ("milk!", True)]
 

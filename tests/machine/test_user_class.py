@@ -15,7 +15,7 @@ import ray
 import rayraft
 from rayraft.cli.common import find_class
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 
 MODULE = """
 import dataclasses
@@ -58,19 +58,19 @@ class Counter:
 
 
 def test_the_class_under_ray_remote_is_found() -> None:
-    assert plain_class(Counter)().add() == 1
-    assert find_class(f"{__name__}:Counter") is plain_class(Counter)
+    assert unwrap_user_class(Counter)().add() == 1
+    assert find_class(f"{__name__}:Counter") is unwrap_user_class(Counter)
 
 
 def test_formerly_may_stand_above_ray_remote() -> None:
     assert rayraft.formerly("old_actors.Counter")(Counter) is Counter
-    assert vars(plain_class(Counter))["__rayraft_formerly__"] == [("old_actors", "Counter")]
+    assert vars(unwrap_user_class(Counter))["__rayraft_formerly__"] == [("old_actors", "Counter")]
 
 
 @pytest.mark.parametrize("wrapper", [Counter.options(num_cpus=2), type("ActorClass", (), {})()], ids=["options", "new"])
 def test_a_wrapper_without_the_class_is_refused_with_its_cause(wrapper: Any) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=r"remove @ray\.remote"):
-        plain_class(wrapper)
+        unwrap_user_class(wrapper)
 
 
 @pytest.mark.parametrize(

@@ -13,5 +13,5 @@ def test_steps_change_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(yielding, "CHUNK_BYTES", 1_000)
     value = [bytes(range(256)) * 1_000, "é" * 100_000, [(number, str(number)) for number in range(20_000)]]
     assert yielding.unpickle(pickle.dumps(value, 5)) == value
-    assert all(yielding.contains(bytes(before) + b"mark" + bytes(2_000), b"mark") for before in range(990, 1_010))
-    assert not yielding.contains(bytes(5_000), b"mark")
+    assert all(yielding.contains_bytes(bytes(before) + b"mark" + bytes(2_000), b"mark") for before in range(990, 1_010))
+    assert not yielding.contains_bytes(bytes(5_000), b"mark")

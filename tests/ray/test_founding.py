@@ -17,7 +17,7 @@ from rayraft.errors import BadConfiguration, ClassNotLoadable, StorageError
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import is_python_compatible, pack_class
 from rayraft.machine.code.modules import Source
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.ray.founding import (
     CLASS_FILE,
     check_initial_class,
@@ -115,7 +115,9 @@ def test_the_founding_class_outlives_its_files(files: Files) -> None:
 
 
 def test_a_class_that_is_not_kept_is_noticed(files: Files) -> None:
-    files.run(KEEP.replace("store_initial_class", "founding.with_sources = lambda machine: machine; store_initial_class"))
+    files.run(
+        KEEP.replace("store_initial_class", "founding.with_sources = lambda machine: machine; store_initial_class")
+    )
     files.write(TALLY, WORTH.replace("* 1", "* 100"))
     assert not files.run(ADD).startswith("5 tally")
 
@@ -174,7 +176,7 @@ def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
 
 def test_where_the_log_begins_after_an_upgrade_the_founding_class_does_not_matter() -> None:
     upgraded = ObjectMachine(Purse)
-    run(upgraded, UPGRADE, 0, pack_class(Wallet))
+    run(upgraded, UPGRADE_COMMAND, 0, pack_class(Wallet))
     founded = make_initial_machine(cloudpickle.dumps((Purse, (), {})))
     founded.serve_only_upgraded("another Python")
     founded.restore(io.BytesIO(saved(upgraded)))

@@ -15,7 +15,7 @@ import cloudpickle
 import pytest
 
 import rayraft
-from rayraft.machine.calls import decode_results, unwrap
+from rayraft.machine.calls import decode_results, unwrap_result
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status
 from rayraft.raft.types import Configuration, EntryKind, NodeId, SnapshotMeta
@@ -201,7 +201,7 @@ def replayed(disk: Disk, founding: Founding) -> list[str]:
         for (session, _), answer in machine.apply(entry) if entry.kind is EntryKind.COMMAND else ():
             assert answer[0] == Status.OK
             results = decode_results(answer[1:]) if session and answer[1:] else []  # or it begins or ends a session
-            found += [outcome_of(lambda result=result: unwrap(result)) for result in results]
+            found += [outcome_of(lambda result=result: unwrap_result(result)) for result in results]
     return found
 
 

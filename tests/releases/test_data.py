@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import PYTHON_VERSION
 from rayraft.machine.code.fingerprint import code_digest
@@ -167,11 +167,13 @@ def check_repeated_requests(group: StoredGroup, found: dict[str, Any]) -> None:
     assert sessions
     for session, known in sessions:
         answers: list[bytes] = []
-        leader.submit(encode_request(session, known.applied, 0, [encode_call("another", (), {})]), answers.append)
+        leader.submit(
+            encode_request(session, known.last_applied_request, 0, [encode_call("another", (), {})]), answers.append
+        )
         group.until(lambda answers=answers: answers)
         assert Status(answers[0][0]) is Status.OK
         for result in decode_results(answers[0][1:]):
-            outcome = outcome_of(lambda result=result: unwrap(result))
+            outcome = outcome_of(lambda result=result: unwrap_result(result))
             assert outcome in found["outcomes"] or found.get("has_other_clients")
 
 

@@ -6,11 +6,11 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import NEW_SESSION, Consistency, Status, encode_queries, encode_request, pack
+from rayraft.machine.requests import NEW_SESSION, Consistency, Status, encode_queries, encode_request, pack_calls
 from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import AnyMessage, Configuration, InstallSnapshot, InstallSnapshotResponse, NodeId
@@ -216,7 +216,7 @@ def ask(
     answers: list[bytes] = []
     shard = replica.machine.services.shard
     call = encode_broadcast(encode_call(method, args, {}), THIS_SHARD_ONLY if shard.last_move else 0)
-    replica.query(encode_queries(pack([call]), reads, max_age), answers.append)
+    replica.query(encode_queries(pack_calls([call]), reads, max_age), answers.append)
     return answers
 
 
@@ -229,7 +229,7 @@ def status_of(answers: list[bytes]) -> Status:
 def result_of(answers: list[bytes]) -> Any:
     assert status_of(answers) is Status.OK
     [result] = decode_results(answers[0][1:])
-    return unwrap(result)
+    return unwrap_result(result)
 
 
 def is_transfer(message: AnyMessage) -> bool:

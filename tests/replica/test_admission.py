@@ -44,7 +44,7 @@ class Door:
         answer = self.table.reply_without_applying(header)
         if answer is None:
             answer = reply(Status.OK, repr(header.key).encode())
-            self.table.record(header, answer)
+            self.table.cache_reply(header, answer)
         self.admission.deliver_reply(header.key, answer)
         return answer
 
@@ -160,7 +160,7 @@ class DoorStory(RuleBasedStateMachine):
     @rule(data=st.data(), number=st.integers(1, 6))
     def a_request_arrives(self, data: st.DataObject, number: int) -> None:
         session = data.draw(st.integers(max(1, self.opened - 4), self.opened))  # the oldest of these have expired
-        known = self.door.table.applied(session)
+        known = self.door.table.last_applied_request(session)
         before = len(self.door.log)
         self.door.arrive(session, number)
         for key in self.door.logged()[before:]:

@@ -16,7 +16,7 @@ import pytest
 
 from rayraft.lab.simulation.plan import random_plan
 from rayraft.lab.simulation.run import Simulation
-from rayraft.machine.determinism import Evidence, first_difference
+from rayraft.machine.determinism import Evidence, find_first_divergence
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command, query
 from rayraft.machine.requests import Consistency, Status
@@ -619,7 +619,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     compare(group)
     group.until(lambda: evidence)
     assert evidence[0].snapshot
-    found = first_difference(cloudpickle.dumps((Dice, (), {})), evidence[0])
+    found = find_first_divergence(cloudpickle.dumps((Dice, (), {})), evidence[0])
     assert found is not None
     assert found.call == f"{method}({', '.join(map(repr, args))})"
     assert found.index == at
@@ -637,4 +637,4 @@ def test_where_replaying_gives_the_same_state_no_command_is_accused() -> None:
     corrupt(group, wrong.raft.id)
     compare(group)
     group.until(lambda: evidence)
-    assert first_difference(cloudpickle.dumps((KeyValue, (), {})), evidence[0]) is None
+    assert find_first_divergence(cloudpickle.dumps((KeyValue, (), {})), evidence[0]) is None

@@ -59,7 +59,7 @@ def test_a_query_that_makes_keys_costs_nobody_its_place(group: Group) -> None:
 
 def test_one_that_was_not_noticed_is_named_when_states_are_compared_and_harms_no_more(group: Group) -> None:
     leader = group.elect()
-    for _ in range(query_guard.INITIAL_CHECKS + 1):
+    for _ in range(query_guard.INITIAL_FULLY_CHECKED_CALLS + 1):
         assert votes(group, leader, "here", "ann") == 3
     votes(group, leader, "here", "bob")  # deep inside, and the first calls were good
     compare(group)

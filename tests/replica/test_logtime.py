@@ -106,6 +106,6 @@ def test_a_leader_whose_clock_is_a_day_off_ends_no_session(wrong_by: float) -> N
 def test_a_time_that_goes_back_in_an_older_log_is_ignored() -> None:
     """Leaders of versions before commit 0a54061 wrote their time of day."""
     table = SessionTable()
-    table.advance(10_000)
-    table.advance(5_000)
+    table.advance_time(10_000)
+    table.advance_time(5_000)
     assert table.time == 10_000

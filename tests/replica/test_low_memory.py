@@ -269,9 +269,9 @@ def test_the_compact_memo_gives_the_bytes_of_the_ordinary_one() -> None:
     ring.append((ring, frozenset({"é"}), Tally()))
     value = [shared, shared[::-7], ring[0], ring, bytearray(b"x")]
     compact, ordinary = io.BytesIO(), io.BytesIO()
-    with recursion.compact_memo():
+    with recursion.use_compact_pickle_memo():
         recursion.dump(value, compact)
-    recursion._DeepPickler(ordinary, recursion.PROTOCOL).dump(value)
+    recursion._DeepPickler(ordinary, recursion.PICKLE_PROTOCOL).dump(value)
     assert compact.getvalue() == ordinary.getvalue()
     lists, some, member, cycle, _ = pickle.loads(compact.getvalue())
     assert some[0] is lists[-1]

@@ -15,9 +15,15 @@ import pytest
 import rayraft
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.machine import keyvalue_1, oversized
-from rayraft.machine.calls import decode_results, encode_call, unwrap
-from rayraft.machine.pieces import decode_piece, encode_fetch, has_data, is_fetch, with_flags
-from rayraft.machine.requests import Status, encode_queries, pack
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.pieces import (
+    chunk_has_data,
+    decode_reply_chunk,
+    encode_chunk_request,
+    is_chunk_request,
+    with_chunked_reply_flags,
+)
+from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.raft.types import NodeId
 from rayraft.replica import Replica, querying
 from tests.coordination.support import PATIENCE, Solo, solo, until
@@ -28,8 +34,8 @@ ITEMS = {f"key{number:03}": bytes([number]) * 100 for number in range(200)}
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(oversized, "INLINE_BYTES", 5_000)
-    monkeypatch.setattr(querying, "PIECE_BYTES", 3_000)
+    monkeypatch.setattr(oversized, "MAX_INLINE_RESULT_BYTES", 5_000)
+    monkeypatch.setattr(querying, "REPLY_CHUNK_BYTES", 3_000)
     monkeypatch.setattr(querying, "FORK_UNSAFE", ())
     monkeypatch.setattr(querying, "fork_fits", lambda: True)
 
@@ -93,11 +99,11 @@ def change_between_pieces(group: Solo, monkeypatch: pytest.MonkeyPatch, change: 
 
     def watched(node: NodeId, queries: bytes, done: ReplyCallback) -> None:
         def note(answer: bytes | BaseException) -> None:
-            if isinstance(answer, bytes) and answer[0] == Status.PIECE and has_data(answer):
-                sizes.append(len(decode_piece(answer).data))
+            if isinstance(answer, bytes) and answer[0] == Status.PIECE and chunk_has_data(answer):
+                sizes.append(len(decode_reply_chunk(answer).data))
             done(answer)
 
-        if is_fetch(queries):
+        if is_chunk_request(queries):
             group._soon(lambda: change(group.object))
         query(node, queries, note)
 
@@ -113,7 +119,7 @@ def test_a_large_reply_comes_in_pieces_of_one_state(store: type, method: str, mo
         sizes = change_between_pieces(group, monkeypatch, lambda held: held.put("key199", "changed"))
         assert dict(kv.scan() if method == "scan" else kv.get_many(list(ITEMS))) == ITEMS
         assert len(sizes) > 5
-        assert max(sizes) == querying.PIECE_BYTES
+        assert max(sizes) == querying.REPLY_CHUNK_BYTES
         assert not group.do(lambda: group.replica.query_runner.jobs)
 
 
@@ -129,8 +135,8 @@ def test_many_small_results_count_together(monkeypatch: pytest.MonkeyPatch) -> N
         kv.put("plain", b"x" * 4_000)
         kv.put("sealed", (b"x" * 4_000,))
         for key, value in [("plain", b"x" * 4_000), ("sealed", (b"x" * 4_000,))]:
-            results = fetched(group, pack([encode_call("get", (key,), {})] * 3))
-            assert [*map(unwrap, results)] == [value] * 3
+            results = fetched(group, pack_calls([encode_call("get", (key,), {})] * 3))
+            assert [*map(unwrap_result, results)] == [value] * 3
 
 
 def fetched(group: Solo, packet: bytes, *, resent: bool = False) -> list[Any]:
@@ -142,11 +148,11 @@ def fetched(group: Solo, packet: bytes, *, resent: bool = False) -> list[Any]:
         until(lambda: group.do(lambda: answers))
         return bytes(answers[0])
 
-    ticket, body = decode_piece(call(with_flags(encode_queries(packet), resent=resent))).ticket, b""
-    while (answer := call(encode_fetch(ticket, len(body))))[0] == Status.PIECE:
-        piece = decode_piece(answer)
+    ticket, body = decode_reply_chunk(call(with_chunked_reply_flags(encode_queries(packet), resent=resent))).ticket, b""
+    while (answer := call(encode_chunk_request(ticket, len(body))))[0] == Status.PIECE:
+        piece = decode_reply_chunk(answer)
         body += piece.data
-        if 0 < piece.total == len(body):
+        if 0 < piece.total_bytes == len(body):
             return decode_results(body)
     return decode_results(answer[1:])
 
@@ -156,12 +162,12 @@ def test_a_reply_above_the_limit_fails_alone_and_with_advice(monkeypatch: pytest
     with forking(rayraft.KeyValue) as (group, kv):
         kv.put_many(ITEMS)
         calls = [("count", ()), ("scan", ()), ("scan", ("", -1)), ("get", ("key001",))]
-        count, scan, wrong, value = fetched(group, pack([encode_call(name, args, {}) for name, args in calls]))
-        assert (unwrap(count), unwrap(value)) == (200, ITEMS["key001"])
+        count, scan, wrong, value = fetched(group, pack_calls([encode_call(name, args, {}) for name, args in calls]))
+        assert (unwrap_result(count), unwrap_result(value)) == (200, ITEMS["key001"])
         with pytest.raises(rayraft.QueryAborted, match=r"larger than the limit.*rayraft\.iterate"):
-            unwrap(scan)
+            unwrap_result(scan)
         with pytest.raises(ValueError, match="negative"):
-            unwrap(wrong)
+            unwrap_result(wrong)
         assert dict(rayraft.iterate(kv)) == ITEMS, "the iterator shrinks its pages"
 
 
@@ -216,9 +222,9 @@ def test_a_query_that_swallows_the_interruption_runs_again() -> None:
 def test_a_query_that_another_node_did_not_answer_cannot_crash_this_one() -> None:
     with forking(Reports) as (group, reports):
         reports.add(1)
-        [result] = fetched(group, pack([encode_call("crash", (os.getpid(),), {})]), resent=True)
+        [result] = fetched(group, pack_calls([encode_call("crash", (os.getpid(),), {})]), resent=True)
         with pytest.raises(rayraft.QueryAborted, match="process exited"):
-            unwrap(result)
+            unwrap_result(result)
         assert reports.all() == [[0]]
 
 
@@ -277,13 +283,13 @@ def wait_for(answers: list[bytes], group: Group) -> list[bytes]:
 
 def scan_in_pieces(group: Group, replica: Replica) -> int:
     answers: list[bytes] = []
-    replica.query(with_flags(encode_queries(pack([encode_call("scan", (), {})]))), answers.append)
-    return decode_piece(wait_for(answers, group)[0]).ticket
+    replica.query(with_chunked_reply_flags(encode_queries(pack_calls([encode_call("scan", (), {})]))), answers.append)
+    return decode_reply_chunk(wait_for(answers, group)[0]).ticket
 
 
 def fetch(group: Group, replica: Replica, ticket: int) -> list[bytes]:
     answers: list[bytes] = []
-    replica.query(encode_fetch(ticket, 0), answers.append)
+    replica.query(encode_chunk_request(ticket, 0), answers.append)
     return wait_for(answers, group)
 
 
@@ -295,10 +301,10 @@ def test_an_older_client_gets_the_reply_whole() -> None:
 def test_a_reply_outlives_the_leadership_of_its_node() -> None:
     group, leader = filled()
     ticket = scan_in_pieces(group, leader)
-    assert has_data(fetch(group, leader, ticket)[0])
+    assert chunk_has_data(fetch(group, leader, ticket)[0])
     group.isolate_leader()
     group.until(lambda: not leader.raft.is_leader)
-    assert has_data(fetch(group, leader, ticket)[0])
+    assert chunk_has_data(fetch(group, leader, ticket)[0])
     assert status_of(fetch(group, leader, ticket ^ 1)) is Status.BUSY
 
 
@@ -312,7 +318,7 @@ def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.Monkey
     assert leader.query_runner.jobs[second].spool is None
     assert result_of(wait_for(ask(leader, "count"), group)) == 200
     group.until(lambda: first not in leader.query_runner.jobs)
-    assert has_data(fetch(group, leader, second)[0])
+    assert chunk_has_data(fetch(group, leader, second)[0])
 
 
 def test_a_turn_defers_the_queries_for_which_it_has_no_time() -> None:

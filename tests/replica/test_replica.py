@@ -10,7 +10,14 @@ import pytest
 from rayraft.errors import BadConfiguration, DiskFailed, DiskFull
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
-from rayraft.machine.requests import MONITORING_READ, NEW_SESSION, Consistency, Status, decode_hint, encode_request
+from rayraft.machine.requests import (
+    MONITORING_READ,
+    NEW_SESSION,
+    Consistency,
+    Status,
+    decode_leader_hint,
+    encode_request,
+)
 from rayraft.raft.ready import RaftConfig, Role
 from rayraft.raft.types import AppendEntries, InstallSnapshot, SnapshotMeta
 from rayraft.replica import ReplicaConfig
@@ -46,7 +53,7 @@ def test_a_follower_sends_requests_and_reads_to_the_leader() -> None:
     group.step()
     for each in answers:
         assert status_of(each) is Status.NOT_LEADER
-        assert decode_hint(each[0][1:]) == (leader.raft.id, leader.raft.term)
+        assert decode_leader_hint(each[0][1:]) == (leader.raft.id, leader.raft.term)
 
 
 def test_reads_that_wait_for_nothing_are_answered_without_a_turn() -> None:

@@ -11,10 +11,10 @@ import pytest
 
 import rayraft
 from rayraft.errors import CommandFailed
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
-from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
     CommandBatch,
@@ -76,7 +76,7 @@ def test_call_by_call_is_the_same_as_at_once() -> None:
     [_, failed, _] = decode_results(given[0][1][1:])
     assert "in fail" in failed.where
     with pytest.raises(ValueError, match="sold out"):
-        unwrap(failed)
+        unwrap_result(failed)
 
 
 def test_what_is_skipped_is_not_called() -> None:
@@ -86,7 +86,7 @@ def test_what_is_skipped_is_not_called() -> None:
     skipped, done = decode_results(replies[2][1][1:])
     assert done == 1
     with pytest.raises(CommandFailed, match=r"increment\('n', 5\) was skipped"):
-        unwrap(skipped)
+        unwrap_result(skipped)
 
 
 class Offers:
@@ -114,9 +114,9 @@ def test_a_call_that_was_due_and_is_skipped_is_not_due_any_more() -> None:
     [(_, answer)] = machine.apply(Entry(1, 1, EntryKind.COMMAND, opening))
     session = int.from_bytes(answer[1:], "little")
     apply(2, encode_request(session, 1, 0, [encode_call("offer", (name,), {}) for name in "ab"]), set())
-    assert offers.services.timers.due(3_000) == [1, 2]
-    apply(3, encode_timer_request([encode_call(FIRE_TIMER, (number,), {}) for number in (1, 2)]), {(0, 0)})
-    assert offers.services.timers.due(3_000) == []
+    assert offers.services.timers.due_timer_ids(3_000) == [1, 2]
+    apply(3, encode_timer_request([encode_call(FIRE_TIMER_COMMAND, (number,), {}) for number in (1, 2)]), {(0, 0)})
+    assert offers.services.timers.due_timer_ids(3_000) == []
     assert object_state(offers._object)["ended"] == ["b"]
 
 

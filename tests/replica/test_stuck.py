@@ -17,7 +17,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status, unpack
+from rayraft.machine.requests import Status, unpack_calls
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId, StateDigest
 from rayraft.replica import Replica
@@ -49,7 +49,7 @@ class Fragile(ObjectMachine):
         self.healthy = healthy
 
     def apply(self, packet: bytes) -> bytes:
-        for call in unpack(packet):
+        for call in unpack_calls(packet):
             method, args, _ = decode_call(call)
             if method == "put" and args[0] == POISON and not self.healthy and not self.version:
                 raise Death

@@ -17,9 +17,9 @@ from rayraft.errors import ClassNotLoadable, UpgradeFailed
 from rayraft.machine import objects
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.classes import Upgraded, pack_class
-from rayraft.machine.determinism import first_difference
+from rayraft.machine.determinism import find_first_divergence
 from rayraft.machine.marks import command
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.requests import Status, encode_request
 from rayraft.machine.state import object_state
 from rayraft.replica import Replica
@@ -52,14 +52,14 @@ def assert_all_upgraded(group: Group, total: int) -> None:
 
 def test_every_replica_upgrades_at_the_same_index() -> None:
     group, leader, caller = a_group()
-    assert caller.run(leader, UPGRADE, 0, pack_class(Wallet)) == 1
+    assert caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet)) == 1
     assert caller.run(leader, "put", 1) == 13
     assert_all_upgraded(group, 13)
 
 
 def test_a_retry_of_the_upgrade_does_it_once() -> None:
     group, leader, caller = a_group()
-    assert caller.run(leader, UPGRADE, 0, pack_class(Wallet)) == 1
+    assert caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet)) == 1
     again = caller.repeat(leader, caller.number)
     group.until(lambda: again)
     assert result_of(again) == 1
@@ -78,7 +78,7 @@ def test_what_comes_after_an_upgrade_is_opened_by_the_new_class(monkeypatch: pyt
     monkeypatch.setattr(ObjectMachine, "reject_unloadable_calls", noted)
     group, leader, caller = a_group()
     others = [Caller(group, leader) for _ in range(2)]
-    answers = [caller.submit(leader, UPGRADE, 0, pack_class(Wallet))]
+    answers = [caller.submit(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))]
     answers += [other.submit(leader, "put", Fraction(1)) for other in others]
     group.until(lambda: all(answers))
     assert opened_by == [0, 1, 1]
@@ -87,7 +87,7 @@ def test_what_comes_after_an_upgrade_is_opened_by_the_new_class(monkeypatch: pyt
 def test_an_upgrade_that_fails_fails_everywhere_and_work_goes_on() -> None:
     group, leader, caller = a_group()
     with pytest.raises(UpgradeFailed, match="butterfingers"):
-        caller.run(leader, UPGRADE, 0, pack_class(Clumsy))
+        caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Clumsy))
     assert caller.run(leader, "put", 1) == 3
     group.until(group.all_equal)
     assert {machine_of(replica).version for replica in group.replicas.values()} == {0}
@@ -110,7 +110,7 @@ def test_nodes_that_restart_around_the_upgrade(snapshot: str) -> None:
     if snapshot in ("before", "both"):
         save()
     caller.run(leader, "put", 1)
-    caller.run(leader, UPGRADE, 0, pack_class(Wallet))
+    caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     group.until(group.all_equal)
     if snapshot in ("after", "both"):
         save()
@@ -129,7 +129,7 @@ def test_the_leader_dies_before_it_could_tell() -> None:
     """The client repeats the upgrade at the next leader. It is carried out once."""
     group, leader, caller = a_group()
     group.until(group.all_equal)
-    answers = caller.submit(leader, UPGRADE, 0, pack_class(Wallet))
+    answers = caller.submit(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     leader.turn(group.now)
     group.wire = [message for message in group.wire if message.dst == min(group.followers(), key=_id).raft.id]
     group.settle()
@@ -151,7 +151,7 @@ def check_a_lagging_follower_gets_the_snapshot(group: Group, leader: Replica, ca
     group.until(group.all_equal)
     late = group.followers()[0]
     group.cut = {late.raft.id}
-    caller.run(leader, UPGRADE, 0, pack_class(Wallet))
+    caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     caller.run(leader, "put", 3)
     leader.compaction.begin_snapshot()
     group.step()
@@ -195,7 +195,7 @@ def test_a_node_that_can_not_load_the_class_stops_and_comes_back_when_it_can(mon
 
     monkeypatch.setattr(objects, "load_class", load)
     monkeypatch.setattr(Replica, "turn", noted)
-    caller.submit(leader, UPGRADE, 0, pack_class(Wallet))
+    caller.submit(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     with pytest.raises(ClassNotLoadable):
         group.until(lambda: machine_of(poor).version)
     group.kill(poor.raft.id)
@@ -219,19 +219,19 @@ def test_a_hook_that_is_not_deterministic_is_found_and_named() -> None:
     group, leader, caller = a_group(digest_entries=3)
     for node in NODES:
         group[node].divergence_check._on_divergence = found.append
-    caller.run(leader, UPGRADE, 0, pack_class(Dicey))
+    caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Dicey))
     for coin in range(8):
         caller.run(leader, "put", coin)
         group.rest()
     group.until(lambda: found)
-    difference = first_difference(cloudpickle.dumps((Purse, (), {})), found[0])
+    difference = find_first_divergence(cloudpickle.dumps((Purse, (), {})), found[0])
     assert difference is not None
     assert "the upgrade to tests.replica.test_upgrade.Dicey" in str(difference)
 
 
 def test_the_comparison_of_states_goes_on_over_an_upgrade() -> None:
     group, leader, caller = a_group(digest_entries=3)
-    caller.run(leader, UPGRADE, 0, pack_class(Wallet))
+    caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     for coin in range(8):
         caller.run(leader, "put", coin)
         group.rest()
@@ -300,7 +300,7 @@ class Story:
         self.coins.append(-coin if self.odd else coin)
 
     def upgrade(self) -> None:
-        self.run(UPGRADE, self.version, pack_class(Purse if self.odd else Odd))
+        self.run(UPGRADE_COMMAND, self.version, pack_class(Purse if self.odd else Odd))
         self.version, self.odd = self.version + 1, not self.odd
 
     def save(self) -> None:

@@ -242,7 +242,9 @@ def no_promise_at_all(patch: Patch) -> None:
 def a_lease_that_never_ends(patch: Patch) -> None:
     """A leader answers lease reads for as long as it believes that it leads, even if its lease has ended."""
     patch.setattr(
-        LeaderRole, "holds_lease", lambda self, now: self._raft.config.max_clock_drift is not None and self.noop_committed
+        LeaderRole,
+        "holds_lease",
+        lambda self, now: self._raft.config.max_clock_drift is not None and self.noop_committed,
     )
 
 
@@ -328,13 +330,13 @@ def fresh_before_it_is_applied(patch: Patch) -> None:
 @mutation
 def the_time_of_the_log_goes_back(patch: Patch) -> None:
     """The time in the log follows the clock of each new leader, so it goes back when that clock is slow."""
-    advance = SessionTable.advance
+    advance = SessionTable.advance_time
 
     def mutant(self: SessionTable, time: int) -> None:
         self.time = min(self.time, time)
         advance(self, time)
 
-    patch.setattr(SessionTable, "advance", mutant)
+    patch.setattr(SessionTable, "advance_time", mutant)
 
 
 @mutation
@@ -344,7 +346,7 @@ def sessions_never_expire(patch: Patch) -> None:
     def mutant(self: SessionTable, time: int) -> None:
         self.time = max(self.time, time)
 
-    patch.setattr(SessionTable, "advance", mutant)
+    patch.setattr(SessionTable, "advance_time", mutant)
     patch.setattr(SessionTable, "check", lambda self: None)
 
 
@@ -367,14 +369,14 @@ def a_session_is_ended_by_its_leader_alone(patch: Patch) -> None:
 @mutation
 def a_session_expires_while_it_is_used(patch: Patch) -> None:
     """The time to live of a session counts from its opening, not from its last request."""
-    record = SessionTable.record
+    record = SessionTable.cache_reply
 
     def mutant(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
         used = self._sessions[header.session].last_used
         record(self, header, answer)
         self._sessions[header.session].last_used = used
 
-    patch.setattr(SessionTable, "record", mutant)
+    patch.setattr(SessionTable, "cache_reply", mutant)
 
 
 @mutation
@@ -464,9 +466,9 @@ def a_later_call_comes_too_early(patch: Patch) -> None:
     """A leader logs every call that is still to come as soon as one of them is due."""
 
     def due(self: Timers, time: int) -> list[int]:
-        return sorted(self.waiting)
+        return sorted(self.pending_calls)
 
-    patch.setattr(Timers, "due", due)
+    patch.setattr(Timers, "due_timer_ids", due)
 
 
 @mutation
@@ -476,7 +478,7 @@ def a_snapshot_forgets_the_later_calls(patch: Patch) -> None:
 
     def mutant(self: ObjectMachine, saved: Any) -> None:
         restore(self, saved)
-        self.services.timers.replace(self.services.timers.last, {})
+        self.services.timers.replace(self.services.timers.last_timer_id, {})
 
     patch.setattr(ObjectMachine, "_restore", mutant)
 

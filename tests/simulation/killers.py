@@ -17,7 +17,7 @@ from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Report, Simulation
 from rayraft.machine.calls import decode_call
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import Status, unpack
+from rayraft.machine.requests import Status, unpack_calls
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate import repairing
@@ -64,7 +64,7 @@ class FragileMachine(ObjectMachine):
         self._killing, self._rng, self._is_mended = killing, rng, is_mended
 
     def apply(self, packet: bytes) -> bytes:
-        if any(str(decode_call(call)[1][0]).startswith(FATAL) for call in unpack(packet)) and self._dies():
+        if any(str(decode_call(call)[1][0]).startswith(FATAL) for call in unpack_calls(packet)) and self._dies():
             raise Crash
         return super().apply(packet)
 

@@ -458,7 +458,7 @@ def sessions_expire_by_a_local_clock(patch: Patch) -> None:
 
     The nodes then disagree on what is a retry.
     """
-    record = SessionTable.record
+    record = SessionTable.cache_reply
     calls: dict[SessionTable, int] = {}
 
     def mutant(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
@@ -467,7 +467,7 @@ def sessions_expire_by_a_local_clock(patch: Patch) -> None:
         if calls[self] % 50 == 0 and len(self._sessions) > 1:
             del self._sessions[next(iter(self._sessions))]
 
-    patch.setattr(SessionTable, "record", mutant)
+    patch.setattr(SessionTable, "cache_reply", mutant)
 
 
 @mutation
@@ -489,7 +489,7 @@ def retry_applied_twice(patch: Patch) -> None:
 @mutation
 def retry_gets_a_new_answer(patch: Patch) -> None:
     """A node does not keep the reply to a request. A client that asks again is told that its session has expired."""
-    record = SessionTable.record
+    record = SessionTable.cache_reply
 
     def mutant(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
         record(self, header, answer)
@@ -497,7 +497,7 @@ def retry_gets_a_new_answer(patch: Patch) -> None:
         self._reply_sizes[header.session] -= len(dropped)
         self._total_reply_bytes -= len(dropped)
 
-    patch.setattr(SessionTable, "record", mutant)
+    patch.setattr(SessionTable, "cache_reply", mutant)
     patch.setattr(SessionTable, "check", lambda self: None)
 
 

@@ -9,7 +9,7 @@ from rayraft.lab.simulation.run import simulate
 from rayraft.machine.calls import encode_call
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Consistency, Status, encode_queries, pack
+from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.membership import ChangeKind, MembershipChange, encode_configuration
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import (
@@ -49,7 +49,7 @@ class Process:
         self.replica.turn(0.0)
 
     def query(self, consistency: Consistency, max_age: float = 0.0) -> None:
-        queries = encode_queries(pack([encode_call("get", ("x",), {})]), consistency, max_age)
+        queries = encode_queries(pack_calls([encode_call("get", ("x",), {})]), consistency, max_age)
         self.replica.query(queries, self.answers.append)
         self.replica.turn(0.0)
 

@@ -27,7 +27,7 @@ def test_many_seeds() -> None:
 
 def go_on_as_if_it_had_failed(patch: pytest.MonkeyPatch) -> None:
     """A node that cannot open an argument takes that for an exception of the command."""
-    patch.setattr(ObjectMachine, "_load_call", lambda self, item: load_call(item, self._loaded.names))
+    patch.setattr(ObjectMachine, "_load_call", lambda self, item: load_call(item, self._loaded_class.names))
 
 
 def test_a_node_that_goes_on_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:

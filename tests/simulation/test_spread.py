@@ -92,7 +92,7 @@ def two_movers_do_not_notice_each_other(patch: pytest.MonkeyPatch) -> None:
             services.shard.table = table
         return services.shard.table
 
-    patch.setattr(shard_commands, "swap_table", swap_table)
+    patch.setattr(shard_commands, "compare_and_swap_routing_table", swap_table)
 
 
 # The invariants that each breaks. Which one is noticed first depends on the run.

@@ -14,8 +14,8 @@ from rayraft.client.client import Client
 from rayraft.client.handle import Handle
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import marked_methods, route_of
-from rayraft.machine.routes import SLOTS, Route, shard_of, slot_of
+from rayraft.machine.marks import marked_methods, method_route
+from rayraft.machine.routes import HASH_SLOT_COUNT, Route, initial_shard_for_key, slot_for_key
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.spread.router import Routing
@@ -45,7 +45,7 @@ def test_a_key_is_in_one_group_and_all_groups_have_some(kv: ShardedHandle, store
     for number, key in enumerate(KEYS):
         kv.put(key, number)
     for number, store in enumerate(stores):
-        assert held(store) == {key for key in KEYS if shard_of(key, SHARDS) == number} != set()
+        assert held(store) == {key for key in KEYS if initial_shard_for_key(key, SHARDS) == number} != set()
     assert [kv.get(key) for key in KEYS] == list(range(len(KEYS)))
     assert kv.get(key=KEYS[3]) == 3
     assert kv.increment.remote(KEYS[3], by=2).result() == 5
@@ -115,7 +115,11 @@ def test_a_transaction_works_with_the_keys_of_one_group(kv: ShardedHandle) -> No
     assert move(kv, "{ann}/a", "{ann}/b") == 1
     assert kv.scan("{ann}/") == [("{ann}/b", 5)]
     with pytest.raises(BadCall, match="its keys are in 2 shards, but it requires a single shard"):
-        move(kv, KEYS[0], next(key for key in KEYS if shard_of(key, SHARDS) != shard_of(KEYS[0], SHARDS)))
+        move(
+            kv,
+            KEYS[0],
+            next(key for key in KEYS if initial_shard_for_key(key, SHARDS) != initial_shard_for_key(KEYS[0], SHARDS)),
+        )
 
 
 def test_a_transaction_does_not_scan_all_groups(kv: ShardedHandle, stores: list[Store]) -> None:
@@ -150,19 +154,19 @@ def test_what_needs_one_group_says_so(kv: ShardedHandle) -> None:
 
 def test_slots_stay_as_they_are() -> None:
     """Groups have their keys by them, and that is on their disks."""
-    assert [slot_of(key) for key in ("a", "{a}b", "x{a}", b"a", 1, -5, "ä", "")] == [
+    assert [slot_for_key(key) for key in ("a", "{a}b", "x{a}", b"a", 1, -5, "ä", "")] == [
         15939, 15939, 15939, 2580, 555, 14193, 12675, 0,
     ]  # fmt: skip
-    assert slot_of(True) == slot_of(1.0) == slot_of(1), "they are one key in a dictionary"
-    assert slot_of("{}a") != slot_of("{}b"), "an empty tag is none"
+    assert slot_for_key(True) == slot_for_key(1.0) == slot_for_key(1), "they are one key in a dictionary"
+    assert slot_for_key("{}a") != slot_for_key("{}b"), "an empty tag is none"
     for shards in (1, 3, 8, 1000):
-        assert {slot * shards // SLOTS for slot in range(SLOTS)} == set(range(shards))
+        assert {slot * shards // HASH_SLOT_COUNT for slot in range(HASH_SLOT_COUNT)} == set(range(shards))
 
 
 @pytest.mark.parametrize("key", [1.5, None, ("a", 1), ["a"]])
 def test_a_key_that_would_not_be_the_same_everywhere_is_refused(key: Any) -> None:
     with pytest.raises(BadCall, match="a key must be a string, bytes or an integer"):
-        slot_of(key)
+        slot_for_key(key)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +207,7 @@ def test_a_mark_without_a_route_is_stored_as_before() -> None:
         def deposit(self, who: str) -> None: ...
 
     [mark] = marked_methods(Bank).values()
-    assert route_of(mark) is None
+    assert method_route(mark) is None
     assert b"route" not in pickle.dumps(mark)
 
 
@@ -229,7 +233,7 @@ def test_merge_gets_the_arguments_that_it_asks_for() -> None:
 
     def top(self: Any, count: int, least: int = 0) -> None: ...
 
-    route = Route.of(top, None, None, None, best)
+    route = Route.from_decorator_arguments(top, None, None, None, best)
     assert route is not None
     assert route.merge_results("top", [[1, 9], [5]], (2,), {}) == [9, 5]
     assert route.merge_results("top", [[1, 9], [5]], (), {"count": 1, "least": 3}) == [9]

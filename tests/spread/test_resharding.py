@@ -14,8 +14,8 @@ import pytest
 import rayraft
 from rayraft.client.client import Client
 from rayraft.errors import BadCall, CommandFailed, NoQuorum, RayraftError
-from rayraft.machine.routes import SLOTS, slot_of
-from rayraft.machine.routing_table import MOVING
+from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
+from rayraft.machine.routing_table import SLOT_IN_TRANSIT
 from rayraft.machine.timers import Timer
 from rayraft.spread.router import Router, Routing
 from tests.ray.support import wait_until
@@ -26,10 +26,10 @@ PEOPLE = [f"person-{number}" for number in range(12)]
 
 def check_groups(diary: Spread) -> None:
     """Check that each slot is in one group, and each group has just the keys of its slots."""
-    owned = [diary.shard(number).owned for number in range(len(diary.groups))]
-    assert all(sum(bool(has and has[slot]) for has in owned) == 1 for slot in range(SLOTS))
+    owned = [diary.shard(number).owned_slots for number in range(len(diary.groups))]
+    assert all(sum(bool(has and has[slot]) for has in owned) == 1 for slot in range(HASH_SLOT_COUNT))
     for number, has in enumerate(owned):
-        assert all(has is not None and has[slot_of(who)] for who in diary.held(number).notes)
+        assert all(has is not None and has[slot_for_key(who)] for who in diary.held(number).notes)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -247,7 +247,7 @@ def test_a_call_waits_for_its_keys_although_nobody_says_at_first_where_they_are(
             return ask()
 
         monkeypatch.setattr(router, "fetch_table", ask_twice)
-        router.routing = Routing([MOVING] * SLOTS, router.routing.handles)
+        router.routing = Routing([SLOT_IN_TRANSIT] * HASH_SLOT_COUNT, router.routing.handles)
         assert kv.note("ann", 0) == 1
 
 

@@ -103,7 +103,7 @@ def test_a_query_cannot_change_the_object(sandbox: Sandbox) -> None:
 
 @pytest.mark.parametrize("check", [Sandbox.restart, Sandbox.close])
 def test_a_command_that_is_not_deterministic_is_found(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blueprint, "first_difference", lambda *_, **__: None)
+    monkeypatch.setattr(blueprint, "find_first_divergence", lambda *_, **__: None)
     with pytest.raises(rayraft.StateDiverged, match="log of Notes"), Sandbox() as sandbox:  # noqa: PT012
         sandbox.start(Notes).add_from_outside()
         check(sandbox)

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from cloudpickle import cloudpickle
 
-from rayraft.machine.arguments import PLAIN_TYPES, PROTOCOL, ValuePickler
+from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE, ClassMappingUnpickler, ResultUnpickler, loads_with
 
 ClassKey: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
@@ -89,7 +89,7 @@ class Classes:
     def dumps(self, value: Any, *, portable: bool = False) -> bytes:
         """Pickle a value. Only a ``portable`` pickle can be read without the run's code."""
         if type(value) in PLAIN_TYPES:
-            return pickle.dumps(value, PROTOCOL)
+            return pickle.dumps(value, PICKLE_PROTOCOL)
         return ClassPickler(self, portable=portable).dumps(value)
 
     def loads(self, data: bytes, **hooks: Any) -> Any:
@@ -115,7 +115,7 @@ class ClassPickler(ValuePickler):
 
     def __init__(self, classes: Classes, *, portable: bool = True, registers: bool = False) -> None:
         self._stream = io.BytesIO()
-        super().__init__(self._stream, PROTOCOL)
+        super().__init__(self._stream, PICKLE_PROTOCOL)
         self._classes, self._portable, self._registers = classes, portable, registers
 
     def dumps(self, value: Any) -> bytes:

@@ -18,7 +18,7 @@ from typing import Any
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.marks import command
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.recursion import compact_memo
+from rayraft.machine.recursion import use_compact_pickle_memo
 from rayraft.replica.forked import fork
 
 STATE_FACTORIES: dict[str, Callable[[], Any]] = {
@@ -76,7 +76,10 @@ def peak_memory_factor(shape: str, pass_name: str) -> float:
         file = Path(directory) / "state"
 
         def save() -> None:
-            with file.open("wb") as stream, compact_memo() if pass_name == "pause: compact" else nullcontext():
+            with (
+                file.open("wb") as stream,
+                use_compact_pickle_memo() if pass_name == "pause: compact" else nullcontext(),
+            ):
                 machine.save(stream)
 
         def install() -> None:

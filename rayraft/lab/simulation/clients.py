@@ -17,12 +17,12 @@ from rayraft.machine.requests import (
     Consistency,
     RequestKey,
     Status,
-    decode_hint,
+    decode_leader_hint,
     encode_close_session,
     encode_open_session,
     encode_queries,
     encode_request,
-    pack,
+    pack_calls,
 )
 from rayraft.raft.types import NodeId
 
@@ -101,7 +101,7 @@ class SessionClient(ABC, Generic[Purpose]):
     def _query(self, call: bytes, how: Consistency, purpose: Purpose) -> None:
         self._last_read_number += 1
         data = encode_queries(
-            pack([call]), how, self.world.plan.max_read_staleness if how is Consistency.STALE else 0.0
+            pack_calls([call]), how, self.world.plan.max_read_staleness if how is Consistency.STALE else 0.0
         )
         self._send((READ_PLACEHOLDER_SESSION_ID, self._last_read_number), Request(data, purpose, how))
 
@@ -153,7 +153,7 @@ class SessionClient(ABC, Generic[Purpose]):
             del self._pending_requests[key]
         elif status in RETRYABLE_STATUSES:
             if status is Status.NOT_LEADER:
-                self._target_node = decode_hint(body)[0] or self._random_node()
+                self._target_node = decode_leader_hint(body)[0] or self._random_node()
             elif status is Status.FAILED:  # from a removed node or a witness
                 self._target_node = self._random_node()
             self._schedule_retry(key, request, self._rng.uniform(0.02, 0.2))

@@ -48,8 +48,8 @@ from rayraft.lab.simulation.disk import SimulatedLog
 from rayraft.lab.simulation.logtime import LogTimeChecker
 from rayraft.lab.simulation.model import ReferenceModel, Replies
 from rayraft.lab.simulation.quorums import is_quorum, quorums_overlap
-from rayraft.machine.calls import decode_call, decode_results, unwrap
-from rayraft.machine.requests import Consistency, query_header, query_packet, request_header, unpack
+from rayraft.machine.calls import decode_call, decode_results, unwrap_result
+from rayraft.machine.requests import Consistency, query_header, query_packet, request_header, unpack_calls
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.raft import Raft
 from rayraft.raft.repairs import Repair, decode_repair
@@ -490,7 +490,7 @@ class Invariants:
         if (
             machine.state() != state
             or len(table) != len(sessions)
-            or any(table.applied(one) != number for one, number in sessions.items())
+            or any(table.last_applied_request(one) != number for one, number in sessions.items())
         ):
             raise self.fail("snapshot", f"node {node}'s state at index {index} differs from the model")
 
@@ -531,8 +531,8 @@ class Invariants:
         if applied < least:
             raise self.fail(name, f"node {node} served a {how.name} read at index {applied}; expected at least {least}")
         state, _ = self.model.state_by_index[applied]
-        expected = [state.get(*decode_call(call)[1]) for call in unpack(query_packet(queries))]
-        given = [unwrap(result) for result in decode_results(answer[1:])]
+        expected = [state.get(*decode_call(call)[1]) for call in unpack_calls(query_packet(queries))]
+        given = [unwrap_result(result) for result in decode_results(answer[1:])]
         if given != expected:
             raise self.fail(name, f"node {node} returned {given} at index {applied}; expected {expected}")
 

@@ -20,7 +20,7 @@ from rayraft.machine.requests import (
     RequestKey,
     Status,
     decode_batch,
-    pack,
+    pack_calls,
     request_commands,
     request_header,
 )
@@ -250,14 +250,14 @@ class ShadowMachineModel(ReferenceModel):
 
     def _apply_entry(self, entry: Entry, replies: Replies) -> str:
         wrong = super()._apply_entry(entry, replies)
-        self.emitted_events += self.machine.services.feed.since(len(self.emitted_events))
+        self.emitted_events += self.machine.services.feed.events_after(len(self.emitted_events))
         self.state = comparable_state(self.machine)
         return wrong
 
     def _fire_timers(self, calls: list[bytes]) -> str:
-        self.machine.apply(pack(calls))
+        self.machine.apply(pack_calls(calls))
         return ""
 
     def _apply_call(self, data: bytes) -> Any:
-        [result] = decode_results(self.machine.apply(pack([data])))
+        [result] = decode_results(self.machine.apply(pack_calls([data])))
         return _comparable(result)

@@ -12,7 +12,7 @@ from rayraft.lab.history import Kind, Recording, Report, check
 from rayraft.lab.history.models import KeyValueEntry
 from rayraft.lab.simulation.network import Scheduler
 from rayraft.lab.simulation.plan import display_name
-from rayraft.machine.calls import encode_call, unwrap
+from rayraft.machine.calls import encode_call, unwrap_result
 
 OPERATIONS_PER_KEY: Final = 100
 COUNTER_KEYS: Final = ("apples", "pears")
@@ -73,7 +73,7 @@ class ClientHistory(Recording):
         return self.make_call(Kind.CAS, rng.choice(REGISTER_KEYS), (rng.randint(0, 3), rng.randint(0, 3)))
 
     def end(self, ticket: int, output: Any = None) -> None:
-        value = unwrap(output)
+        value = unwrap_result(output)
         super().end(ticket, tuple(value) if isinstance(value, list) else value)
 
     def check(self) -> Report:

@@ -24,10 +24,10 @@ from rayraft.lab.simulation.plan import Plan, random_stream, shard_plan
 from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Run
 from rayraft.lab.simulation.world import World
-from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap
+from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap_result
 from rayraft.machine.requests import NEW_SESSION, Consistency, RequestKey, Status, request_packet
-from rayraft.machine.routes import slot_of
-from rayraft.machine.routing_table import MOVING, Table
+from rayraft.machine.routes import slot_for_key
+from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import Entry
@@ -61,7 +61,7 @@ class ShardModel(ShadowMachineModel):
     def _is_wrong_shard(self, session: int, request: bytes) -> bool:
         if session not in self._rejected_sessions:
             try:
-                self.machine.calls_in(request_packet(request))
+                self.machine.decode_packet_calls(request_packet(request))
             except Elsewhere:
                 self._rejected_sessions.add(session)
         return session in self._rejected_sessions
@@ -130,7 +130,7 @@ class ShardSession(SessionClient[ShardCall]):
         [result] = results
         self._renew_session_if_rejected()
         try:
-            value = unwrap(result)
+            value = unwrap_result(result)
         except RayraftError as error:
             value = error
         letter.on_done(value)
@@ -171,7 +171,7 @@ class ShardedClient:
         call = self.history.draw_read(self._rng) if reads else self.history.draw_command(self._rng)
         ticket = self.history.begin(self.id, *call)
         self._calls_started += 1
-        self._send(ShardCall(call.encode(), partial(self._on_result, ticket, call), slot_of(call.key), reads))
+        self._send(ShardCall(call.encode(), partial(self._on_result, ticket, call), slot_for_key(call.key), reads))
 
     def _on_result(self, ticket: int, call: Call, result: Any) -> None:
         self.read += call.kind is Kind.READ
@@ -182,7 +182,7 @@ class ShardedClient:
 
     def _send(self, letter: ShardCall) -> None:
         owner = self._routing_table.owner_of_slots()[letter.key_slot]
-        if owner == MOVING:
+        if owner == SLOT_IN_TRANSIT:
             self._reroute(letter)
         else:
             self._sessions[owner].send(letter)
@@ -289,7 +289,7 @@ class ShardedSimulation(Run):
         return [ShardSession(world, number, on_rejected) for world in self.worlds]
 
     def _check_key_ownership(self, changed: int) -> None:
-        owned = [int.from_bytes(model.shard.owned or b"", "little") for model in self._models]
+        owned = [int.from_bytes(model.shard.owned_slots or b"", "little") for model in self._models]
         if sum(owned) != owned[0] | owned[1] | owned[2] | owned[3]:
             raise self.worlds[changed].fail("one owner", "two shards own the same keys")
 
@@ -308,7 +308,7 @@ class ShardedSimulation(Run):
     def _check_final_state(self) -> None:
         owners = self._routing_table.owner_of_slots()
         for number, model in enumerate(self._models):
-            if misplaced := [key for key in model.state if owners[slot_of(key)] != number]:
+            if misplaced := [key for key in model.state if owners[slot_for_key(key)] != number]:
                 raise self.worlds[number].fail(
                     "one owner", f"shard {number} holds keys that other shards own: {misplaced}"
                 )

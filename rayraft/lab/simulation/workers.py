@@ -15,7 +15,14 @@ from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import Raised, encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.runs import RUNS
-from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_poll_response, decode_value, encode
+from rayraft.machine.feed import (
+    POLL_FROM_CURRENT_POSITION,
+    Poll,
+    PollResponse,
+    decode_poll_response,
+    decode_value,
+    encode,
+)
 from rayraft.machine.requests import Status
 
 LOCK_NAMES = ("lock/north", "lock/south")
@@ -136,7 +143,7 @@ class WorkerInvariants:
 
     def on_poll_response(self, watcher: str, poll: Poll, response: PollResponse) -> None:
         """Check that a watch response contains every event in order, or correctly reports that some were missed."""
-        missed = poll.after != FROM_NOW and response.state is not None
+        missed = poll.after != POLL_FROM_CURRENT_POSITION and response.state is not None
         self.world.trace.event_counts["events missed"] += missed
         if missed and response.position - poll.after <= MAX_RETAINED_WATCH_EVENTS:
             raise self.world.fail(
@@ -220,8 +227,11 @@ class Worker(SessionClient[Command]):
         self.lease_until = float("inf")  # the process cannot be declared dead before this time
         self.held_claims: dict[str, ResourceClaim] = {}
         self._waiting_claims: dict[str, ResourceClaim] = {}
-        self._own_events_position = ("", FROM_NOW)  # the position in the events addressed to this process
-        self._all_events_position = ("", FROM_NOW)  # the position in the stream of all events
+        self._own_events_position = (
+            "",
+            POLL_FROM_CURRENT_POSITION,
+        )  # the position in the events addressed to this process
+        self._all_events_position = ("", POLL_FROM_CURRENT_POSITION)  # the position in the stream of all events
 
     @property
     def idle(self) -> bool:
@@ -267,7 +277,7 @@ class Worker(SessionClient[Command]):
                 self._send_command("leave", self._waiting_claims.pop(ticket), ticket)
             if (
                 not self._waiting_claims
-                and self._own_events_position[1] != FROM_NOW
+                and self._own_events_position[1] != POLL_FROM_CURRENT_POSITION
                 and "waiting" in self._invariants.unfinished_runs.values()
             ):
                 self._request_workflow_run()
@@ -276,7 +286,9 @@ class Worker(SessionClient[Command]):
             self._send_command(
                 "put_back", self._waiting_claims.pop(ticket), ticket
             )  # even if its request is still in flight
-        elif self._own_events_position[1] != FROM_NOW:  # the mailbox is open, so no notification can be missed
+        elif (
+            self._own_events_position[1] != POLL_FROM_CURRENT_POSITION
+        ):  # the mailbox is open, so no notification can be missed
             self._start_random_request()
 
     def _new_ticket(self) -> str:
@@ -470,7 +482,7 @@ class Worker(SessionClient[Command]):
             self._invariants.on_poll_response(self.name, poll, news)
             self._all_events_position = news.home, news.position
             return
-        missed = news.state is not None and poll.after != FROM_NOW
+        missed = news.state is not None and poll.after != POLL_FROM_CURRENT_POSITION
         self._own_events_position = news.home, news.position
         for _, _, data in news.events:
             assert data is not None

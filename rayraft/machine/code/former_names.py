@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from typing import Any, TypeAlias, TypeVar
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.versions import pickled_as
 
 Cls = TypeVar("Cls", bound=type)
@@ -26,7 +26,7 @@ def formerly(*names: str) -> Callable[[Cls], Cls]:
     former = [_split(name) for name in names]
 
     def mark(cls: Cls) -> Cls:
-        setattr(plain := plain_class(cls), _FORMER_NAMES_ATTRIBUTE, former)
+        setattr(plain := unwrap_user_class(cls), _FORMER_NAMES_ATTRIBUTE, former)
         classes_by_former_name.update(dict.fromkeys(former, plain))
         return cls
 

@@ -33,7 +33,7 @@ from rayraft.machine.code.layout import (
 from rayraft.machine.code.unpickling import ShippedClasses, full_name, loads
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dumps
-from rayraft.machine.state import object_state, with_state
+from rayraft.machine.state import object_from_state, object_state
 from rayraft.versions import pickled_as
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
@@ -70,7 +70,7 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
         state = object_state(old)
         if hasattr(cls, "__setstate__"):  # it may mutate its argument
             state = loads(dumps(state), loaded.names)
-        carried = with_state(cls, state)
+        carried = object_from_state(cls, state)
     except MemoryError:
         raise
     except Exception:  # `migrate` fails the same way and reports it
@@ -100,7 +100,7 @@ def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> t
         _, args, kwargs = loads(founding, loaded.names)
         made = loaded.cls(*args, **kwargs)
         attributes = attributes_of(made)
-        return attributes, set(attributes_of(with_state(loaded.cls, object_state(made))))
+        return attributes, set(attributes_of(object_from_state(loaded.cls, object_state(made))))
     except Exception:  # the constructor's signature has changed, so inspect its code instead
         never_set = declared_attributes(type(old)) - attributes_of(old).keys()
         names = declared_attributes(loaded.cls) - never_set
@@ -130,11 +130,11 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
         marked_methods(loaded.cls)
         content = loads(state, loaded.names)
         if MIGRATE_HOOK in vars(loaded.cls):  # an inherited hook was written for an earlier upgrade
-            new = getattr(loaded.cls, MIGRATE_HOOK)(with_state(old, content))
+            new = getattr(loaded.cls, MIGRATE_HOOK)(object_from_state(old, content))
             if type(new) is not loaded.cls:
                 raise TypeError(f"{MIGRATE_HOOK} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
         else:
-            new = with_state(loaded.cls, content)
+            new = object_from_state(loaded.cls, content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         _check_pickles(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again

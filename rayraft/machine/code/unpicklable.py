@@ -8,8 +8,8 @@ from typing import Any, TypeAlias
 import cloudpickle
 
 from rayraft.machine.code.functions import closure_values, functions_of, used_globals
-from rayraft.machine.recursion import is_too_deep, nesting_depth
-from rayraft.machine.state import attributes_in, object_state
+from rayraft.machine.recursion import is_recursion_error, nesting_depth
+from rayraft.machine.state import object_state, state_attributes
 
 _MAX_DEPTH = 20
 _MAX_KEY_CHARS = 40
@@ -51,13 +51,13 @@ def unpicklable_member(cls: type) -> str:
 def explain_pickle_error(obj: Any, error: Exception) -> str:
     """Explain why pickling the state of ``obj`` raised ``error``, and how to fix it."""
     try:
-        attribute = _first_unpicklable(list((attributes_in(object_state(obj)) or {}).items()))
+        attribute = _first_unpicklable(list((state_attributes(object_state(obj)) or {}).items()))
         what, cause = (
             (f"the attribute {attribute[0]!r}", _locate_unpicklable(*attribute)) if attribute else ("the state", "")
         )
     except Exception:  # `__getstate__` raised, and `error` explains why
         what, cause = "the state", ""
-    if is_too_deep(error):
+    if is_recursion_error(error):
         return (
             f"{what} of {type(obj).__name__} has objects nested {nesting_depth(obj):,} deep, which exceeds this node's "
             f"stack, so no snapshot can be saved ({error}). Store the objects in a dict by ID, and link them by ID"
@@ -93,7 +93,7 @@ def _parts_of(value: Any) -> tuple[_Parts, Callable[[Any], str]]:
     except Exception:
         return [], str
     state = reduced[2] if isinstance(reduced, tuple) and len(reduced) > 2 else None
-    return list((attributes_in(state) or {}).items()), ".{}".format
+    return list((state_attributes(state) or {}).items()), ".{}".format
 
 
 def _subscript(key: Any) -> str:

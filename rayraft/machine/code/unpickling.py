@@ -22,8 +22,8 @@ from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import Name, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN, Overlay
-from rayraft.machine.foreign import LEGACY_HANDLE_MARKER, legacy_builtin_type, open_if_possible
-from rayraft.machine.yielding import contains, unpickle
+from rayraft.machine.foreign import LEGACY_ACTOR_HANDLE_MARKER, legacy_builtin_type, open_if_possible
+from rayraft.machine.yielding import contains_bytes, unpickle
 
 _BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
 _FOREIGN_CLASS = ("rayraft.machine.foreign", "Foreign")
@@ -81,7 +81,7 @@ def loads(data: bytes, names: Mapping[Name, type]) -> Any:
 
 def loads_call(data: bytes, names: Mapping[Name, type]) -> Any:
     """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
-    if _BY_VALUE_MARKER in data or LEGACY_HANDLE_MARKER in data or names:
+    if _BY_VALUE_MARKER in data or LEGACY_ACTOR_HANDLE_MARKER in data or names:
         unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
         replaced = sum(
@@ -102,7 +102,7 @@ def loads_result(data: bytes) -> Any:
 
 def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
     """Unpickle a result with the unpickler that ``make`` creates. If ``is_plain``, try the fast path first."""
-    if is_plain and not contains(data, _BY_VALUE_MARKER) and not contains(data, _FOREIGN_MARKER):
+    if is_plain and not contains_bytes(data, _BY_VALUE_MARKER) and not contains_bytes(data, _FOREIGN_MARKER):
         try:
             return unpickle(data)
         except Exception:  # the slow path resolves former names and reports what is missing

@@ -17,7 +17,7 @@ from typing import Any
 from rayraft.client.identity import has_process_name, on_process_name_assigned, this_process
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
-from rayraft.machine.feed import FROM_NOW, Poll, encode
+from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, encode
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.callers import NodeCaller
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
@@ -74,7 +74,7 @@ class Lifeline:
         self._caller.open()
         if time.monotonic() >= self._next_keepalive:  # links are disabled or blocked
             self._next_keepalive = time.monotonic() + KEEPALIVE_SECONDS
-            keepalive = encode(Poll("", FROM_NOW, f"@{this_process()}", exact=True, state=False))
+            keepalive = encode(Poll("", POLL_FROM_CURRENT_POSITION, f"@{this_process()}", exact=True, state=False))
             PendingCall(handle.poll.remote(keepalive), self._on_keepalive_reply).detach()
 
     def _find(self) -> Any:

@@ -15,7 +15,7 @@ from rayraft.machine.code.migration import generate_hook
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.unpickling import full_name
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.objects import UPGRADE
+from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.operate.actors import error_message, failures, format_node_reasons, gather, result_of
 from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
@@ -62,7 +62,7 @@ def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent
     client = new_client(cluster)
     try:
         remaining = max(MIN_COMMAND_SECONDS, seconds_left())
-        version: int = client.command(encode_call(UPGRADE, (replaces, packed), {}), remaining).result(remaining)
+        version: int = client.command(encode_call(UPGRADE_COMMAND, (replaces, packed), {}), remaining).result(remaining)
     finally:
         client.close()
     # Take a snapshot so that a restarting node does not need the old class. Do not wait for slow nodes.

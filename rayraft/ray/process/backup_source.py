@@ -11,7 +11,7 @@ from pathlib import Path
 from rayraft.errors import StorageError
 from rayraft.machine.code.unpickling import full_name
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Consistency, Status, encode_queries, pack
+from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.machine.sessions import SessionTable
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.process.loop import RaftLoop
@@ -66,7 +66,7 @@ class BackupSource:
 
     def _wait_for_commits(self) -> None:
         """Run an empty linearizable query, which waits until all earlier commits are applied."""
-        answer = self._loop.request("query", encode_queries(pack([]), Consistency.FOLLOWER))
+        answer = self._loop.request("query", encode_queries(pack_calls([]), Consistency.FOLLOWER))
         if answer[0] != Status.OK:
             raise StorageError(
                 f"node {self._spec.node_id} cannot determine the commit index: {Status(answer[0]).name} {answer[1:]!r}"
@@ -81,7 +81,7 @@ class BackupSource:
         meta = SnapshotMeta(index, term)
         self._class_name = full_name(replica.machine.machine.cls)  # may differ from the initial class
         sessions = SessionTable()
-        sessions.advance(replica.machine.time)
+        sessions.advance_time(replica.machine.time)
         reader = self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
         replica.pause.pause_for(reader, index)
         return meta

@@ -6,7 +6,7 @@ import sys
 import threading
 from collections.abc import Callable
 
-from rayraft.machine.determinism import Evidence, first_difference
+from rayraft.machine.determinism import Evidence, find_first_divergence
 from rayraft.ray.spec import NodeSpec
 
 NOT_REPRODUCED = (
@@ -25,7 +25,7 @@ def search_for_cause(spec: NodeSpec, divergence: str, evidence: Evidence, on_res
 
     def search() -> None:
         try:
-            difference = first_difference(spec.machine, evidence)
+            difference = find_first_divergence(spec.machine, evidence)
             cause = str(difference) if difference is not None else NOT_REPRODUCED
         except Exception as error:  # the divergence is still reported, without the command
             cause = f"the search for the command failed: {error}"

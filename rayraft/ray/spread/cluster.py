@@ -14,11 +14,11 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.calls import encode_call
-from rayraft.machine.marks import marked_methods, route_of
+from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.routes import MAX_SHARDS, Route
 from rayraft.machine.routing_table import Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, find_cluster, stop_supervisor
 from rayraft.ray.names import find_nodes, list_groups, shard_name, shard_number_of, shards_in
@@ -84,7 +84,7 @@ def check_routes(cls: type, shards: int) -> dict[str, Route]:
     """Return the route of each method. Raises BadConfiguration if the class cannot be sharded."""
     check_shard_count(shards)
     marks = marked_methods(cls)
-    routes = {name: route_of(mark) for name, mark in marks.items()}
+    routes = {name: method_route(mark) for name, mark in marks.items()}
     if missing := sorted(name for name, route in routes.items() if route is None):
         kind = "command" if marks[missing[0]].is_command else "query"
         raise BadConfiguration(
@@ -324,7 +324,7 @@ class ShardedCluster:
         Raises the same errors as `Cluster.upgrade`. If a shard fails, the shards before it already run the new class.
         Fix the cause and upgrade again.
         """
-        check_routes(plain_class(machine), len(self.numbers))
+        check_routes(unwrap_user_class(machine), len(self.numbers))
         return max([group.upgrade(machine, without_absent=without_absent, timeout_s=timeout_s) for group in self])
 
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> dict[int, BackupHeader]:

@@ -16,7 +16,7 @@ from rayraft.machine.code.by_value import dumps_visiting
 from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.unpicklable import is_picklable, unpicklable_member
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.user_class import plain_class
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import describe_class
 from rayraft.ray.names import SHARD_DIRECTORY, check_group_name, shard_name
@@ -76,7 +76,7 @@ def check_arguments(
     settings = settings or Settings()
     if not isinstance(settings, Settings):
         raise BadConfiguration(f"settings must be a rayraft.Settings instance, not {settings!r}")
-    marked_methods(cls := plain_class(cls))
+    marked_methods(cls := unwrap_user_class(cls))
     check_group_name(name)
     directory = _resolve_data_dir(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):

@@ -14,7 +14,7 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.determinism import check_determinism
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command, query
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import ask, run, saved
 
 
@@ -80,7 +80,7 @@ def test_an_upgrade_takes_it_over_and_has_its_own_constants() -> None:
     machine, new = ObjectMachine(ledger()), ledger()
     run(machine, "deposit", "ann", 100)
     new.RATES = {"eur": 10}
-    run(machine, UPGRADE, 0, pack_class(new))
+    run(machine, UPGRADE_COMMAND, 0, pack_class(new))
     assert ask(machine, "balance_of", "ann") == (100, 1)
     assert run(machine, "deposit", "ann", 1) == 110
 

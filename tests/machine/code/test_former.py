@@ -18,7 +18,7 @@ from rayraft.machine.code import former_names
 from rayraft.machine.code.classes import attach_sources, load_initial_class, pack_class
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.code.unpickling import loads_result
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import ask, run
 
 ITEM = """
@@ -84,7 +84,7 @@ def test_a_class_is_found_by_its_former_name(program: Program) -> None:
     machine = founded(first)
     assert run(machine, "add", first.Item("lamp")) == 1
     second = program("stock_new")
-    assert machine.orphaned_classes(pack_class(second.Stock)) == ["stock_old.Item"]
+    assert machine.classes_lost_by_upgrade(pack_class(second.Stock)) == ["stock_old.Item"]
     assert not former_names.is_class_available("stock_old.Item")
     with pytest.raises(Unreadable, match=r'renamed_from\("stock_old.Item"\)'):
         loads_result(sent)
@@ -92,8 +92,8 @@ def test_a_class_is_found_by_its_former_name(program: Program) -> None:
     packed = pack_class(second.Stock)
     assert former_names.is_class_available("stock_old.Item")
     assert loads_result(sent) == second.Item("lamp")
-    assert machine.orphaned_classes(packed) == []
-    run(machine, UPGRADE, 0, packed)
+    assert machine.classes_lost_by_upgrade(packed) == []
+    run(machine, UPGRADE_COMMAND, 0, packed)
     assert run(machine, "add", second.Item("lamp")) == 2
     assert ask(machine, "all") == {second.Item("lamp"): 2}
 

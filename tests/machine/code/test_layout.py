@@ -14,8 +14,8 @@ from rayraft.machine.code.classes import load_class, pack_class, with_values
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.code.migration import NewAttributes, generate_hook, new_attributes
 from rayraft.machine.marks import command
-from rayraft.machine.objects import UPGRADE, ObjectMachine
-from rayraft.machine.state import object_state, with_state
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.state import object_from_state, object_state
 from tests.machine.support import run
 
 attrs = pytest.importorskip("attrs")
@@ -156,10 +156,10 @@ def test_a_new_field_gets_its_default(old: type, new: type, name: str, value: in
     added = found(machine, new)
     assert added.others == ()
     assert run(machine, "read", "items") == ["tea"], "the live object is not changed"
-    run(machine, UPGRADE, 0, with_values(pack_class(new), added.values))
+    run(machine, UPGRADE_COMMAND, 0, with_values(pack_class(new), added.values))
     assert run(machine, "read", name) == value
     assert run(machine, "read", "items")[0].startswith("tea")
-    assert getattr(with_state(machine.cls, object_state(machine._object)), name) == value
+    assert getattr(object_from_state(machine.cls, object_state(machine._object)), name) == value
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from rayraft.machine.code import classes
 from rayraft.machine.code.classes import load_class, pack_class, unpack_class, with_values
 from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, generate_hook, new_attributes
 from rayraft.machine.marks import command
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import run
 
 
@@ -88,7 +88,7 @@ def test_plain_ones_become_a_part_of_the_upgrade() -> None:
         "pair": "(1, None)",
     }
     machine = ObjectMachine(Till)
-    run(machine, UPGRADE, 0, with_values(pack_class(Plain), new.values))
+    run(machine, UPGRADE_COMMAND, 0, with_values(pack_class(Plain), new.values))
     seen = run(machine, "look")
     assert seen == {
         "coins": [1, 2],
@@ -110,7 +110,7 @@ def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
     machine = ObjectMachine(Plain)
     machine.restore(stream)
-    run(machine, UPGRADE, 0, of_a_script)
+    run(machine, UPGRADE_COMMAND, 0, of_a_script)
     assert run(machine, "look")["limit"] == 9
 
 

@@ -23,7 +23,7 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.fingerprint import code_of, edited_parts
 from rayraft.machine.code.modules import KEYVALUE, _imported_by, sources_of, uninstall_overlay, unpack_sources
-from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import ask, run
 from tests.machine.test_upgrade import Purse
 
@@ -211,7 +211,7 @@ def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) ->
     packed = pack_class(project.ledger())
     founded._initial_class.names.overlay.install()  # type: ignore[attr-defined]
     founded.dry_run_upgrade(founded.pickled_state(), packed)
-    assert run(founded, UPGRADE, 0, packed) == 1
+    assert run(founded, UPGRADE_COMMAND, 0, packed) == 1
     assert founded._object.items[0].shout() == "Tea"
 
 

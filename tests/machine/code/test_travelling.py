@@ -34,7 +34,7 @@ class Shelf:
         self.__dict__.pop("newest", None)
 
     @query
-    def last(self) -> str:
+    def last_timer_id(self) -> str:
         return self.newest
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.machine.oversized import INLINE_BYTES
+from rayraft.machine.oversized import MAX_INLINE_RESULT_BYTES
 from tests.ray.support import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -34,7 +34,7 @@ def test_large_and_slow_queries_leave_the_group_serving(
     start_group: Callable[..., rayraft.Handle], links: bool, tmp_path: Path
 ) -> None:
     archive = start_group(Archive, "archive", settings=rayraft.Settings(links=links), timeout_s=60)
-    parts = INLINE_BYTES // MIB + 1
+    parts = MAX_INLINE_RESULT_BYTES // MIB + 1
     archive.fill(parts)
     expected = [(f"part{number:03}", bytes([number]) * MIB) for number in range(parts)]
     assert archive.scan("part") == expected

@@ -15,7 +15,7 @@ from rayraft.client.leader import View
 from rayraft.errors import DiskFailed, RayraftError, StorageError
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost
-from rayraft.machine.requests import Status, encode_queries, pack
+from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.ray.process import loop as loop_module
 from tests.ray.loops import PATIENCE, Caller, Loops
 
@@ -44,7 +44,7 @@ def test_commands_come_over_a_link(make: Make) -> None:
 def test_three_nodes_agree_with_links_and_without(make: Make, links: bool) -> None:
     loops = make(nodes=3, links=links)
     leader = loops.leader()
-    queries = encode_queries(pack([]))
+    queries = encode_queries(pack_calls([]))
     while leader.request("query", queries)[0] != Status.OK:
         leader = loops.leader()
     assert bool(leader.link_count) == links

@@ -11,13 +11,13 @@ import cloudpickle
 import msgspec
 import pytest
 
-from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code import modules
 from rayraft.machine.code.classes import pack_class, with_values
 from rayraft.machine.code.fingerprint import code_of, edited_parts
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.objects import UPGRADE
+from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.ray.founding import CLASS_FILE, INITIAL_CLASS_FILE
@@ -77,7 +77,7 @@ class Alone:
             self.session = int.from_bytes(self._send(lambda nonce: encode_open_session(nonce, 0))[1:], "little")
         self.number += 1
         request = encode_request(self.session, self.number, self.number - 1, [encode_call(method, args, {})])
-        return unwrap(decode_results(self._send(lambda _: request)[1:])[0])
+        return unwrap_result(decode_results(self._send(lambda _: request)[1:])[0])
 
     def _send(self, request: Callable[[int], bytes]) -> bytes:
         nonces = itertools.count(1)
@@ -96,7 +96,7 @@ class Alone:
         if overlay is not None:
             overlay.install()
         packed = with_values(packed, self.node.new_attributes(packed).values)
-        version: int = self.run(UPGRADE, self.node.prepare_upgrade(packed), packed)
+        version: int = self.run(UPGRADE_COMMAND, self.node.prepare_upgrade(packed), packed)
         return version
 
     def differs_from(self, cls: type) -> list[str]:

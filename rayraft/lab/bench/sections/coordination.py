@@ -34,7 +34,7 @@ from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack
+from rayraft.machine.requests import pack_calls
 
 INTERLEAVED_BLOCKS: Final = 10
 MEASUREMENT_ROUNDS: Final = 3
@@ -250,8 +250,8 @@ def _measure_snapshots() -> tuple[tuple[float, float], tuple[float, float]]:
         locks, store = ObjectMachine(Coordinator), ObjectMachine(KeyValue)
         for number in range(SNAPSHOT_ITEMS):
             ticket = f"machine/{number % 100}/0123456789#{number}"
-            locks.apply(pack([encode_call("acquire", (f"lock/{number}", ticket), {})]))
-            store.apply(pack([encode_call("put", (f"lock/{number}", ticket), {})]))
+            locks.apply(pack_calls([encode_call("acquire", (f"lock/{number}", ticket), {})]))
+            store.apply(pack_calls([encode_call("put", (f"lock/{number}", ticket), {})]))
         return _time_save_and_load(locks, Coordinator), _time_save_and_load(store, KeyValue)
     finally:
         APPLY_CONTEXT.time = before

@@ -20,7 +20,7 @@ from rayraft.lab.bench.run import run_with_action
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name
-from rayraft.machine.routes import shard_of
+from rayraft.machine.routes import initial_shard_for_key
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
 MACHINE_COUNTS: Final = (3, 6, 12, 24, 48, 96)
@@ -105,7 +105,7 @@ def keys_per_caller(records: int, groups: int) -> list[list[int]]:
     """Assign each caller up to `KEYS_PER_CALL` keys from a single shard, so that a call involves only one shard."""
     by_group: dict[int, list[int]] = {}
     for key in range(records):
-        by_group.setdefault(shard_of(key_name(key), groups), []).append(key)
+        by_group.setdefault(initial_shard_for_key(key_name(key), groups), []).append(key)
     chunks = (
         keys[at : at + KEYS_PER_CALL]
         for keys in by_group.values()
