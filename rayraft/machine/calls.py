@@ -26,7 +26,7 @@ from rayraft.machine.arguments import (
     seal_argument,
     serialization_error,
 )
-from rayraft.machine.code.former_names import Name
+from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads_call, loads_result
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import gil_yielding_stream
@@ -164,7 +164,7 @@ def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
     return _encode_msgpack((FENCED_CALL_METHOD, fence, token, call))
 
 
-def load_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
+def load_call(item: Any, names: Mapping[ModuleAndName, type] = {}) -> Call:
     """Return the `Call` for an item from `decode_calls`. The item may already be a `Call`.
 
     Arguments are unpickled with the classes in ``names`` where these match. Raise BadCall, or any exception from

@@ -25,7 +25,7 @@ import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, StateDiverged
 from rayraft.machine.calls import Call, decode_call, encode_call
-from rayraft.machine.code.by_value import dumps_visiting
+from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.marks import marked_methods
@@ -201,7 +201,9 @@ def check_determinism(
     planned = _parse_calls(machine, marks, calls)
     commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
     entries = [_log_entry_for_call(number, command) for number, command in commands.items()]
-    difference = find_first_divergence(dumps_visiting((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
+    difference = find_first_divergence(
+        pickle_with_visitor((machine, tuple(args), kwargs or {})), Evidence(b"", entries)
+    )
     if difference is not None:
         what, then = f"{machine.__name__}.__init__", "constructed the object"
         if difference.step:
@@ -214,19 +216,19 @@ def check_determinism(
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
         outcome = _check_in_process(ObjectMachine(machine, args, kwargs), planned)
-        changed = {name for _, name in class_state.changed()}
-        class_state.replace({})
+        changed = {name for _, name in class_state.changed_attributes()}
+        class_state.restore_attributes({})
         if changed:  # it may only be a cache, so rerun without it and expect the same results and state
             fresh, answers = ObjectMachine(machine, args, kwargs), []
             for number, command in commands.items():
                 answers.append(_apply_command(fresh, number, command))
-                class_state.replace({})
+                class_state.restore_attributes({})
             if (answers, fresh.digest()) != outcome:
-                originals = {name: value for name, value in class_state.originals.items() if name in changed}
+                originals = {name: value for name, value in class_state.original_values.items() if name in changed}
                 raise StateDiverged(class_state_message(machine, originals))
     finally:  # leave the caller's process unchanged
         sys.setrecursionlimit(limit)
-        class_state.replace({})
+        class_state.restore_attributes({})
         APPLY_CONTEXT.time = None
 
 

@@ -41,7 +41,7 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.migration import migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.unpicklable import explain_pickle_error
-from rayraft.machine.code.unpickling import ShippedClasses, classes_in, load
+from rayraft.machine.code.unpickling import ShippedClasses, class_names_in_pickle, load_with_class_mapping
 from rayraft.machine.digest import digest_of
 from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
@@ -328,9 +328,9 @@ class ObjectMachine:
                 "Nothing was changed. Keep the method until these calls have run"
             )
         new = migrate(self.cls, self.pickled_state(), loaded)
-        class_attributes = self._class_state.changed()
+        class_attributes = self._class_state.changed_attributes()
         self._use_class(loaded, Upgraded(self.version + 1, packed))
-        self._class_state.inherit(class_attributes)
+        self._class_state.inherit_values(class_attributes)
         self._object = new
         self._bind_methods()
         return self.version
@@ -350,7 +350,7 @@ class ObjectMachine:
         ``packed``.
         """
         old, new = shipped_sources(self.cls), unpack_sources(unpack_class(packed).sources)
-        names, stored = self._load_packed_class(packed).names, classes_in(self.pickled_state())
+        names, stored = self._load_packed_class(packed).names, class_names_in_pickle(self.pickled_state())
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
 
     def _load_packed_class(self, packed: bytes) -> LoadedClass:
@@ -364,7 +364,7 @@ class ObjectMachine:
         if self.version:
             cloudpickle.dump(self._last_upgrade, stream)
         try:
-            state, class_attributes = object_state(self._object), self._class_state.changed()
+            state, class_attributes = object_state(self._object), self._class_state.changed_attributes()
             saved = WithClassState(class_attributes, state) if class_attributes else state
             dump(self.services.wrap_for_snapshot(saved), stream)
         except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
@@ -388,20 +388,20 @@ class ObjectMachine:
 
     def restore(self, stream: BinaryIO) -> None:
         try:
-            first = load(stream, self._initial_class.names)
+            first = load_with_class_mapping(stream, self._initial_class.names)
             upgraded = first if isinstance(first, Upgraded) else _NOT_UPGRADED
             if upgraded != self._last_upgrade:
                 self._use_class(
                     self._load_packed_class(upgraded.packed) if upgraded.version else self._initial_class, upgraded
                 )
-            self._restore(load(stream, self._loaded_class.names) if upgraded.version else first)
+            self._restore(load_with_class_mapping(stream, self._loaded_class.names) if upgraded.version else first)
         except (ImportError, AttributeError, MemoryError) as error:
             raise not_loadable_error(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
 
     def _restore(self, saved: Any) -> None:
         saved = self.services.unwrap_snapshot(saved)
         attributes, state = saved if isinstance(saved, WithClassState) else ({}, saved)
-        self._class_state.replace(attributes)
+        self._class_state.restore_attributes(attributes)
         self._replace_object(state)
 
     def _replace_object(self, state: Any) -> None:

@@ -10,7 +10,7 @@ from typing import BinaryIO
 import msgspec
 
 from rayraft.machine.calls import encode_call, encode_tracebacks
-from rayraft.machine.code.modules import KEYVALUE
+from rayraft.machine.code.modules import KEYVALUE_MODULE
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.query_guard import QueryGuard
@@ -120,7 +120,7 @@ class ReplicatedMachine:
         """
         if self.machine.methods.get("scan", True):
             return b""
-        args = (prefix, 1) if exact and self.machine.cls.__module__ == KEYVALUE else (prefix,)
+        args = (prefix, 1) if exact and self.machine.cls.__module__ == KEYVALUE_MODULE else (prefix,)
         return pack_calls([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
 
     @property

@@ -15,7 +15,7 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import ClassNotLoadable
-from rayraft.machine.code.former_names import Name
+from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.digest import digest_of
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
@@ -50,7 +50,7 @@ class Sealed:
 class PickleOutline:
     """An object rebuilt from its pickle without its class. Two are equal if their class names and contents are."""
 
-    of: Name = ("", "")
+    of: ModuleAndName = ("", "")
 
     def __new__(cls, *args: Any, **kwargs: Any) -> PickleOutline:
         made = super().__new__(cls)

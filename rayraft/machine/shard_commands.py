@@ -14,7 +14,7 @@ from typing import Any, Final
 import cloudpickle
 
 from rayraft.errors import BadCall
-from rayraft.machine.code.former_names import Name
+from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads
 from rayraft.machine.parting import all_object_keys, check_reshardable, existing_keys, extract_keys, insert_keys
 from rayraft.machine.routing_table import decode_table
@@ -29,7 +29,9 @@ FINISH_MOVES: Final = "__rayraft_forget__"  # discards a shard's data for comple
 IMPORT_SLOTS: Final = "__rayraft_join__"  # imports keys into the target shard
 
 
-def bind_shard_commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[str, Callable[..., Any]]:
+def bind_shard_commands(
+    services: Services, obj: Any, names: Mapping[ModuleAndName, type]
+) -> dict[str, Callable[..., Any]]:
     """Return the internal resharding commands, bound to an object. ``names`` holds the classes shipped with it."""
     return {
         ASSIGN_SHARD: partial(assign_shard, services),
@@ -114,7 +116,7 @@ def is_exported_data(answer: bytes) -> bool:
 
 
 def import_slots(
-    services: Services, obj: Any, names: Mapping[Name, type], move: int, slots: list[int], packed: bytes
+    services: Services, obj: Any, names: Mapping[ModuleAndName, type], move: int, slots: list[int], packed: bytes
 ) -> None:
     """Add the data from `export_slots` to the object."""
     shard = services.shard

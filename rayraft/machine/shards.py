@@ -9,7 +9,7 @@ import msgspec
 
 from rayraft.errors import BadCall
 from rayraft.machine.calls import FENCED_CALL_METHOD, decode_msgpack_call, load_call
-from rayraft.machine.code.former_names import Name
+from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.feed import Poll
 from rayraft.machine.routes import (
     HASH_SLOT_COUNT,
@@ -146,7 +146,7 @@ class Shard:
         calls: list[Any],
         positions: Mapping[str, int],
         routes: Mapping[str, Route],
-        names: Mapping[Name, type],
+        names: Mapping[ModuleAndName, type],
         held: Container[Any],
     ) -> None:
         """Raise `Elsewhere` unless this shard owns all keys in a packet. Unwrap broadcast calls in place.
@@ -188,7 +188,7 @@ class Shard:
                 self.index.add(slot_for_key(key), key)
 
     def _decode_keys(
-        self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[Name, type]
+        self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[ModuleAndName, type]
     ) -> list[Any]:
         """Return the keys of a pickled or multi-key call, and leave the decoded call in ``calls``."""
         try:

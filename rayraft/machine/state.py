@@ -11,7 +11,7 @@ from types import FunctionType
 from typing import Any
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.code.functions import functions_for, nested_code_objects, used_globals
+from rayraft.machine.code.functions import functions_for_attribute, nested_code_objects, used_globals
 from rayraft.machine.marks import marked_methods
 
 
@@ -96,7 +96,7 @@ def _attributes_read_by_commands(cls: type) -> set[str]:
     new = commands | {name for name in dir(cls) if name.startswith("__")}
     while new:
         read |= new
-        functions = [function for name in new for function in functions_for(cls, name)]
+        functions = [function for name in new for function in functions_for_attribute(cls, name)]
         for function in functions:  # grows during iteration
             called = [each for each in used_globals(function).values() if isinstance(each, FunctionType)]
             functions += [each for each in called if each.__module__ == function.__module__ and each not in functions]

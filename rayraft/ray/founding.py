@@ -29,7 +29,7 @@ from rayraft.machine.code.classes import (
     with_attached_sources,
 )
 from rayraft.machine.code.fingerprint import code_digest, is_same_definition
-from rayraft.machine.code.modules import MAIN, legacy_keyvalue_sources, unpack_sources
+from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources, unpack_sources
 from rayraft.machine.code.unpickling import ShippedClasses
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import ObjectMachine
@@ -171,13 +171,13 @@ def substitute_class(stored: bytes, given: bytes) -> tuple[bytes, str]:
     old, new = read_attached_sources(stored), read_attached_sources(with_sources(given))
     assert old is not None
     assert new is not None
-    sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN)
+    sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN_MODULE)
     reason = (
         ""
-        if is_same_definition(cls.__name__, sources.pop(MAIN, None), script)
+        if is_same_definition(cls.__name__, sources.pop(MAIN_MODULE, None), script)
         else python_mismatch_message(cls.__name__, old.python)
     )
-    return with_attached_sources(given, sources | ({MAIN: script} if script is not None else {})), reason
+    return with_attached_sources(given, sources | ({MAIN_MODULE: script} if script is not None else {})), reason
 
 
 def guess_initial_class(given: bytes, identity: Identity) -> tuple[bytes, bool]:

@@ -18,7 +18,7 @@ from rayraft.errors import (
     UpgradeFailed,
 )
 from rayraft.machine.code.classes import load_class, shipped_sources
-from rayraft.machine.code.fingerprint import Code, code_of
+from rayraft.machine.code.fingerprint import Code, fingerprint_class
 from rayraft.machine.code.migration import NewAttributes, new_attributes
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NodeId
@@ -234,7 +234,7 @@ class Node(Lifecycle):
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""
         cls = self._state_machine().cls
-        return code_of(cls, modules, shipped_sources(cls))
+        return fingerprint_class(cls, modules, shipped_sources(cls))
 
     def digest(self) -> tuple[int, bytes]:
         """Return the applied index and the digest of the object's state at that index.

@@ -10,7 +10,7 @@ from weakref import WeakSet
 import cloudpickle
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
-from rayraft.machine.code.by_value import dumps_visiting
+from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.class_state import ClassState, class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.code.unpickling import ShippedClasses, loads
@@ -34,7 +34,7 @@ class Blueprint:
         self._pickled_constructor = pickle_initial_class(cls, args, kwargs)
         self._class_state = ClassState(cls, empty=self.is_builtin)
         self._names = ShippedClasses()
-        dumps_visiting((cls, args, kwargs), self._remember_class)
+        pickle_with_visitor((cls, args, kwargs), self._remember_class)
 
     def _remember_class(self, value: Any) -> None:
         """Remember a class that is pickled by value, since unpickling it would overwrite the original's methods."""
@@ -43,7 +43,7 @@ class Blueprint:
 
     def reset_class(self) -> None:
         """Undo changes that commands made to class attributes, as a process restart would."""
-        self._class_state.replace({})
+        self._class_state.restore_attributes({})
 
     def lint(self) -> None:
         """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""

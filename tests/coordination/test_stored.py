@@ -32,7 +32,7 @@ def machine(tmp_path: Path) -> Iterator[ObjectMachine]:
     yield found
     group.close()
     uninstall_overlay()
-    classes.load_first.cache_clear()
+    classes.load_first_working_pickle.cache_clear()
 
 
 def test_it_goes_on_after_an_upgrade(machine: ObjectMachine) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.machine.code.fingerprint import code_of
+from rayraft.machine.code.fingerprint import fingerprint_class
 from rayraft.machine.code.lint import determinism_warning
 
 SOURCE = """
@@ -59,7 +59,7 @@ def test_the_lint_and_the_fingerprint_treat_an_alias_as_the_original(
         module = importlib.util.module_from_spec(spec)
         monkeypatch.setitem(sys.modules, "desks", module)
         spec.loader.exec_module(module)
-        results.append((determinism_warning(module.Desk), code_of(module.Desk, ["desks"], {})))
+        results.append((determinism_warning(module.Desk), fingerprint_class(module.Desk, ["desks"], {})))
     assert results[0] == results[1]
     [fault] = results[1][0].splitlines()[1:]
     assert "time.time()" in fault

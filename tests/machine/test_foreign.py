@@ -13,7 +13,7 @@ import pytest
 from rayraft.errors import BadCall, Unreadable
 from rayraft.machine import arguments
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
-from rayraft.machine.code.unpickling import load
+from rayraft.machine.code.unpickling import load_with_class_mapping
 from rayraft.machine.foreign import Foreign, ForeignClass
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack_calls
@@ -108,6 +108,6 @@ def test_a_handle_that_an_older_version_has_stored_stays_closed() -> None:
     finally:
         cloudpickle.unregister_pickle_by_value(__import__(__name__, fromlist=["Remote"]))
     System.lives = False
-    text, remote = load(io.BytesIO(stored), {})
+    text, remote = load_with_class_mapping(io.BytesIO(stored), {})
     assert text == "kept"
     assert type(remote) is Foreign

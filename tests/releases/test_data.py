@@ -34,7 +34,7 @@ def one_group_in_a_process() -> Iterator[None]:
     """As in a node's process, the modules that were stored with one group must not be there for the next."""
     yield
     uninstall_overlay()
-    classes.load_first.cache_clear()
+    classes.load_first_working_pickle.cache_clear()
 
 
 @stored

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 from cloudpickle import cloudpickle
 
 from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
-from rayraft.machine.code.unpickling import LOADS_OVERRIDE, ClassMappingUnpickler, ResultUnpickler, loads_with
+from rayraft.machine.code.unpickling import LOADS_OVERRIDE, ClassMappingUnpickler, ResultUnpickler, loads_with_unpickler
 
 ClassKey: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
 UNREGISTERED_CLASS_ORDINAL: Final = (
@@ -94,7 +94,7 @@ class Classes:
 
     def loads(self, data: bytes, **hooks: Any) -> Any:
         """Unpickle a value using these classes. Raise Unreadable on failure."""
-        return loads_with(data, partial(_ValueUnpickler, self, **hooks), is_plain=not (hooks or self.names))
+        return loads_with_unpickler(data, partial(_ValueUnpickler, self, **hooks), is_plain=not (hooks or self.names))
 
     def load_code(self, data: bytes, externals: Callable[[int], Any] = external) -> Any:
         """Unpickle code, and register a new copy of each class in it that is not yet known."""
@@ -187,7 +187,7 @@ class _CodeUnpickler(ClassMappingUnpickler):
         *shape, tracker_id, extra = args
         if tracker_id in self._known_classes:
             return self._known_classes[tracker_id]
-        made = self.created[name[0], tracker_id] = make(*shape, None, None)
+        made = self.created_classes[name[0], tracker_id] = make(*shape, None, None)
         if extra:
             made.__qualname__ = extra["qualname"]
         if not extra or extra["ordinal"] != UNREGISTERED_CLASS_ORDINAL:

@@ -13,14 +13,14 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.coordination.replay.classes import Classes, ClassPickler
-from rayraft.machine.code.by_value import by_value
+from rayraft.machine.code.by_value import pickling_by_value
 from rayraft.machine.code.modules import (
-    MAIN,
+    MAIN_MODULE,
     Overlay,
-    from_import,
+    collect_module_sources,
     is_user_module,
+    modules_of_from_import,
     pack_sources,
-    sources_of,
     unpack_sources,
 )
 
@@ -74,12 +74,12 @@ def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
     try:
         return _pack(call, own, parent)
     except Exception:  # A module holds a lock or a connection, so the worker imports all but the function's package.
-        package = (getattr(call[0], "__module__", None) or MAIN).partition(".")[0]
+        package = (getattr(call[0], "__module__", None) or MAIN_MODULE).partition(".")[0]
         return _pack(call, [name for name in own if name.partition(".")[0] == package], parent)
 
 
 def _pack(call: Call, copied: Collection[str], parent: Classes | None) -> PackedCode:
-    with by_value(copied):
+    with pickling_by_value(copied):
         data = (pickler := _CodePickler((), parent)).dumps(call)
         modules = _collect_module_sources(frozenset(pickler.imports))
         if modules.digest:
@@ -137,7 +137,7 @@ def _import_statements(code: CodeType, package: str) -> Iterator[str]:
     for at, instruction in enumerate(instructions):
         if instruction.opcode == _IMPORT_NAME:
             level, names = instructions[at - 2].argval, instructions[at - 1].argval
-            yield from from_import(package, level, instruction.argval, names or ())
+            yield from modules_of_from_import(package, level, instruction.argval, names or ())
 
 
 _modules_cache: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, int]]]] = {}
@@ -151,7 +151,9 @@ def _collect_module_sources(imports: frozenset[str]) -> Modules:
         return active_shipped_modules
     if (known := _modules_cache.get(imports)) is not None and _file_versions(known[1]) == known[2]:
         return known[0]
-    sources = sources_of(sorted(name for name in imports if name and name != MAIN and is_user_module(name)))
+    sources = collect_module_sources(
+        sorted(name for name in imports if name and name != MAIN_MODULE and is_user_module(name))
+    )
     sources = {name: source for name, source in sources.items() if name.partition(".")[0] != "rayraft"}
     packed, files = pack_sources(sources), [source.file for source in sources.values()]
     modules = Modules(hashlib.sha256(packed).hexdigest()[:_DIGEST_LENGTH], packed) if sources else Modules()
@@ -184,7 +186,7 @@ def _is_shipped(name: str) -> bool:
     module = sys.modules.get(name)
     return (
         type(module) is ModuleType
-        and module.__name__ == name != MAIN
+        and module.__name__ == name != MAIN_MODULE
         and "__file__" in vars(module)
         and is_user_module(name)
     )

@@ -22,7 +22,7 @@ from rayraft.client.waiting import current_task_or_thread
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.modules import MAIN, is_user_module
+from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
 from rayraft.machine.digest import digest_of
 from rayraft.machine.state import cached_property_names
 
@@ -191,7 +191,7 @@ class ImplicitStepInputs:
 
 def is_library_class(cls: type) -> bool:
     """Return whether a class comes from the standard library or an installed package."""
-    return cls.__module__ != MAIN and cls.__module__ in sys.modules and not _is_user_module(cls.__module__)
+    return cls.__module__ != MAIN_MODULE and cls.__module__ in sys.modules and not _is_user_module(cls.__module__)
 
 
 @cache

@@ -21,7 +21,7 @@ from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
 
 
-def _reduce(member: cached_property[Any]) -> tuple[Any, ...]:
+def _reduce_cached_property(member: cached_property[Any]) -> tuple[Any, ...]:
     attributes = {name: value for name, value in vars(member).items() if name != "lock"}
     return cached_property, (member.func,), attributes
 
@@ -31,7 +31,7 @@ def make_cached(function: Callable[..., Any], maxsize: int | None, typed: bool) 
     return lru_cache(maxsize, typed)(function)
 
 
-def _reduce_cached(cached: Any) -> str | tuple[Any, ...]:
+def _reduce_lru_cache(cached: Any) -> str | tuple[Any, ...]:
     module = cached.__module__
     if module != "__main__" and module not in cloudpickle.list_registry_pickle_by_value():
         return str(cached.__qualname__)
@@ -39,19 +39,19 @@ def _reduce_cached(cached: Any) -> str | tuple[Any, ...]:
     return make_cached, (cached.__wrapped__, settings["maxsize"], settings["typed"])
 
 
-REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_cached)): _reduce_cached}
+FUNCTOOLS_REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_lru_cache)): _reduce_lru_cache}
 if sys.version_info < (3, 12):
-    REDUCERS[cached_property] = _reduce
-cloudpickle.Pickler.dispatch_table.update(REDUCERS)
+    FUNCTOOLS_REDUCERS[cached_property] = _reduce_cached_property
+cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
 
 
-_registry_lock = threading.RLock()  # cloudpickle's registry of by-value modules is global
+_cloudpickle_registry_lock = threading.RLock()  # cloudpickle's registry of by-value modules is global
 
 
 @contextmanager
-def by_value(modules: Iterable[str]) -> Iterator[None]:
+def pickling_by_value(modules: Iterable[str]) -> Iterator[None]:
     """Pickle the contents of ``modules`` by value rather than by name within the context."""
-    with _registry_lock:
+    with _cloudpickle_registry_lock:
         already = {"__main__", *cloudpickle.list_registry_pickle_by_value()}
         ours = [sys.modules[name] for name in modules if name in sys.modules and name not in already]
         for module in ours:
@@ -63,7 +63,7 @@ def by_value(modules: Iterable[str]) -> Iterator[None]:
                 cloudpickle.unregister_pickle_by_value(module)
 
 
-def dumps_visiting(value: Any, visit: Callable[[Any], tuple[Any, ...] | None] = lambda _: None) -> bytes:
+def pickle_with_visitor(value: Any, visit: Callable[[Any], tuple[Any, ...] | None] = lambda _: None) -> bytes:
     """Pickle like cloudpickle. ``visit`` sees all but plain values and containers, and may return a reduce tuple."""
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]

@@ -14,14 +14,14 @@ from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 
-from rayraft.machine.code.by_value import dumps_visiting
-from rayraft.machine.code.functions import source_of
+from rayraft.machine.code.by_value import pickle_with_visitor
+from rayraft.machine.code.functions import function_syntax_tree
 from rayraft.machine.digest import digest_of
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.query_guard import CONTAINER_TYPES
 from rayraft.versions import pickled_as
 
-Key: TypeAlias = tuple[str, str]  # (defining class, attribute name)
+ClassAttributeKey: TypeAlias = tuple[str, str]  # (defining class, attribute name)
 _MAX_COPY_BYTES = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
 _MAX_REPR_CHARS = 60
 _MUTABLE_TYPES = (dict, list, set, deque, OrderedDict)
@@ -35,11 +35,11 @@ _MUTATING_METHODS = {name for kind in _MUTABLE_TYPES for name in dir(kind) if no
 class WithClassState(NamedTuple):
     """Wraps the state in a snapshot if class attributes have changed since the class was created."""
 
-    attributes: dict[Key, Any]
+    attributes: dict[ClassAttributeKey, Any]
     state: Any
 
 
-class Original(NamedTuple):
+class OriginalAttributeValue(NamedTuple):
     digest: bytes
     pickled: bytes  # empty for a large value
 
@@ -50,33 +50,39 @@ class ClassState:
     def __init__(self, cls: type, *, empty: bool = False) -> None:
         """``empty`` means that the class is known to have no data attributes."""
         self._cls = cls
-        self._originals: dict[Key, Original] = {}
+        self._original_values: dict[ClassAttributeKey, OriginalAttributeValue] = {}
         for key, value in () if empty else _data_attributes(cls):
             try:
                 pickled = cloudpickle.dumps(value)
-                self._originals[key] = Original(digest_of(value), pickled if len(pickled) <= _MAX_COPY_BYTES else b"")
+                self._original_values[key] = OriginalAttributeValue(
+                    digest_of(value), pickled if len(pickled) <= _MAX_COPY_BYTES else b""
+                )
             except Exception:  # a lock or a connection cannot be saved
                 continue
 
-    def changed(self) -> dict[Key, Any]:
+    def changed_attributes(self) -> dict[ClassAttributeKey, Any]:
         """Return the attributes that differ from their original values and can be saved."""
-        if not self._originals:
+        if not self._original_values:
             return {}
         return {
             key: value
             for key, value in _data_attributes(self._cls)
-            if key in self._originals and self._can_be_saved(value) and digest_of(value) != self._originals[key].digest
+            if key in self._original_values
+            and self._can_be_saved(value)
+            and digest_of(value) != self._original_values[key].digest
         }
 
     @property
-    def originals(self) -> dict[str, Any]:
+    def original_values(self) -> dict[str, Any]:
         """The initial value of each class attribute, by name. Large values are omitted."""
-        return {name: cloudpickle.loads(item.pickled) for (_, name), item in self._originals.items() if item.pickled}
+        return {
+            name: cloudpickle.loads(item.pickled) for (_, name), item in self._original_values.items() if item.pickled
+        }
 
-    def inherit(self, attributes: Mapping[Key, Any]) -> None:
+    def inherit_values(self, attributes: Mapping[ClassAttributeKey, Any]) -> None:
         """Adopt the values from another version of the class, for the attributes that both versions have."""
         values = {name: value for (_, name), value in attributes.items()}
-        self.replace({key: values[key[1]] for key in self._originals if key[1] in values})
+        self.restore_attributes({key: values[key[1]] for key in self._original_values if key[1] in values})
 
     def _can_be_saved(self, value: Any) -> bool:
         def refuse_own_objects(obj: Any) -> None:
@@ -84,26 +90,26 @@ class ClassState:
                 raise TypeError
 
         try:
-            dumps_visiting(value, refuse_own_objects)
+            pickle_with_visitor(value, refuse_own_objects)
         except Exception:
             return False
         return True
 
-    def replace(self, attributes: Mapping[Key, Any]) -> None:
+    def restore_attributes(self, attributes: Mapping[ClassAttributeKey, Any]) -> None:
         """Set the given class attributes, and reset all others to their initial values."""
-        if not self._originals and not attributes:
+        if not self._original_values and not attributes:
             return
-        changed = self.changed()
+        changed = self.changed_attributes()
         for base in self._cls.__mro__:
             for name in list(vars(base)):
                 key = (base.__qualname__, name)
                 if key in attributes:
                     setattr(base, name, attributes[key])
-                elif key in changed and self._originals[key].pickled:
-                    setattr(base, name, cloudpickle.loads(self._originals[key].pickled))
+                elif key in changed and self._original_values[key].pickled:
+                    setattr(base, name, cloudpickle.loads(self._original_values[key].pickled))
 
 
-def _data_attributes(cls: type) -> Iterator[tuple[Key, Any]]:
+def _data_attributes(cls: type) -> Iterator[tuple[ClassAttributeKey, Any]]:
     for base in cls.__mro__:
         for name, value in vars(base).items():
             code = isinstance(value, (type, ModuleType)) or hasattr(type(value), "__get__")
@@ -116,7 +122,7 @@ def _data_attributes(cls: type) -> Iterator[tuple[Key, Any]]:
 
 def class_state_warning(cls: type) -> str:
     """Return a warning about class-level containers that commands mutate. Empty if none, or without source."""
-    changed = _changed_by_methods(cls)
+    changed = _containers_mutated_by_methods(cls)
     return class_state_message(cls, changed) if changed else ""
 
 
@@ -136,7 +142,7 @@ def _format_value(value: Any) -> str:
     return text if len(text) <= _MAX_REPR_CHARS else f"{type(value).__name__}(...)"
 
 
-def _changed_by_methods(cls: type) -> dict[str, Any]:
+def _containers_mutated_by_methods(cls: type) -> dict[str, Any]:
     """Return the class-level containers that methods mutate, with their values.
 
     Only definite mutations count, because most class attributes are constants.
@@ -149,7 +155,7 @@ def _changed_by_methods(cls: type) -> dict[str, Any]:
     functions = [member for name, member in members if isinstance(member, FunctionType) and name not in queries]
     changed: set[str] = set()  # by `x.name[key] = …`, `del x.name[key]` or `x.name.append(…)`
     own: set[str] = set()  # attributes that are assigned on instances
-    for node in (node for function in functions for node in ast.walk(source_of(function))):
+    for node in (node for function in functions for node in ast.walk(function_syntax_tree(function))):
         container: ast.AST | None = None
         if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):
             container = node.value

@@ -27,27 +27,27 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
-from rayraft.machine.code.by_value import by_value, dumps_visiting
+from rayraft.machine.code.by_value import pickle_with_visitor, pickling_by_value
 from rayraft.machine.code.fingerprint import is_same_definition, matches_source
 from rayraft.machine.code.modules import (
-    MAIN,
+    MAIN_MODULE,
     Sources,
+    collect_module_sources,
     legacy_keyvalue_sources,
     main_source,
-    overlay_of,
+    overlay_for_sources,
     pack_sources,
-    sources_of,
     unpack_sources,
 )
 from rayraft.machine.code.unpicklable import unpicklable_member
-from rayraft.machine.code.unpickling import ClassMappingUnpickler, ShippedClasses, full_name
+from rayraft.machine.code.unpickling import ClassMappingUnpickler, ShippedClasses, qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.versions import pickled_as
 
 PYTHON_VERSION = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version
 _BYTECODE_MARKER = b"CodeType"  # appears in every pickle that contains bytecode
-_TRAILER = struct.Struct(">I8s")  # follows the sources attached to an initial class: their length and `_MAGIC`
-_MAGIC = b"rayraft\x01"
+_SOURCES_TRAILER = struct.Struct(">I8s")  # follows the sources attached to an initial class: their length and `_MAGIC`
+_SOURCES_MAGIC = b"rayraft\x01"
 
 
 class PackedClass(msgspec.Struct, frozen=True, array_like=True):
@@ -96,12 +96,12 @@ class LoadedClass:
     names: ShippedClasses = field(default_factory=ShippedClasses)
     values: bytes = b""
 
-    def installed(self) -> AbstractContextManager[None]:
+    def using_stored_modules(self) -> AbstractContextManager[None]:
         """Return a context in which imports and pickles resolve to the class's stored modules."""
         return self.names.overlay.installed() if self.names.overlay is not None else nullcontext()
 
 
-_sources: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the sources shipped with each class
+_sources_by_class: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the sources shipped with each class
 
 
 # --- packing ----------------------------------------------------------------------------------------------------------
@@ -120,13 +120,13 @@ def _pickle_with_sources(cls: type, content: Any) -> tuple[bytes, Iterable[str],
             if isinstance(module, str):
                 modules[module] = None
 
-    data = dumps_visiting(content, note_module)
+    data = pickle_with_visitor(content, note_module)
     marked = marked_methods(cls).keys()
     bases = [base for base in cls.__mro__ if base is cls or not marked.isdisjoint(vars(base))]
-    packages = {base.__module__.partition(".")[0] for base in bases} - {MAIN, "builtins", "rayraft"}
-    sources = sources_of([*modules, *(base.__module__ for base in bases)], packages)
-    if MAIN in modules and (script := main_source()) is not None:
-        sources[MAIN] = script
+    packages = {base.__module__.partition(".")[0] for base in bases} - {MAIN_MODULE, "builtins", "rayraft"}
+    sources = collect_module_sources([*modules, *(base.__module__ for base in bases)], packages)
+    if MAIN_MODULE in modules and (script := main_source()) is not None:
+        sources[MAIN_MODULE] = script
     return data, modules, sources
 
 
@@ -144,22 +144,22 @@ def pack_class(cls: type) -> bytes:
     package = cls.__module__.partition(".")[0]
     own = {base.__module__ for base in cls.__mro__ if base.__module__.partition(".")[0] == package != "rayraft"}
     try:
-        with by_value(sorted(own)):
-            whole = dumps_visiting(cls)
+        with pickling_by_value(sorted(own)):
+            whole = pickle_with_visitor(cls)
     except Exception as error:
         errors.append(error)
     if not named and not whole:
         raise UpgradeFailed(
-            f"the class {full_name(cls)} cannot be sent to the nodes: "
+            f"the class {qualified_class_name(cls)} cannot be sent to the nodes: "
             f"{unpicklable_member(cls) or 'a value that it uses'} "
             f"cannot be serialized ({errors[-1]}). Create that value inside the method that needs it"
         ) from errors[-1]
     if whole == named:  # the class is defined in a script
         whole = b""
-    return PackedClass(full_name(cls), PYTHON_VERSION, whole, 0, named, pack_sources(sources)).encode()
+    return PackedClass(qualified_class_name(cls), PYTHON_VERSION, whole, 0, named, pack_sources(sources)).encode()
 
 
-def with_values(packed: bytes, values: bytes) -> bytes:
+def with_new_attribute_values(packed: bytes, values: bytes) -> bytes:
     """Return the packed class with initial ``values`` for the attributes that the upgrade adds."""
     return msgspec.structs.replace(unpack_class(packed), values=values).encode()
 
@@ -173,7 +173,7 @@ def _sources_match_modules(modules: Iterable[str], sources: Sources) -> bool:
     """Return whether ``sources`` matches the loaded modules, which may predate their files or have no file."""
     for name in modules:
         module, source = sys.modules.get(name), sources.get(name)
-        if name == MAIN or module is None:
+        if name == MAIN_MODULE or module is None:
             continue
         if source is None and getattr(module, "__spec__", None) is None:
             return False
@@ -202,20 +202,20 @@ def load_class(packed: bytes, stand_in: type) -> LoadedClass:
     pickles = [data for data in (unpacked.named, unpacked.pickle) if data]
     fitting = tuple(data for data in pickles if unpacked.python == PYTHON_VERSION or _BYTECODE_MARKER not in data)
     if fitting:
-        return replace(load_first(unpacked.name, fitting, unpacked.sources), values=unpacked.values)
-    scripts = unpack_sources(unpacked.sources).get(MAIN), shipped_sources(stand_in).get(MAIN)
-    if unpacked.name != full_name(stand_in) or not is_same_definition(stand_in.__name__, *scripts):
+        return replace(load_first_working_pickle(unpacked.name, fitting, unpacked.sources), values=unpacked.values)
+    scripts = unpack_sources(unpacked.sources).get(MAIN_MODULE), shipped_sources(stand_in).get(MAIN_MODULE)
+    if unpacked.name != qualified_class_name(stand_in) or not is_same_definition(stand_in.__name__, *scripts):
         raise ClassNotLoadable(python_mismatch_message(unpacked.name, unpacked.python))
     return LoadedClass(stand_in, values=unpacked.values)
 
 
 @lru_cache(maxsize=4)  # some modules cannot be executed twice
-def load_first(name: str, pickles: tuple[bytes, ...], sources: bytes) -> LoadedClass:
+def load_first_working_pickle(name: str, pickles: tuple[bytes, ...], sources: bytes) -> LoadedClass:
     """Load the first of ``pickles`` that works. Raise ClassNotLoadable if none does."""
     errors: list[Exception] = []
     for data in pickles:
         try:
-            return _load(data, unpack_sources(sources) or legacy_keyvalue_sources())
+            return _unpickle_class(data, unpack_sources(sources) or legacy_keyvalue_sources())
         except Exception as error:
             errors.append(error)
     raise not_loadable_error(f"the class {name} cannot be loaded", errors[0]) from errors[0]
@@ -238,18 +238,18 @@ def python_mismatch_message(name: str, python: tuple[int, int]) -> str:
     )
 
 
-def _load(data: bytes, sources: Sources) -> LoadedClass:
-    overlay = overlay_of(sources)
+def _unpickle_class(data: bytes, sources: Sources) -> LoadedClass:
+    overlay = overlay_for_sources(sources)
     unpickler = ClassMappingUnpickler(io.BytesIO(data))
     with overlay.installed():
         cls = unpickler.load()
-    _sources[cls] = sources
-    return LoadedClass(cls, ShippedClasses(unpickler.created, overlay))
+    _sources_by_class[cls] = sources
+    return LoadedClass(cls, ShippedClasses(unpickler.created_classes, overlay))
 
 
 def shipped_sources(cls: type) -> Sources:
     """Return the sources that were shipped with a class loaded in this process."""
-    return _sources.get(cls, {})
+    return _sources_by_class.get(cls, {})
 
 
 # --- the initial class ------------------------------------------------------------------------------------------------
@@ -263,13 +263,13 @@ def load_initial_class(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]
     attached, unpickler = read_attached_sources(founding), ClassMappingUnpickler(io.BytesIO(founding))
     if attached is None:
         cls, args, kwargs = unpickler.load()
-        return cls, args, kwargs, ShippedClasses(unpickler.created)
+        return cls, args, kwargs, ShippedClasses(unpickler.created_classes)
     sources = unpack_sources(attached.sources)
-    overlay = overlay_of(sources)
+    overlay = overlay_for_sources(sources)
     overlay.install()
     cls, args, kwargs = unpickler.load()
-    _sources[cls] = sources
-    return cls, args, kwargs, ShippedClasses(unpickler.created, overlay)
+    _sources_by_class[cls] = sources
+    return cls, args, kwargs, ShippedClasses(unpickler.created_classes, overlay)
 
 
 def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -280,24 +280,26 @@ def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapp
     try:
         sources = _pickle_with_sources(cls, (cls, args, kwargs))[2]
     except Exception:  # the class can still be shipped with the source of its own module
-        sources = sources_of([cls.__module__])
+        sources = collect_module_sources([cls.__module__])
     return with_attached_sources(founding, sources)
 
 
 def with_attached_sources(founding: bytes, sources: Sources) -> bytes:
     """Return the pickled initial class ``founding`` with module ``sources`` appended, replacing any old ones."""
     if (old := read_attached_sources(founding)) is not None:
-        founding = founding[: -_TRAILER.size - len(msgspec.msgpack.encode(old))]
+        founding = founding[: -_SOURCES_TRAILER.size - len(msgspec.msgpack.encode(old))]
     attached = msgspec.msgpack.encode(AttachedSources(PYTHON_VERSION, pack_sources(sources)))
-    return founding + attached + _TRAILER.pack(len(attached), _MAGIC)
+    return founding + attached + _SOURCES_TRAILER.pack(len(attached), _SOURCES_MAGIC)
 
 
 def read_attached_sources(founding: bytes) -> AttachedSources | None:
     """Return the module sources appended to the pickled initial class ``founding``, or None."""
-    if len(founding) < _TRAILER.size or not founding.endswith(_MAGIC):
+    if len(founding) < _SOURCES_TRAILER.size or not founding.endswith(_SOURCES_MAGIC):
         return None
-    length, _ = _TRAILER.unpack(founding[-_TRAILER.size :])
-    return msgspec.msgpack.decode(founding[-_TRAILER.size - length : -_TRAILER.size], type=AttachedSources)
+    length, _ = _SOURCES_TRAILER.unpack(founding[-_SOURCES_TRAILER.size :])
+    return msgspec.msgpack.decode(
+        founding[-_SOURCES_TRAILER.size - length : -_SOURCES_TRAILER.size], type=AttachedSources
+    )
 
 
 def is_python_compatible(founding: bytes) -> bool:

@@ -10,8 +10,14 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.functions import closure_values, functions_of, nested_code_objects, parse, used_globals
-from rayraft.machine.code.modules import MAIN, Source, from_import
+from rayraft.machine.code.functions import (
+    closure_values,
+    nested_code_objects,
+    parse_source,
+    underlying_functions,
+    used_globals,
+)
+from rayraft.machine.code.modules import MAIN_MODULE, Source, modules_of_from_import
 from rayraft.machine.digest import digest_of
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
@@ -29,33 +35,35 @@ def code_digest(cls: type) -> str:
     the class was imported or unpickled. It does not cover the module-level functions, values and other classes that the
     class uses. Like bytecode, it depends on the Python version.
     """
-    package = _package(cls)
+    package = _top_level_package(cls)
     try:
-        return digest_of([_members(base) for base in cls.__mro__ if _package(base) == package != "rayraft"]).hex()
+        return digest_of(
+            [_hashable_members(base) for base in cls.__mro__ if _top_level_package(base) == package != "rayraft"]
+        ).hex()
     except Exception:  # an argument's default may be anything
         return ""
 
 
-def _package(cls: type) -> str:
+def _top_level_package(cls: type) -> str:
     return cls.__module__.partition(".")[0]
 
 
-def _members(cls: type) -> list[Any]:
+def _hashable_members(cls: type) -> list[Any]:
     members: list[Any] = []
     for name, value in sorted(vars(cls).items()):
         if type(value) in PLAIN_TYPES and not name.startswith("__"):
             members.append((name, value))
         if not isinstance(value, cached_property):  # stored hashes exclude cached properties
-            members.extend((name, _function(function)) for function in functions_of(value))
+            members.extend((name, _function_fingerprint(function)) for function in underlying_functions(value))
     return members
 
 
-def _function(function: FunctionType) -> Any:
-    return _code(function.__code__, function.__doc__), function.__defaults__, function.__kwdefaults__
+def _function_fingerprint(function: FunctionType) -> Any:
+    return _bytecode_fingerprint(function.__code__, function.__doc__), function.__defaults__, function.__kwdefaults__
 
 
-def _code(code: CodeType, doc: str | None = None) -> Any:
-    constants = [_code(item) if isinstance(item, CodeType) else item for item in code.co_consts]
+def _bytecode_fingerprint(code: CodeType, doc: str | None = None) -> Any:
+    constants = [_bytecode_fingerprint(item) if isinstance(item, CodeType) else item for item in code.co_consts]
     if doc is not None and doc in constants:
         constants.remove(doc)
     return code.co_code, constants, code.co_names, code.co_varnames
@@ -72,7 +80,7 @@ class Code(NamedTuple):
     parts: dict[str, PartHashes]
 
 
-def code_of(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) -> Code:
+def fingerprint_class(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) -> Code:
     """Hash each user-written part of ``cls`` by name: methods, functions, other classes and values.
 
     User code is ``modules``, ``__main__`` and the modules in ``sources``. As in `code_digest`, the hashes ignore
@@ -80,8 +88,8 @@ def code_of(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) ->
     (`edited_parts`) only within one Python version.
     """
     own = frozenset({*modules, *sources})
-    walk = _ClassWalk(cls.__module__, {MAIN, cls.__module__, *own}, sources)
-    walk.visit(cls)
+    walk = _ClassFingerprinter(cls.__module__, {MAIN_MODULE, cls.__module__, *own}, sources)
+    walk.add_class(cls)
     return Code(own, walk.parts)
 
 
@@ -90,52 +98,54 @@ def edited_parts(old: Mapping[str, PartHashes], new: Mapping[str, PartHashes]) -
 
     Values defined by the same source count as equal.
     """
-    return [name for name in sorted({*old, *new}) if not _is_same(old.get(name), new.get(name))]
+    return [name for name in sorted({*old, *new}) if not _part_hashes_match(old.get(name), new.get(name))]
 
 
-def _is_same(old: PartHashes | None, new: PartHashes | None) -> bool:
+def _part_hashes_match(old: PartHashes | None, new: PartHashes | None) -> bool:
     return old is not None and new is not None and any(one == other != "" for one, other in zip(old, new, strict=True))
 
 
-class _ClassWalk:
+class _ClassFingerprinter:
     """Collects the parts of a class. Names defined in ``home``, the class's module, are left unqualified."""
 
     def __init__(self, home: str, modules: Collection[str], sources: Mapping[str, Source]) -> None:
-        self._home = home
-        self._modules = modules
+        self._class_module = home
+        self._user_modules = modules
         self._sources = sources
         self._source_hashes = cache(lambda module: _SourceHashes(sources[module]))
-        self._inner: set[int] = set()  # IDs of functions reachable only from other functions, such as decorated ones
+        self._wrapped_function_ids: set[int] = (
+            set()
+        )  # IDs of functions reachable only from other functions, such as decorated ones
         self.parts: dict[str, PartHashes] = {}
 
     def _is_user_code(self, value: Any) -> bool:
-        return isinstance(value, (type, FunctionType)) and value.__module__ in self._modules
+        return isinstance(value, (type, FunctionType)) and value.__module__ in self._user_modules
 
-    def _name(self, module: str, name: str) -> str:
-        return name if module == self._home else f"{module}.{name}"
+    def _qualified_name(self, module: str, name: str) -> str:
+        return name if module == self._class_module else f"{module}.{name}"
 
-    def _name_of(self, value: Any) -> str:
+    def _value_name(self, value: Any) -> str:
         """Return a value's name. A class is named without its enclosing scopes, which pickling by value loses."""
         name = value.__name__ if isinstance(value, type) else getattr(value, "__qualname__", type(value).__name__)
-        return self._name(getattr(value, "__module__", None) or "", name)
+        return self._qualified_name(getattr(value, "__module__", None) or "", name)
 
-    def visit(self, value: Any) -> None:
+    def add_class(self, value: Any) -> None:
         """Add a user-written class and its members to the fingerprint."""
-        name = self._name_of(value)
+        name = self._value_name(value)
         if name not in self.parts:
-            self.parts[name] = _hash([self._name_of(base) for base in value.__bases__]), ""
+            self.parts[name] = _hash([self._value_name(base) for base in value.__bases__]), ""
             for base in filter(self._is_user_code, value.__bases__):
-                self.visit(base)
+                self.add_class(base)
             for key, member in sorted(vars(value).items()):
                 if key not in _IMPLICIT_ATTRIBUTES:
                     self._add_member(value, key, member)
 
     def _add_member(self, cls: type, key: str, member: Any) -> None:
-        name = f"{self._name_of(cls)}.{key}"
-        if any(functions_of(member)):
+        name = f"{self._value_name(cls)}.{key}"
+        if any(underlying_functions(member)):
             self._add_functions(name, member)
         elif self._is_user_code(member):
-            self.visit(member)
+            self.add_class(member)
         elif not (key.startswith("_") and key.endswith("_")) and key != "_abc_impl" and not hasattr(member, "__get__"):
             value = getattr(member, "_value_", member)  # for an enum member
             self.parts[name] = self._value_hashes(cls.__module__, f"{cls.__qualname__}.{key}", value)
@@ -145,18 +155,18 @@ class _ClassWalk:
         if name not in self.parts:
             self.parts[name] = "", ""  # a placeholder, since it may be recursive
             self.parts[name] = (
-                _hash([part for function in functions_of(member) for part in self._function_hashes(function)]),
+                _hash([part for function in underlying_functions(member) for part in self._function_hashes(function)]),
                 "",
             )
 
     def _function_hashes(self, function: FunctionType) -> Iterator[Any]:
-        yield _hash(_function(function))
+        yield _hash(_function_fingerprint(function))
         for value in closure_values(function).values():
             yield self._record_value(value, function, is_inner=True)
         module = function.__globals__.get("__name__") or ""
         for name, value in used_globals(function).items():
             yield name, self._record_global(module, name, value, function)
-        for name in _imported_in(function):
+        for name in _modules_imported_by(function):
             if name in self._sources:  # hash its source, because the module may not be imported yet
                 self.parts[name] = "", self._source_hashes(name).hash
 
@@ -166,8 +176,8 @@ class _ClassWalk:
         """
         if isinstance(value, (ModuleType, type)) or callable(value):
             return self._record_value(value, referrer)
-        if module in self._modules:
-            self.parts[self._name(module, name)] = self._value_hashes(module, name, value)
+        if module in self._user_modules:
+            self.parts[self._qualified_name(module, name)] = self._value_hashes(module, name, value)
         return name
 
     def _record_value(self, value: Any, referrer: FunctionType, *, is_inner: bool = False) -> Any:
@@ -180,14 +190,14 @@ class _ClassWalk:
             return self._record_module(value, referrer)
         if type(value) in PLAIN_TYPES:
             return _hash(value)
-        if not isinstance(value, type) and (functions := list(functions_of(value))):
+        if not isinstance(value, type) and (functions := list(underlying_functions(value))):
             return self._record_functions(value, functions, is_inner)
         if self._is_user_code(value):
-            self.visit(value)
-        return self._name_of(value)
+            self.add_class(value)
+        return self._value_name(value)
 
     def _record_module(self, module: ModuleType, referrer: FunctionType) -> Any:
-        if module.__name__ not in self._modules:
+        if module.__name__ not in self._user_modules:
             return module.__name__
         used = sorted(
             {name for code in nested_code_objects(referrer.__code__) for name in code.co_names} & vars(module).keys()
@@ -196,12 +206,12 @@ class _ClassWalk:
 
     def _record_functions(self, value: Any, functions: list[FunctionType], is_inner: bool) -> Any:
         """Add a wrapper object ``value`` and the ``functions`` that it wraps to the fingerprint."""
-        name = self._name_of(functions[0])
+        name = self._value_name(functions[0])
         if not self._is_user_code(functions[0]):
             return name
         if is_inner or "<" in functions[0].__qualname__:  # without a stable name it cannot be a separate part
-            new = [each for each in functions if id(each) not in self._inner]
-            self._inner.update(map(id, new))
+            new = [each for each in functions if id(each) not in self._wrapped_function_ids]
+            self._wrapped_function_ids.update(map(id, new))
             return [part for each in new for part in self._function_hashes(each)]
         self._add_functions(name, value)
         return name
@@ -221,7 +231,7 @@ def _hash(value: Any) -> str:
         return type(value).__name__
 
 
-def _imported_in(function: FunctionType) -> Iterator[str]:
+def _modules_imported_by(function: FunctionType) -> Iterator[str]:
     """Yield the modules that a function imports when it is called."""
     package = function.__globals__.get("__package__") or ""
     instructions = [
@@ -232,10 +242,10 @@ def _imported_in(function: FunctionType) -> Iterator[str]:
     ]  # occurs in functions with hundreds of names
     for level, names, instruction in zip(instructions, instructions[1:], instructions[2:], strict=False):
         if instruction.opname == "IMPORT_NAME":
-            yield from from_import(package, level.argval, instruction.argval, names.argval or ())
+            yield from modules_of_from_import(package, level.argval, instruction.argval, names.argval or ())
 
 
-def _is_doc(statement: ast.stmt) -> bool:
+def _is_docstring(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
 
 
@@ -245,12 +255,12 @@ class _SourceHashes:
     def __init__(self, source: Source) -> None:
         self.values: dict[str, str] = {}
         try:
-            tree = parse(source.text or "")
+            tree = parse_source(source.text or "")
         except (SyntaxError, ValueError):
             tree = ast.Module([], [])
         for node in ast.walk(tree):
             if isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
-                node.body = [each for each in node.body if not _is_doc(each)]
+                node.body = [each for each in node.body if not _is_docstring(each)]
         self.hash = _hash(ast.dump(tree))
         self._body = tree.body
         self._functions = {each.name: ast.dump(each) for each in tree.body if isinstance(each, ast.FunctionDef)}
@@ -300,10 +310,13 @@ def matches_source(module: ModuleType, text: str) -> bool:
     """Return whether a loaded module's functions match ``text``, the current content of its file."""
     file = getattr(module, "__file__", None) or ""
     try:
-        written = {_hash(_code(code)) for code in nested_code_objects(compile(text, file, "exec", dont_inherit=True))}
+        written = {
+            _hash(_bytecode_fingerprint(code))
+            for code in nested_code_objects(compile(text, file, "exec", dont_inherit=True))
+        }
     except (SyntaxError, ValueError):
         return False
     own = [value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__]
     members = [member for value in own for member in (vars(value).values() if isinstance(value, type) else [value])]
-    loaded = [function.__code__ for member in members for function in functions_of(member)]
-    return all(_hash(_code(code)) in written for code in loaded if code.co_filename == file)
+    loaded = [function.__code__ for member in members for function in underlying_functions(member)]
+    return all(_hash(_bytecode_fingerprint(code)) in written for code in loaded if code.co_filename == file)

@@ -12,9 +12,9 @@ from rayraft.machine.user_class import unwrap_user_class
 from rayraft.versions import pickled_as
 
 Cls = TypeVar("Cls", bound=type)
-Name: TypeAlias = tuple[str, str]  # module, name
+ModuleAndName: TypeAlias = tuple[str, str]  # module, name
 _FORMER_NAMES_ATTRIBUTE = "__rayraft_formerly__"
-classes_by_former_name: dict[Name, type] = {}  # classes imported in this process, by former name
+classes_by_former_name: dict[ModuleAndName, type] = {}  # classes imported in this process, by former name
 
 
 @pickled_as("rayraft.machine.former")
@@ -23,7 +23,7 @@ def formerly(*names: str) -> Callable[[Cls], Cls]:
 
     Objects stored under a former name still load after the class is renamed or moved to another module.
     """
-    former = [_split(name) for name in names]
+    former = [_split_dotted_name(name) for name in names]
 
     def mark(cls: Cls) -> Cls:
         setattr(plain := unwrap_user_class(cls), _FORMER_NAMES_ATTRIBUTE, former)
@@ -36,14 +36,14 @@ def formerly(*names: str) -> Callable[[Cls], Cls]:
 renamed_from = formerly  # the documented name; pickles and stored source use the original
 
 
-def _split(name: str) -> Name:
+def _split_dotted_name(name: str) -> ModuleAndName:
     module, _, own = name.rpartition(".") if isinstance(name, str) else ("", "", "")
     if not module or not own:
         raise BadConfiguration(f'renamed_from takes the old name with its module, such as "models.Item", not {name!r}')
     return module, own
 
 
-def former_names(classes: Iterable[Any]) -> dict[Name, type]:
+def former_names(classes: Iterable[Any]) -> dict[ModuleAndName, type]:
     """Map each former name declared by one of ``classes`` to that class."""
     return {
         name: cls for cls in classes if isinstance(cls, type) for name in vars(cls).get(_FORMER_NAMES_ATTRIBUTE, ())

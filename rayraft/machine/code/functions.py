@@ -17,35 +17,35 @@ import cloudpickle
 _parse_lock = threading.Lock()
 
 
-def parse(text: str) -> ast.Module:
+def parse_source(text: str) -> ast.Module:
     """A thread-safe `ast.parse`. Before Python 3.11.5, concurrent calls raise SystemError."""
     with _parse_lock:
         return ast.parse(text)
 
 
-def source_of(function: Any) -> ast.Module:
+def function_syntax_tree(function: Any) -> ast.Module:
     """Return a function's parsed source, or an empty module if it is unavailable or only part of a line."""
     try:
-        return parse(textwrap.dedent(inspect.getsource(getattr(function, "__code__", None))))  # type: ignore[arg-type]
+        return parse_source(textwrap.dedent(inspect.getsource(getattr(function, "__code__", None))))  # type: ignore[arg-type]
     except (OSError, TypeError, SyntaxError):
         return ast.Module([], [])
 
 
-def functions_of(member: Any) -> Iterator[FunctionType]:
+def underlying_functions(member: Any) -> Iterator[FunctionType]:
     """Yield the functions behind a class attribute, including those that they wrap."""
     if isinstance(member, (property, cached_property)):
         for name in ("fget", "fset", "fdel", "func"):
-            yield from functions_of(getattr(member, name, None))
+            yield from underlying_functions(getattr(member, name, None))
     if isinstance(member, FunctionType):
         yield member
     if (wrapped := getattr(member, "__wrapped__", None)) is not None:  # by a decorator, staticmethod or classmethod
-        yield from functions_of(wrapped)
+        yield from underlying_functions(wrapped)
 
 
-def functions_for(cls: type, name: str) -> Iterator[FunctionType]:
+def functions_for_attribute(cls: type, name: str) -> Iterator[FunctionType]:
     """Yield the functions that may run for the attribute ``name`` of ``cls``."""
     for base in cls.__mro__:  # `super()` can reach each of them
-        yield from functions_of(vars(base).get(name))
+        yield from underlying_functions(vars(base).get(name))
 
 
 def nested_code_objects(code: CodeType) -> Iterator[CodeType]:

@@ -16,47 +16,69 @@ class Diagnosis(NamedTuple):
         return f"{self.problem}: {self.remedy}"
 
 
-CLOCK = Diagnosis("reads the clock, which differs between nodes", "use rayraft.now(), or pass the time as an argument")
-RANDOMNESS = Diagnosis(
+CLOCK_DIAGNOSIS = Diagnosis(
+    "reads the clock, which differs between nodes", "use rayraft.now(), or pass the time as an argument"
+)
+RANDOMNESS_DIAGNOSIS = Diagnosis(
     "returns a different value on every node", "call it in the client, and pass the value as an argument"
 )
-EXTERNAL_STATE = Diagnosis(
+EXTERNAL_STATE_DIAGNOSIS = Diagnosis(
     "reads external state, which may differ between nodes",
     "read it in the client, and pass the result as an argument",
 )
-ADDRESS = Diagnosis("returns a memory address, which differs between nodes", "identify objects by a name or number")
-HASH = Diagnosis("differs between nodes for strings and values that contain them", "use hashlib or zlib.crc32")
-SET_ORDER = Diagnosis("iterates over a set of strings, whose order differs between nodes", "use sorted(...)")
+MEMORY_ADDRESS_DIAGNOSIS = Diagnosis(
+    "returns a memory address, which differs between nodes", "identify objects by a name or number"
+)
+STRING_HASH_DIAGNOSIS = Diagnosis(
+    "differs between nodes for strings and values that contain them", "use hashlib or zlib.crc32"
+)
+SET_ORDER_DIAGNOSIS = Diagnosis("iterates over a set of strings, whose order differs between nodes", "use sorted(...)")
 # ``__init__`` runs before log time starts, and gets its arguments from `rayraft.start`.
-INIT_REMEDY = "pass the value with rayraft.start(..., args=(...,))"
+CONSTRUCTOR_FIX_ADVICE = "pass the value with rayraft.start(..., args=(...,))"
 
 _IMPURE_MODULES = {  # every function in these modules is impure
-    "glob": EXTERNAL_STATE,
-    "httpx": EXTERNAL_STATE,
-    "platform": EXTERNAL_STATE,
-    "requests": EXTERNAL_STATE,
-    "secrets": RANDOMNESS,
-    "socket": EXTERNAL_STATE,
-    "subprocess": EXTERNAL_STATE,
-    "tempfile": EXTERNAL_STATE,
-    "urllib.request": EXTERNAL_STATE,
+    "glob": EXTERNAL_STATE_DIAGNOSIS,
+    "httpx": EXTERNAL_STATE_DIAGNOSIS,
+    "platform": EXTERNAL_STATE_DIAGNOSIS,
+    "requests": EXTERNAL_STATE_DIAGNOSIS,
+    "secrets": RANDOMNESS_DIAGNOSIS,
+    "socket": EXTERNAL_STATE_DIAGNOSIS,
+    "subprocess": EXTERNAL_STATE_DIAGNOSIS,
+    "tempfile": EXTERNAL_STATE_DIAGNOSIS,
+    "urllib.request": EXTERNAL_STATE_DIAGNOSIS,
 }
 _IMPURE_NAMES = {
-    "time": (CLOCK, "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns"),
-    "uuid": (RANDOMNESS, "uuid1 uuid4 uuid6 uuid7 uuid8"),
+    "time": (
+        CLOCK_DIAGNOSIS,
+        "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns",
+    ),
+    "uuid": (RANDOMNESS_DIAGNOSIS, "uuid1 uuid4 uuid6 uuid7 uuid8"),
     "os": (
-        EXTERNAL_STATE,
+        EXTERNAL_STATE_DIAGNOSIS,
         "cpu_count getcwd getenv getloadavg getlogin getpid getppid listdir lstat scandir stat times uname walk",
     ),
-    "os.path": (EXTERNAL_STATE, "exists getatime getctime getmtime getsize isdir isfile islink lexists realpath"),
-    "builtins": (ADDRESS, "id"),
+    "os.path": (
+        EXTERNAL_STATE_DIAGNOSIS,
+        "exists getatime getctime getmtime getsize isdir isfile islink lexists realpath",
+    ),
+    "builtins": (MEMORY_ADDRESS_DIAGNOSIS, "id"),
 }
 _IMPURE_FUNCTIONS = {
     f"{module}.{name}": why for module, (why, names) in _IMPURE_NAMES.items() for name in names.split()
 }
-_IMPURE_FUNCTIONS |= {"os.urandom": RANDOMNESS, "os.getrandom": RANDOMNESS, "builtins.hash": HASH}
-_DEFAULTS_TO_NOW = {"time.asctime": 0, "time.ctime": 0, "time.gmtime": 0, "time.localtime": 0, "time.strftime": 1}
-_ALIASES = {
+_IMPURE_FUNCTIONS |= {
+    "os.urandom": RANDOMNESS_DIAGNOSIS,
+    "os.getrandom": RANDOMNESS_DIAGNOSIS,
+    "builtins.hash": STRING_HASH_DIAGNOSIS,
+}
+_FUNCTIONS_DEFAULTING_TO_NOW = {
+    "time.asctime": 0,
+    "time.ctime": 0,
+    "time.gmtime": 0,
+    "time.localtime": 0,
+    "time.strftime": 1,
+}
+_MODULE_ALIASES = {
     "_socket": "socket",
     "posix": "os",
     "nt": "os",
@@ -64,9 +86,9 @@ _ALIASES = {
     "ntpath": "os.path",
     "genericpath": "os.path",
 }
-_HARMLESS = {"secrets.compare_digest"}
+_PURE_FUNCTIONS_IN_IMPURE_MODULES = {"secrets.compare_digest"}
 # Deterministic in NumPy if given an argument.
-_SEEDED = {"Generator", "RandomState", "SeedSequence", "default_rng", "seed"}
+_SEEDABLE_RANDOM_FUNCTIONS = {"Generator", "RandomState", "SeedSequence", "default_rng", "seed"}
 
 
 def diagnose_call(function: Any, arguments: int) -> Diagnosis | None:
@@ -74,18 +96,20 @@ def diagnose_call(function: Any, arguments: int) -> Diagnosis | None:
     owner = getattr(function, "__self__", None)
     name = getattr(function, "__name__", "")
     if isinstance(owner, type) and issubclass(owner, datetime.date):
-        return CLOCK if name in ("now", "utcnow", "today") else None
+        return CLOCK_DIAGNOSIS if name in ("now", "utcnow", "today") else None
     if isinstance(owner, random.Random):
-        return RANDOMNESS if name != "seed" or not arguments else None
+        return RANDOMNESS_DIAGNOSIS if name != "seed" or not arguments else None
     if function is random.SystemRandom or (function is random.Random and not arguments):
-        return RANDOMNESS
+        return RANDOMNESS_DIAGNOSIS
     module = owner.__name__ if isinstance(owner, ModuleType) else getattr(function, "__module__", None) or ""
     if module.startswith("numpy.random") or type(owner).__module__.startswith("numpy.random"):
-        return RANDOMNESS if name not in _SEEDED or not arguments else None
-    module = _ALIASES.get(module, module)
+        return RANDOMNESS_DIAGNOSIS if name not in _SEEDABLE_RANDOM_FUNCTIONS or not arguments else None
+    module = _MODULE_ALIASES.get(module, module)
     full = f"{module}.{name}"
-    if full in _DEFAULTS_TO_NOW:
-        return CLOCK if arguments <= _DEFAULTS_TO_NOW[full] else None
-    if isinstance(function, type) or full in _HARMLESS:  # constructing a `platform.uname_result` is pure
+    if full in _FUNCTIONS_DEFAULTING_TO_NOW:
+        return CLOCK_DIAGNOSIS if arguments <= _FUNCTIONS_DEFAULTING_TO_NOW[full] else None
+    if (
+        isinstance(function, type) or full in _PURE_FUNCTIONS_IN_IMPURE_MODULES
+    ):  # constructing a `platform.uname_result` is pure
         return None
     return _IMPURE_FUNCTIONS.get(full) or _IMPURE_MODULES.get(module)

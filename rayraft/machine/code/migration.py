@@ -3,7 +3,7 @@
 The new class may have attributes that the stored state lacks. To find them, one node constructs an instance with the
 group's initial arguments and compares the two. A missing attribute with a plain value (a constant or an empty
 container) is included in the upgrade, so it is the same on all nodes. Any other attribute must be set by a migration
-hook in the class, which `generate_hook` writes for the user to paste.
+hook in the class, which `generate_migration_hook` writes for the user to paste.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ import cloudpickle
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.by_value import dumps_visiting
+from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
-from rayraft.machine.code.functions import source_of
+from rayraft.machine.code.functions import function_syntax_tree
 from rayraft.machine.code.layout import (
     PYDANTIC_PRIVATE,
     attributes_of,
@@ -30,7 +30,7 @@ from rayraft.machine.code.layout import (
     set_attribute,
     slots_of,
 )
-from rayraft.machine.code.unpickling import ShippedClasses, full_name, loads
+from rayraft.machine.code.unpickling import ShippedClasses, loads, qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dumps
 from rayraft.machine.state import object_from_state, object_state
@@ -47,7 +47,7 @@ class NewAttributes(NamedTuple):
 
 
 NO_NEW_ATTRIBUTES = NewAttributes({}, b"", ())
-_UNKNOWN = object()  # an attribute's value when the constructor cannot be run
+_UNKNOWN_VALUE = object()  # an attribute's value when the constructor cannot be run
 
 
 def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttributes:
@@ -61,7 +61,7 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     cls = loaded.cls
     if MIGRATE_HOOK in vars(cls):
         return NO_NEW_ATTRIBUTES
-    with loaded.installed():
+    with loaded.using_stored_modules():
         made, durable = _constructor_attributes(loaded, founding, old)
     before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
     if same_format and made.keys() <= before:  # avoids copying a large state
@@ -87,8 +87,12 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     new = {name: value for name, value in made.items() if name in missing & durable}
     if not new:
         return NO_NEW_ATTRIBUTES
-    plain = {name: value for name, value in new.items() if value is not _UNKNOWN and _is_plain(value)}
-    with loaded.installed():
+    plain = {
+        name: value
+        for name, value in new.items()
+        if value is not _UNKNOWN_VALUE and _is_constant_or_empty_container(value)
+    }
+    with loaded.using_stored_modules():
         shown = {name: repr(value)[:80] for name, value in plain.items()}
         values = cloudpickle.dumps(plain) if plain else b""
     return NewAttributes(shown, values, tuple(sorted(new.keys() - plain.keys())))
@@ -104,7 +108,7 @@ def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> t
     except Exception:  # the constructor's signature has changed, so inspect its code instead
         never_set = declared_attributes(type(old)) - attributes_of(old).keys()
         names = declared_attributes(loaded.cls) - never_set
-        return dict.fromkeys(names, _UNKNOWN), names
+        return dict.fromkeys(names, _UNKNOWN_VALUE), names
 
 
 def _state_format(cls: type) -> tuple[Any, ...]:
@@ -113,11 +117,11 @@ def _state_format(cls: type) -> tuple[Any, ...]:
     return *(getattr(hook, "__code__", hook) for hook in hooks), slots_of(cls)
 
 
-def _is_plain(value: Any) -> bool:
+def _is_constant_or_empty_container(value: Any) -> bool:
     if isinstance(value, tuple(PLAIN_TYPES)):
         return True
     if type(value) is tuple:
-        return all(map(_is_plain, value))
+        return all(map(_is_constant_or_empty_container, value))
     try:
         return len(value) == 0
     except Exception:
@@ -137,33 +141,35 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
             new = object_from_state(loaded.cls, content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
-        _check_pickles(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
+        _check_picklable(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # the problem may be specific to this node
-        raise not_loadable_error(f"the state cannot be migrated to {full_name(loaded.cls)}", error) from error
+        raise not_loadable_error(
+            f"the state cannot be migrated to {qualified_class_name(loaded.cls)}", error
+        ) from error
     except BaseException as error:
         raise UpgradeFailed(
-            f"the state cannot be migrated to {full_name(loaded.cls)}, so nothing was changed: "
+            f"the state cannot be migrated to {qualified_class_name(loaded.cls)}, so nothing was changed: "
             f"{type(error).__name__}: {error}"
         ) from error
     return new
 
 
-def _check_pickles(value: Any, names: ShippedClasses) -> None:
+def _check_picklable(value: Any, names: ShippedClasses) -> None:
     """Raise the error that pickling ``value`` would raise once the classes in ``names`` are installed."""
 
     def by_name(obj: Any) -> tuple[Any, ...] | None:
         is_own = isinstance(obj, (type, FunctionType)) and names.get((obj.__module__, obj.__qualname__)) is obj
         return (str, (obj.__qualname__,)) if is_own else None
 
-    dumps_visiting(value, by_name)
+    pickle_with_visitor(value, by_name)
 
 
-def generate_hook(cls: type, others: Collection[str]) -> str:
+def generate_migration_hook(cls: type, others: Collection[str]) -> str:
     """Return the source of a migration method that sets the new attributes ``others`` as ``__init__`` does."""
     written = _init_assignments(cls)
     body = [
         "new = cls.__new__(cls)",
-        *_copy_lines(cls, others),
+        *_attribute_copy_lines(cls, others),
         *(_assignment_line(cls, name, written.get(name)) for name in others),
         "return new",
     ]
@@ -171,7 +177,7 @@ def generate_hook(cls: type, others: Collection[str]) -> str:
     return textwrap.indent("\n".join(lines), "    ")
 
 
-def _copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
+def _attribute_copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
     """Yield the source lines of a generated migration method that copy the old object's attributes."""
     if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__"):
         yield "new.__setstate__(old.__getstate__())"
@@ -199,7 +205,7 @@ def _init_assignments(cls: type) -> dict[str, str]:
     constructor = inspect.getattr_static(cls, "__init__")
     own, *others = inspect.signature(constructor).parameters
     assignments: dict[str, str] = {}
-    for node in ast.walk(source_of(constructor)):
+    for node in ast.walk(function_syntax_tree(constructor)):
         if not isinstance(node, (ast.Assign, ast.AnnAssign)) or node.value is None:
             continue
         used = [each for each in ast.walk(node.value) if isinstance(each, ast.Name)]

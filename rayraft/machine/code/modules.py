@@ -29,22 +29,23 @@ import msgspec
 
 from rayraft.errors import ClassNotLoadable
 
-MAIN = "__main__"
+MAIN_MODULE = "__main__"
 # rayraft's built-in classes are stored like user modules, so that a later version cannot change how stored data
 # behaves.
-KEYVALUE = "rayraft.machine.keyvalue"
-COORDINATION = "rayraft.machine.coordination"
-BUILTIN_CLASSES = {KEYVALUE: "KeyValue", f"{COORDINATION}.coordinator": "Coordinator"}
+KEYVALUE_MODULE = "rayraft.machine.keyvalue"
+COORDINATION_PACKAGE = "rayraft.machine.coordination"
+BUILTIN_CLASSES = {KEYVALUE_MODULE: "KeyValue", f"{COORDINATION_PACKAGE}.coordinator": "Coordinator"}
 MAX_MODULE_CHARS = 1 << 20  # only a hash is stored for a larger module
-MAX_TOTAL_CHARS = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
+MAX_TOTAL_SOURCE_CHARS = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
 _SITE_DIRECTORIES = {"site-packages", "dist-packages"}
 _STDLIB_PATHS = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
 _PROCESS_START_TIME = time.time()
-_LINE = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
-_IMPORTS = re.compile(
-    rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LINE})|import[ \t]+({_LINE}))", re.MULTILINE
+_LOGICAL_LINE_PATTERN = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
+_IMPORT_STATEMENT_PATTERN = re.compile(
+    rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LOGICAL_LINE_PATTERN})|import[ \t]+({_LOGICAL_LINE_PATTERN}))",
+    re.MULTILINE,
 )
-_DOTTED = re.compile(r"\w+(?:\.\w+)*")
+_DOTTED_NAME_PATTERN = re.compile(r"\w+(?:\.\w+)*")
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):
@@ -70,44 +71,44 @@ def unpack_sources(data: bytes) -> Sources:
 # --- collecting sources -----------------------------------------------------------------------------------------------
 
 
-def sources_of(modules: Iterable[str], packages: Collection[str] = ()) -> Sources:
+def collect_module_sources(modules: Iterable[str], packages: Collection[str] = ()) -> Sources:
     """Return the sources of the user modules among ``modules`` and their transitive imports.
 
     User modules are those in ``packages``, and those outside the standard library and installed packages.
     """
     sources: Sources = {}
-    waiting, seen, size = [*dict.fromkeys(modules), KEYVALUE], set(), 0
+    waiting, seen, size = [*dict.fromkeys(modules), KEYVALUE_MODULE], set(), 0
     for name in waiting:  # grows during iteration, nearest modules first
         if name in seen:
             continue
         seen.add(name)
-        file, package = _file_of(name)
-        is_stored = f"{name}.".startswith((f"{KEYVALUE}.", f"{COORDINATION}."))
+        file, package = _module_file(name)
+        is_stored = f"{name}.".startswith((f"{KEYVALUE_MODULE}.", f"{COORDINATION_PACKAGE}."))
         if not is_stored and not _is_user_module(name, file, packages):
             continue
         text = _read_source(file) if file or not package else ""  # a namespace package has no source
         if text is None:
             continue
         stored_text = text if len(text) <= MAX_MODULE_CHARS else None
-        if size + len(stored_text or "") > MAX_TOTAL_CHARS:
+        if size + len(stored_text or "") > MAX_TOTAL_SOURCE_CHARS:
             continue
         size += len(stored_text or "")
         sources[name] = Source(stored_text, file, package, _hash(text) if stored_text is None else "")
         if "." in name:
             waiting.append(name.rpartition(".")[0])
-        waiting += _imported_by(text, name, package=package)
+        waiting += _modules_imported_by(text, name, package=package)
     return sources
 
 
 def legacy_keyvalue_sources() -> Sources:
     """Return the first version of `rayraft.KeyValue`, which groups without stored source still run."""
     file = Path(__file__).parents[1] / "keyvalue_1.py"
-    return {KEYVALUE: Source(file.read_text(), str(file), package=False)}
+    return {KEYVALUE_MODULE: Source(file.read_text(), str(file), package=False)}
 
 
 def main_source() -> Source | None:
     """Return the source of this process's script, or None in a notebook or if it cannot be read."""
-    file = getattr(sys.modules.get(MAIN), "__file__", None) or ""
+    file = getattr(sys.modules.get(MAIN_MODULE), "__file__", None) or ""
     text = _read_source(file) if file.endswith(".py") else None
     return Source(text, file, package=False) if text is not None and len(text) <= MAX_MODULE_CHARS else None
 
@@ -120,25 +121,25 @@ def _read_source(file: str) -> str | None:
         return None
 
 
-def _file_of(name: str) -> tuple[str, bool]:
+def _module_file(name: str) -> tuple[str, bool]:
     """Return a module's file (or "") and whether it is a package, without importing it."""
     if (module := sys.modules.get(name)) is not None:
         file, package = getattr(module, "__file__", None), hasattr(module, "__path__")
-    elif (spec := _find(name)) is not None:
+    elif (spec := _find_module_spec(name)) is not None:
         file, package = spec.origin if spec.has_location else None, spec.submodule_search_locations is not None
     else:
         return "", False
     return (file if file and file.endswith(".py") else ""), package
 
 
-def _find(name: str) -> ModuleSpec | None:
+def _find_module_spec(name: str) -> ModuleSpec | None:
     """Find a module's spec on disk without importing its parent packages."""
     above = name.rpartition(".")[0]
     path = None
     if above:
         path = getattr(sys.modules.get(above), "__path__", None)
         if path is None:
-            package = _find(above)
+            package = _find_module_spec(above)
             path = package.submodule_search_locations if package is not None else None
         if path is None:
             return None
@@ -150,7 +151,7 @@ def _find(name: str) -> ModuleSpec | None:
 
 def is_user_module(name: str) -> bool:
     """Return whether a module is user code rather than part of Python or an installed package."""
-    return _is_user_module(name, _file_of(name)[0], ())
+    return _is_user_module(name, _module_file(name)[0], ())
 
 
 def _is_user_module(name: str, file: str, packages: Collection[str]) -> bool:
@@ -167,20 +168,22 @@ def _is_user_module(name: str, file: str, packages: Collection[str]) -> bool:
     )
 
 
-def _imported_by(text: str, name: str, *, package: bool) -> list[str]:
+def _modules_imported_by(text: str, name: str, *, package: bool) -> list[str]:
     """Return every module that the source may import. Some of the names may not be modules."""
     here = name if package else name.rpartition(".")[0]
     imported: list[str] = []
-    for base, names, modules in _IMPORTS.findall(text):  # parsing would take seconds for a large application
+    for base, names, modules in _IMPORT_STATEMENT_PATTERN.findall(
+        text
+    ):  # parsing would take seconds for a large application
         if modules:
-            imported += _DOTTED.findall(modules)
+            imported += _DOTTED_NAME_PATTERN.findall(modules)
             continue
         module = base.lstrip(".")
-        imported += from_import(here, len(base) - len(module), module, _DOTTED.findall(names))
+        imported += modules_of_from_import(here, len(base) - len(module), module, _DOTTED_NAME_PATTERN.findall(names))
     return [each for each in imported if each]
 
 
-def from_import(package: str, level: int, module: str, names: Iterable[str]) -> list[str]:
+def modules_of_from_import(package: str, level: int, module: str, names: Iterable[str]) -> list[str]:
     """Return the modules that ``from module import names`` may import in ``package``, with ``level`` leading dots."""
     above = package.rsplit(".", level - 1)[0] if level else ""
     base = ".".join(filter(None, (above, module)))
@@ -208,9 +211,9 @@ class Overlay:
     current: ClassVar[Overlay | None] = None  # the installed overlay
 
     def __init__(self, sources: Mapping[str, Source]) -> None:
-        self.sources = {name: source for name, source in sources.items() if name != MAIN}
+        self.sources = {name: source for name, source in sources.items() if name != MAIN_MODULE}
         self._modules: dict[str, ModuleType] | None = None  # its modules, while they are not in `sys.modules`
-        self._displaced: dict[str, ModuleType] = {}  # the file-based modules, while it is installed
+        self._shadowed_modules: dict[str, ModuleType] = {}  # the file-based modules, while it is installed
 
     @property
     def is_installed(self) -> bool:
@@ -222,18 +225,20 @@ class Overlay:
             return
         uninstall_overlay()
         Overlay.current = self
-        self._displaced = self._imported()
+        self._shadowed_modules = self._imported_modules()
         if self._modules is None:
-            same = all(_was_loaded_from(module, self.sources[name]) for name, module in self._displaced.items())
-            self._modules = self._displaced if same else {}
+            same = all(
+                _was_loaded_from_source(module, self.sources[name]) for name, module in self._shadowed_modules.items()
+            )
+            self._modules = self._shadowed_modules if same else {}
         sys.meta_path.insert(0, self)
         self._swap_modules(self._modules)
 
     def uninstall(self) -> None:
         sys.meta_path.remove(self)
-        self._modules = self._imported()
+        self._modules = self._imported_modules()
         Overlay.current = None
-        self._swap_modules(self._displaced)
+        self._swap_modules(self._shadowed_modules)
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
@@ -248,11 +253,11 @@ class Overlay:
             else:
                 uninstall_overlay()
 
-    def find(self, module: str, name: str) -> Any:
+    def find_attribute(self, module: str, name: str) -> Any:
         """Return the attribute ``name`` of one of the overlay's modules, or None if either does not exist."""
         if module not in self.sources:
             return None
-        value: Any = self._module(module)
+        value: Any = self._get_module(module)
         if value is None:
             with self.installed():
                 value = importlib.import_module(module)
@@ -260,15 +265,15 @@ class Overlay:
             value = getattr(value, part, None)
         return value
 
-    def members(self) -> Iterator[Any]:
+    def module_globals(self) -> Iterator[Any]:
         """Yield the globals of the overlay's imported modules."""
-        for module in filter(None, map(self._module, self.sources)):
+        for module in filter(None, map(self._get_module, self.sources)):
             yield from list(vars(module).values())
 
-    def _module(self, name: str) -> ModuleType | None:
+    def _get_module(self, name: str) -> ModuleType | None:
         return (sys.modules if self.is_installed else self._modules or {}).get(name)
 
-    def _imported(self) -> dict[str, ModuleType]:
+    def _imported_modules(self) -> dict[str, ModuleType]:
         return {name: sys.modules[name] for name in self.sources if name in sys.modules}
 
     def _swap_modules(self, modules: Mapping[str, ModuleType]) -> None:
@@ -312,7 +317,7 @@ def uninstall_overlay() -> None:
         Overlay.current.uninstall()
 
 
-def overlay_of(sources: Mapping[str, Source]) -> Overlay:
+def overlay_for_sources(sources: Mapping[str, Source]) -> Overlay:
     """Return an import `Overlay` for these module sources, reusing the installed one if its sources match."""
     new, now = Overlay(sources), Overlay.current
     return now if now is not None and now.sources == new.sources else new
@@ -342,7 +347,7 @@ class StoredSourceLoader(SourceFileLoader):
         return compile(self.get_source(fullname), self.path, "exec", dont_inherit=True)
 
 
-def _was_loaded_from(module: ModuleType, source: Source) -> bool:
+def _was_loaded_from_source(module: ModuleType, source: Source) -> bool:
     loader = getattr(module, "__loader__", None)
     if isinstance(loader, StoredSourceLoader):
         return loader.source == source

@@ -7,13 +7,13 @@ from typing import Any, TypeAlias
 
 import cloudpickle
 
-from rayraft.machine.code.functions import closure_values, functions_of, used_globals
+from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
 from rayraft.machine.recursion import is_recursion_error, nesting_depth
 from rayraft.machine.state import object_state, state_attributes
 
 _MAX_DEPTH = 20
 _MAX_KEY_CHARS = 40
-_Parts: TypeAlias = Sequence[tuple[Any, Any]]  # (name, value) pairs
+_NamedChildValues: TypeAlias = Sequence[tuple[Any, Any]]  # (name, value) pairs
 
 
 def _type_name(value: Any) -> str:
@@ -39,11 +39,11 @@ def unpicklable_member(cls: type) -> str:
     used = [
         (f"{name}, which uses {each}", value)
         for name, member in members
-        for function in functions_of(member)
+        for function in underlying_functions(member)
         for each, value in (used_globals(function) | closure_values(function)).items()
         if not isinstance(value, type) and not is_picklable(value)
     ]
-    plain = [(name, value) for name, value in members if not any(functions_of(value))]
+    plain = [(name, value) for name, value in members if not any(underlying_functions(value))]
     # Plain members come first, since any unpicklable one also breaks every function that refers to the class.
     return next((f"{name}, a {_type_name(value)}" for name, value in (*plain, *used)), members[0][0] if members else "")
 
@@ -75,19 +75,19 @@ def _locate_unpicklable(attribute: str, value: Any) -> str:
     """
     path = f"self.{attribute}"
     for _ in range(_MAX_DEPTH):
-        parts, write = _parts_of(value)
+        parts, write = _child_values(value)
         if (part := _first_unpicklable(parts)) is None:
             break
         path, value = path + write(part[0]), part[1]
     return f"{path} is a {_type_name(value)}"
 
 
-def _parts_of(value: Any) -> tuple[_Parts, Callable[[Any], str]]:
+def _child_values(value: Any) -> tuple[_NamedChildValues, Callable[[Any], str]]:
     """Return a value's named parts, and a function that formats a name as a subscript or attribute access."""
     if isinstance(value, dict):
-        return list(value.items()), _subscript
+        return list(value.items()), _format_subscript
     if isinstance(value, (list, tuple)):
-        return list(enumerate(value)), _subscript
+        return list(enumerate(value)), _format_subscript
     try:
         reduced = value.__reduce_ex__(2)
     except Exception:
@@ -96,12 +96,12 @@ def _parts_of(value: Any) -> tuple[_Parts, Callable[[Any], str]]:
     return list((state_attributes(state) or {}).items()), ".{}".format
 
 
-def _subscript(key: Any) -> str:
+def _format_subscript(key: Any) -> str:
     text = repr(key)
     return f"[{text if len(text) <= _MAX_KEY_CHARS else text[:_MAX_KEY_CHARS] + '…'}]"
 
 
-def _first_unpicklable(parts: _Parts) -> tuple[Any, Any] | None:
+def _first_unpicklable(parts: _NamedChildValues) -> tuple[Any, Any] | None:
     """Return the first unpicklable part. Bisection is far faster than pickling each part separately."""
     if not parts or is_picklable(parts):
         return None

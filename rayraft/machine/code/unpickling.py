@@ -20,8 +20,8 @@ import cloudpickle
 
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code.fingerprint import code_digest
-from rayraft.machine.code.former_names import Name, classes_by_former_name, former_names, moved_class_hint
-from rayraft.machine.code.modules import MAIN, Overlay
+from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
+from rayraft.machine.code.modules import MAIN_MODULE, Overlay
 from rayraft.machine.foreign import LEGACY_ACTOR_HANDLE_MARKER, legacy_builtin_type, open_if_possible
 from rayraft.machine.yielding import contains_bytes, unpickle
 
@@ -33,59 +33,59 @@ _MAX_LOCAL_CLASSES = 1000
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
 _canonical_classes: WeakValueDictionary[str, type] = WeakValueDictionary()  # definition -> its canonical class
-_ever_canonical: WeakSet[type] = WeakSet()  # every class that has ever been canonical
+_all_past_canonical_classes: WeakSet[type] = WeakSet()  # every class that has ever been canonical
 
 
-def full_name(cls: type) -> str:
+def qualified_class_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
-class ShippedClasses(dict[Name, type]):
+class ShippedClasses(dict[ModuleAndName, type]):
     """The classes shipped with the group's class, by value or in its stored modules."""
 
-    def __init__(self, made: Mapping[Name, type] = {}, overlay: Overlay | None = None) -> None:
+    def __init__(self, made: Mapping[ModuleAndName, type] = {}, overlay: Overlay | None = None) -> None:
         super().__init__(made)
         self.overlay = overlay
-        self.update(former_names([*made.values(), *(overlay.members() if overlay is not None else ())]))
+        self.update(former_names([*made.values(), *(overlay.module_globals() if overlay is not None else ())]))
 
     def __bool__(self) -> bool:
         """Return whether an ordinary unpickler would lack any of these classes."""
         return bool(len(self)) or (self.overlay is not None and not self.overlay.is_installed)
 
-    def get(self, name: Name, default: Any = None) -> Any:
+    def get(self, name: ModuleAndName, default: Any = None) -> Any:
         cls = super().get(name)
         if cls is None and self.overlay is not None:
-            cls = self.overlay.find(*name)
+            cls = self.overlay.find_attribute(*name)
         return default if cls is None else cls
 
 
-def load(stream: BinaryIO, names: Mapping[Name, type]) -> Any:
+def load_with_class_mapping(stream: BinaryIO, names: Mapping[ModuleAndName, type]) -> Any:
     """Unpickle, substituting the class in ``names`` for any class with the same module and name."""
     unpickler = ClassMappingUnpickler(stream, names.get)
     value = unpickler.load()
-    for made in unpickler.created.values():
+    for made in unpickler.created_classes.values():
         canonicalize_class(made, of_state=True)
     return value
 
 
-def classes_in(state: bytes) -> set[Name]:
+def class_names_in_pickle(state: bytes) -> set[ModuleAndName]:
     """Return the names of all classes and functions that a pickled state refers to."""
-    asked: set[Name] = set()
+    asked: set[ModuleAndName] = set()
     ClassMappingUnpickler(io.BytesIO(state), asked.add).load()
     return asked
 
 
-def loads(data: bytes, names: Mapping[Name, type]) -> Any:
-    return load(io.BytesIO(data), names)
+def loads(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
+    return load_with_class_mapping(io.BytesIO(data), names)
 
 
-def loads_call(data: bytes, names: Mapping[Name, type]) -> Any:
+def loads_call(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
     if _BY_VALUE_MARKER in data or LEGACY_ACTOR_HANDLE_MARKER in data or names:
         unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
         replaced = sum(
-            map(canonicalize_class, unpickler.created.values())
+            map(canonicalize_class, unpickler.created_classes.values())
         )  # if any were already known, reload with those
         return CallUnpickler(io.BytesIO(data), names.get).load() if replaced else call
     return pickle.loads(data)
@@ -97,10 +97,10 @@ def loads_result(data: bytes) -> Any:
     Raise Unreadable if a module or class is missing.
     """
     own = LOADS_OVERRIDE.get()
-    return loads_with(data, ResultUnpickler) if own is None else own(data)
+    return loads_with_unpickler(data, ResultUnpickler) if own is None else own(data)
 
 
-def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
+def loads_with_unpickler(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
     """Unpickle a result with the unpickler that ``make`` creates. If ``is_plain``, try the fast path first."""
     if is_plain and not contains_bytes(data, _BY_VALUE_MARKER) and not contains_bytes(data, _FOREIGN_MARKER):
         try:
@@ -114,7 +114,7 @@ def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plai
     except RayraftError:
         raise
     except Exception as error:
-        sought = ".".join(unpickler.last_lookup) if isinstance(error, (ImportError, AttributeError)) else ""
+        sought = ".".join(unpickler.last_class_looked_up) if isinstance(error, (ImportError, AttributeError)) else ""
         raise Unreadable(
             f"the group's reply cannot be unpickled in this process ({type(error).__name__}: {error}). The stored "
             "value is intact. Install or import what is missing here"
@@ -125,10 +125,10 @@ def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plai
 class ClassMappingUnpickler(pickle.Unpickler):
     """Substitutes the classes that ``find`` returns by name. ``created`` holds the classes that it had to build."""
 
-    def __init__(self, stream: BinaryIO, find: Callable[[Name], Any] = lambda name: None) -> None:
+    def __init__(self, stream: BinaryIO, find: Callable[[ModuleAndName], Any] = lambda name: None) -> None:
         super().__init__(stream)
-        self._find = find
-        self.created: dict[Name, type] = {}
+        self._lookup_class = find
+        self.created_classes: dict[ModuleAndName, type] = {}
 
     def find_class(self, module: str, name: str) -> Any:
         if module == _CLOUDPICKLE_MODULE and name in ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"):
@@ -137,7 +137,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
             )
         if module == _CLOUDPICKLE_MODULE and name == "_builtin_type":
             return legacy_builtin_type
-        known = self._find((module, name))
+        known = self._lookup_class((module, name))
         return super().find_class(module, name) if known is None else known
 
     def _make_class(self, kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> Any:
@@ -150,16 +150,16 @@ class ClassMappingUnpickler(pickle.Unpickler):
         make = cloudpickle.cloudpickle._make_skeleton_enum
         return self._find_or_create((module, name), make, bases, name, qualname, members, module, *rest)
 
-    def _find_or_create(self, name: Name, make: Any, *args: Any) -> Any:
-        known = self._find(name)
+    def _find_or_create(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        known = self._lookup_class(name)
         return self._create_class(name, make, *args) if known is None else known
 
-    def _create_class(self, name: Name, make: Any, *args: Any) -> Any:
-        made = self.created[name] = make(*args)
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        made = self.created_classes[name] = make(*args)
         return made
 
     def _set_class_state(self, cls: type, state: Any) -> type:
-        if cls in self.created.values():  # a substituted class is already complete
+        if cls in self.created_classes.values():  # a substituted class is already complete
             cloudpickle.cloudpickle._class_setstate(cls, state)
         return cls
 
@@ -172,9 +172,9 @@ class CallUnpickler(ClassMappingUnpickler):
     copy while it has instances. This is deterministic, because equal definitions behave the same.
     """
 
-    def _create_class(self, name: Name, make: Any, *args: Any) -> Any:
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
         known = cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(args[-2])
-        return known if known in _ever_canonical else super()._create_class(name, make, *args)
+        return known if known in _all_past_canonical_classes else super()._create_class(name, make, *args)
 
 
 def canonicalize_class(cls: type, *, of_state: bool = False) -> bool:
@@ -187,10 +187,12 @@ def canonicalize_class(cls: type, *, of_state: bool = False) -> bool:
         return False
     members = [(name, member._value_) for name, member in getattr(cls, "_member_map_", {}).items()]
     fields = list(vars(cls).get("__annotations__", ()))
-    key = repr((full_name(cls), [full_name(base) for base in cls.__bases__], fields, members, code))
+    key = repr(
+        (qualified_class_name(cls), [qualified_class_name(base) for base in cls.__bases__], fields, members, code)
+    )
     known = _canonical_classes.get(key, cls)
     _canonical_classes[key] = canonical = cls if of_state else known
-    _ever_canonical.add(canonical)
+    _all_past_canonical_classes.add(canonical)
     if known is cls:
         return False
     tracker = cloudpickle.cloudpickle
@@ -204,9 +206,9 @@ def canonicalize_class(cls: type, *, of_state: bool = False) -> bool:
 # --- on the client ----------------------------------------------------------------------------------------------------
 
 
-def _imported_class(name: Name) -> Any:
+def _imported_class(name: ModuleAndName) -> Any:
     """Return a class that this process has imported. ``__main__`` is excluded because it differs per process."""
-    cls = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN else None
+    cls = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN_MODULE else None
     return cls if isinstance(cls, type) else classes_by_former_name.get(name)
 
 
@@ -224,24 +226,24 @@ class ResultUnpickler(ClassMappingUnpickler):
 
     def __init__(self, data: bytes) -> None:
         super().__init__(io.BytesIO(data), _imported_class)
-        self._new: dict[str, type] = {}
-        self.last_lookup: Name = ("", "")  # the last class that was looked up
+        self._new_classes_by_id: dict[str, type] = {}
+        self.last_class_looked_up: ModuleAndName = ("", "")  # the last class that was looked up
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a sealed value
             return loads_result
-        self.last_lookup = module, name
+        self.last_class_looked_up = module, name
         return open_if_possible if (module, name) == _FOREIGN_CLASS else super().find_class(module, name)
 
-    def _create_class(self, name: Name, make: Any, *args: Any) -> Any:
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
         class_id = args[-2]
         at_that_time, own = self._local_classes.get(class_id, (None, None))
-        is_known = class_id in self._local_classes and at_that_time is _script_global(name[1])
+        is_known = class_id in self._local_classes and at_that_time is _lookup_in_main_module(name[1])
         if is_known and own is not None:
             return own
         made = super()._create_class(name, make, *args)
-        if name[0] == MAIN and not is_known:
-            self._new[class_id] = made
+        if name[0] == MAIN_MODULE and not is_known:
+            self._new_classes_by_id[class_id] = made
         return made
 
     def match_local_classes(self) -> bool:
@@ -249,27 +251,27 @@ class ResultUnpickler(ClassMappingUnpickler):
         if len(self._local_classes) > _MAX_LOCAL_CLASSES:
             self._local_classes.clear()
         matches = {
-            class_id: (_script_global(made.__name__), next(_matching_classes(made), None))
-            for class_id, made in self._new.items()
+            class_id: (_lookup_in_main_module(made.__name__), next(_matching_classes(made), None))
+            for class_id, made in self._new_classes_by_id.items()
         }
         self._local_classes.update(matches)
         return any(own is not None for _, own in matches.values())
 
 
-def _script_global(name: str) -> Any:
-    return getattr(sys.modules.get(MAIN), name, None)
+def _lookup_in_main_module(name: str) -> Any:
+    return getattr(sys.modules.get(MAIN_MODULE), name, None)
 
 
 def _matching_classes(made: type) -> Iterator[type]:
     """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
-    here = [_script_global(made.__name__)]
+    here = [_lookup_in_main_module(made.__name__)]
     with cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
         here += list(cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
-    shape = _shape(made)
-    return (cls for cls in here if isinstance(cls, type) and cls is not made and _shape(cls) == shape)
+    shape = _class_structure(made)
+    return (cls for cls in here if isinstance(cls, type) and cls is not made and _class_structure(cls) == shape)
 
 
-def _shape(cls: type) -> Any:
+def _class_structure(cls: type) -> Any:
     """Return a class's name, members and fields. Method bodies are ignored, since a client may have edited them."""
     members = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))} - {"_abc_impl"}
     code = getattr(vars(cls).get("__init__"), "__code__", None)

@@ -7,7 +7,7 @@ from ray.actor import ActorHandle
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
 from rayraft.machine.arguments import register_foreign_type, reject_argument_type
-from rayraft.machine.code.by_value import REDUCERS
+from rayraft.machine.code.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.foreign import ForeignClass
 
 _OBJECT_REF_ERROR = (
@@ -29,7 +29,7 @@ def _exists(group: PlacementGroup) -> bool:
 def register_ray_types() -> None:
     """Register Ray's object types with the call encoder."""
     # The user's class is passed to its nodes as an argument.
-    ray.cloudpickle.CloudPickler.dispatch_table.update(REDUCERS)
+    ray.cloudpickle.CloudPickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
     reject_argument_type(ray.ObjectRef, _OBJECT_REF_ERROR)
     reject_argument_type(ray.ObjectRefGenerator, _OBJECT_REF_ERROR)
     name = "the actor's name, and look it up with ray.get_actor(name)"

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 
 from rayraft.errors import NoQuorum, RayraftError, UpgradeFailed
-from rayraft.machine.code.unpickling import full_name
+from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair
@@ -117,7 +117,7 @@ def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> i
     packed = with_new_attributes(cluster, cls, min(members))
     versions = gather({node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members})
     if failed := failures(versions):
-        raise upgrade_error(min(failed), full_name(cls), failed[min(failed)])
+        raise upgrade_error(min(failed), qualified_class_name(cls), failed[min(failed)])
     _repair(cluster, stuck, Repair(stuck.index, upgrade=packed))
     version = int(max(versions.values())) + 1
     if newest_class_report(cluster.reports()).version < version:

@@ -7,13 +7,13 @@ from typing import Any
 
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.calls import encode_call
-from rayraft.machine.code.classes import pack_class, read_attached_sources, with_values
-from rayraft.machine.code.fingerprint import code_of, edited_parts
+from rayraft.machine.code.classes import pack_class, read_attached_sources, with_new_attribute_values
+from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import is_class_available, is_importable, moved_class_hint
 from rayraft.machine.code.lint import determinism_warning
-from rayraft.machine.code.migration import generate_hook
+from rayraft.machine.code.migration import generate_migration_hook
 from rayraft.machine.code.modules import unpack_sources
-from rayraft.machine.code.unpickling import full_name
+from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.raft.types import Configuration, NodeId
@@ -38,9 +38,9 @@ def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: by
     sources = unpack_sources(attached.sources) if attached is not None else {}
     answer = _call_node(cluster, node, "code", list(sources))
     if isinstance(answer, Exception):
-        log.debug("could not compare the code of %r with %s: %s", cluster.name, full_name(cls), answer)
+        log.debug("could not compare the code of %r with %s: %s", cluster.name, qualified_class_name(cls), answer)
         return []
-    parts = edited_parts(answer.parts, code_of(cls, answer.modules, sources).parts)
+    parts = edited_parts(answer.parts, fingerprint_class(cls, answer.modules, sources).parts)
     gone = sorted(module for module in answer.modules - sources.keys() if not is_importable(module))
     return [part.removeprefix(f"{cls.__name__}.") for part in parts] + [f"the module {module}" for module in gone]
 
@@ -53,7 +53,7 @@ def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     leader = cluster.leader(seconds_left())
     packed = with_new_attributes(cluster, cls, leader)
     _check_missing_classes(cluster, cls, packed, leader)
-    return upgrade_to(cluster, packed, full_name(cls), without_absent=without_absent)
+    return upgrade_to(cluster, packed, qualified_class_name(cls), without_absent=without_absent)
 
 
 def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent: bool) -> int:
@@ -90,19 +90,19 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
     if type(attributes) is AttributeError:  # the node runs an older rayraft, which does not add attributes
         return packed
     if isinstance(attributes, Exception):  # otherwise the dry run could pass with the attributes missing
-        raise upgrade_error(node, full_name(cls), attributes) from None
+        raise upgrade_error(node, qualified_class_name(cls), attributes) from None
     if attributes.others:
         names = ", ".join(attributes.others)
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: the stored "
             f"object has no {names}, which the new __init__ sets. Add this to the class, with values that suit the "
-            f"stored data:\n\n{generate_hook(cls, [*attributes.others, *attributes.plain])}\n"
+            f"stored data:\n\n{generate_migration_hook(cls, [*attributes.others, *attributes.plain])}\n"
         )
     if not attributes.plain:
         return packed
     shown = ", ".join(f"{name} = {value}" for name, value in attributes.plain.items())
     log.warning("%r: adding the new attributes of %s to the stored object: %s", cluster.name, cls.__name__, shown)
-    return with_values(packed, attributes.values)
+    return with_new_attribute_values(packed, attributes.values)
 
 
 def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:

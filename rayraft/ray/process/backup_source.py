@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from rayraft.errors import StorageError
-from rayraft.machine.code.unpickling import full_name
+from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.machine.sessions import SessionTable
@@ -79,7 +79,7 @@ class BackupSource:
         if replica.halted is not None or term is None:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
-        self._class_name = full_name(replica.machine.machine.cls)  # may differ from the initial class
+        self._class_name = qualified_class_name(replica.machine.machine.cls)  # may differ from the initial class
         sessions = SessionTable()
         sessions.advance_time(replica.machine.time)
         reader = self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)

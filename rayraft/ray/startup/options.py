@@ -12,7 +12,7 @@ from typing import Any
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S
 from rayraft.errors import BadConfiguration
-from rayraft.machine.code.by_value import dumps_visiting
+from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.unpicklable import is_picklable, unpicklable_member
 from rayraft.machine.marks import marked_methods
@@ -126,7 +126,7 @@ def pickle_initial_class(cls: type, args: Sequence[Any], kwargs: Mapping[str, An
             "argument, use args=(value,)"
         )
     try:
-        data = dumps_visiting((cls, tuple(args), dict(kwargs)))
+        data = pickle_with_visitor((cls, tuple(args), dict(kwargs)))
     except Exception as error:
         parts = {"args": args, "kwargs": kwargs}
         at_fault = (name for name in parts if not is_picklable(parts[name]))

@@ -13,7 +13,7 @@ import cloudpickle
 import pytest
 
 from rayraft.machine.code.classes import load_class, pack_class
-from rayraft.machine.code.fingerprint import code_digest, code_of, edited_parts
+from rayraft.machine.code.fingerprint import code_digest, edited_parts, fingerprint_class
 from rayraft.machine.code.modules import Source
 from rayraft.machine.keyvalue import KeyValue
 
@@ -169,7 +169,7 @@ def parts(text: str, name: str = "sums") -> dict[str, Any]:
     scope: dict[str, Any] = {"__name__": name}
     exec(text, scope)
     scope["Sums"]().add(3)
-    return code_of(scope["Sums"], [name], {name: Source(text, f"{name}.py", package=False)}).parts
+    return fingerprint_class(scope["Sums"], [name], {name: Source(text, f"{name}.py", package=False)}).parts
 
 
 @pytest.mark.parametrize(
@@ -213,12 +213,17 @@ def test_a_class_that_travelled_is_no_edit(text: str) -> None:
     exec(text, scope)
     sent, source = cloudpickle.loads(cloudpickle.dumps(scope["Sums"])), Source(text, "main.py", package=False)
     for sources in ({}, {"__main__": source}):
-        assert edited_parts(code_of(sent, [], {}).parts, code_of(scope["Sums"], [], sources).parts) == []
+        assert (
+            edited_parts(fingerprint_class(sent, [], {}).parts, fingerprint_class(scope["Sums"], [], sources).parts)
+            == []
+        )
 
 
 def test_an_import_is_found_in_a_function_with_hundreds_of_names() -> None:
     names = "; ".join(f"self.field_{number} = {number}" for number in range(300))
     scope: dict[str, Any] = {"__name__": "sums"}
     exec(f"class Sums:\n    def add(self):\n        {names}\n        from rates import rate", scope)
-    old, new = (code_of(scope["Sums"], [], {"rates": Source(f"rate = {rate}", "", False)}).parts for rate in (1, 2))
+    old, new = (
+        fingerprint_class(scope["Sums"], [], {"rates": Source(f"rate = {rate}", "", False)}).parts for rate in (1, 2)
+    )
     assert edited_parts(old, new) == ["rates"]

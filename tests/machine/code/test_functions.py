@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from rayraft.machine import objects
-from rayraft.machine.code.functions import parse
+from rayraft.machine.code.functions import parse_source
 
 
 def test_threads_may_parse_at_once() -> None:
     text = Path(objects.__file__).read_text()
     expected = ast.dump(ast.parse(text))
     with ThreadPoolExecutor(8) as pool:
-        assert {ast.dump(tree) for tree in pool.map(parse, [text] * 40)} == {expected}
+        assert {ast.dump(tree) for tree in pool.map(parse_source, [text] * 40)} == {expected}

@@ -10,9 +10,9 @@ import pydantic
 import pytest
 
 from rayraft.errors import UpgradeFailed
-from rayraft.machine.code.classes import load_class, pack_class, with_values
+from rayraft.machine.code.classes import load_class, pack_class, with_new_attribute_values
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.code.migration import NewAttributes, generate_hook, new_attributes
+from rayraft.machine.code.migration import NewAttributes, generate_migration_hook, new_attributes
 from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.state import object_from_state, object_state
@@ -156,7 +156,7 @@ def test_a_new_field_gets_its_default(old: type, new: type, name: str, value: in
     added = found(machine, new)
     assert added.others == ()
     assert run(machine, "read", "items") == ["tea"], "the live object is not changed"
-    run(machine, UPGRADE_COMMAND, 0, with_values(pack_class(new), added.values))
+    run(machine, UPGRADE_COMMAND, 0, with_new_attribute_values(pack_class(new), added.values))
     assert run(machine, "read", name) == value
     assert run(machine, "read", "items")[0].startswith("tea")
     assert getattr(object_from_state(machine.cls, object_state(machine._object)), name) == value
@@ -187,7 +187,7 @@ def test_a_field_without_a_plain_default_is_named(old: type, new: type, name: st
 )
 def test_the_suggested_hook_works(old: type, new: type, name: str) -> None:
     scope: dict[str, Any] = {}
-    exec("class Hook:\n" + generate_hook(new, [name]), scope)
+    exec("class Hook:\n" + generate_migration_hook(new, [name]), scope)
     migrated = scope["Hook"].__rayraft_migrate__.__func__(new, stocked(old)._object)
     assert migrated.items == ["tea"]
     assert name in attributes_of(migrated)

@@ -16,8 +16,8 @@ from sortedcontainers import SortedList
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.code import classes
-from rayraft.machine.code.classes import load_class, pack_class, unpack_class, with_values
-from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, generate_hook, new_attributes
+from rayraft.machine.code.classes import load_class, pack_class, unpack_class, with_new_attribute_values
+from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, generate_migration_hook, new_attributes
 from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import run
@@ -88,7 +88,7 @@ def test_plain_ones_become_a_part_of_the_upgrade() -> None:
         "pair": "(1, None)",
     }
     machine = ObjectMachine(Till)
-    run(machine, UPGRADE_COMMAND, 0, with_values(pack_class(Plain), new.values))
+    run(machine, UPGRADE_COMMAND, 0, with_new_attribute_values(pack_class(Plain), new.values))
     seen = run(machine, "look")
     assert seen == {
         "coins": [1, 2],
@@ -102,7 +102,7 @@ def test_plain_ones_become_a_part_of_the_upgrade() -> None:
 
 def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """It cannot run the bytecode, and takes the class that `start` was given."""
-    packed = unpack_class(with_values(pack_class(Plain), found(Plain).values))
+    packed = unpack_class(with_new_attribute_values(pack_class(Plain), found(Plain).values))
     of_a_script = msgspec.structs.replace(packed, named=b"").encode()
     stream = io.BytesIO()
     ObjectMachine(Till).save(stream)
@@ -115,7 +115,7 @@ def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatc
 
 
 def test_others_are_named_with_the_hook_that_adds_them() -> None:
-    hook = generate_hook(Index, ["index", "steps", "total"])  # first: loading it here removes its source
+    hook = generate_migration_hook(Index, ["index", "steps", "total"])  # first: loading it here removes its source
     new = found(Index)
     assert (set(new.plain), new.others) == ({"total"}, ("index", "steps"))
     assert hook.replace("(place, coin)", "place, coin") == (  # as Python 3.10 does

@@ -21,8 +21,14 @@ from rayraft.machine.code.classes import (
     read_attached_sources,
     shipped_sources,
 )
-from rayraft.machine.code.fingerprint import code_of, edited_parts
-from rayraft.machine.code.modules import KEYVALUE, _imported_by, sources_of, uninstall_overlay, unpack_sources
+from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
+from rayraft.machine.code.modules import (
+    KEYVALUE_MODULE,
+    _modules_imported_by,
+    collect_module_sources,
+    uninstall_overlay,
+    unpack_sources,
+)
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import ask, run
 from tests.machine.test_upgrade import Purse
@@ -157,7 +163,7 @@ def test_what_the_user_wrote_is_kept_and_what_was_installed_is_not(project: Proj
     kept = read_attached_sources(founding(project.ledger()))
     assert kept is not None
     own = {"bank", "bank.ledger", "bank.rates", "bank.later", "bank.inner", "bank.inner.deep", "spaces", "spaces.one"}
-    assert set(unpack_sources(kept.sources)) == own | {KEYVALUE}
+    assert set(unpack_sources(kept.sources)) == own | {KEYVALUE_MODULE}
 
 
 def change_everything(project: Project) -> None:
@@ -198,7 +204,7 @@ def test_an_upgrade_is_loaded_beside_what_is_imported(project: Project) -> None:
     assert loaded.cls not in (old, new)
     assert importlib.import_module("bank").Ledger is new, "imports find what they found"
     assert (loaded.cls().late(), new().late()) == (700, 700)
-    with loaded.installed():
+    with loaded.using_stored_modules():
         assert loaded.cls().late() == 7
 
 
@@ -243,16 +249,16 @@ def test_a_module_that_is_too_large_has_to_stay_as_it_was(project: Project, monk
     ],
 )
 def test_imports_are_found_wherever_they_are(text: str, imported: set[str]) -> None:
-    assert imported <= set(_imported_by(text, "here.there.me", package=False))
+    assert imported <= set(_modules_imported_by(text, "here.there.me", package=False))
     if not imported:
-        assert _imported_by(text, "here.there.me", package=False) == []
+        assert _modules_imported_by(text, "here.there.me", package=False) == []
 
 
 def test_what_is_far_from_the_class_is_left_out_first(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(modules, "MAX_TOTAL_CHARS", len(LEDGER) + 100)
+    monkeypatch.setattr(modules, "MAX_TOTAL_SOURCE_CHARS", len(LEDGER) + 100)
     project.ledger()
-    assert "bank.ledger" in sources_of(["bank.ledger"])
-    assert KEYVALUE not in sources_of(["bank.ledger"])
+    assert "bank.ledger" in collect_module_sources(["bank.ledger"])
+    assert KEYVALUE_MODULE not in collect_module_sources(["bank.ledger"])
 
 
 # --- what was edited --------------------------------------------------------------------------------------------------
@@ -264,12 +270,12 @@ def compare(project: Project, machine: bytes) -> list[str]:
     running = ObjectMachine(*load_initial_class(machine))
     run(running, "put", importlib.import_module("bank.ledger").Item("tea"))
     run(running, "late")
-    there = code_of(running.cls, [], shipped_sources(running.cls))
+    there = fingerprint_class(running.cls, [], shipped_sources(running.cls))
     uninstall_overlay()
     new = project.ledger()
     kept = read_attached_sources(founding(new))
     assert kept is not None
-    return edited_parts(there.parts, code_of(new, there.modules, unpack_sources(kept.sources)).parts)
+    return edited_parts(there.parts, fingerprint_class(new, there.modules, unpack_sources(kept.sources)).parts)
 
 
 @pytest.mark.parametrize(

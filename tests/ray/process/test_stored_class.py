@@ -13,8 +13,8 @@ import pytest
 
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code import modules
-from rayraft.machine.code.classes import pack_class, with_values
-from rayraft.machine.code.fingerprint import code_of, edited_parts
+from rayraft.machine.code.classes import pack_class, with_new_attribute_values
+from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE_COMMAND
@@ -95,13 +95,13 @@ class Alone:
         packed = pack_class(cls)
         if overlay is not None:
             overlay.install()
-        packed = with_values(packed, self.node.new_attributes(packed).values)
+        packed = with_new_attribute_values(packed, self.node.new_attributes(packed).values)
         version: int = self.run(UPGRADE_COMMAND, self.node.prepare_upgrade(packed), packed)
         return version
 
     def differs_from(self, cls: type) -> list[str]:
         there = self.node.code([])
-        return edited_parts(there.parts, code_of(cls, there.modules, {}).parts)
+        return edited_parts(there.parts, fingerprint_class(cls, there.modules, {}).parts)
 
 
 Start = Callable[[type], Alone]
