@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from rayraft.raft.leader import without_data
+from rayraft.raft.leader import entry_for_witness
 from rayraft.raft.membership import MembershipChange, decode_configuration, enter_joint, leave_joint
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.raft import Raft
@@ -65,7 +65,7 @@ def entries_of(raft: Raft) -> list[Entry]:
 
 def lead_on(leader: Raft) -> None:
     """Keep a leader from noticing that it has no quorum. Safety must not depend on when it does."""
-    leader._as_leader().quorum_checked_at = FOREVER
+    leader._require_leader_role().quorum_checked_at = FOREVER
 
 
 @dataclass
@@ -316,7 +316,7 @@ class Group:
         """Take a snapshot of what the node has applied, and drop the log before it except for ``keep`` entries."""
         raft, store = self[id], self.nodes[id].store
         index = raft.log.applied
-        snapshot = SnapshotMeta(index, raft.log.term(index) or 0, raft.log.configurations.at(index))
+        snapshot = SnapshotMeta(index, raft.log.term(index) or 0, raft.log.configurations.in_effect_at(index))
         store.compact(snapshot, max(store.first_index(), index + 1 - keep))
         return snapshot
 
@@ -404,7 +404,7 @@ class Group:
     def change(self, *changes: MembershipChange, at: NodeId = 0, **how: Any) -> int:
         """Propose a configuration at the leader, and return its index. The messages stay on the wire."""
         id = at or self.leader
-        index = self[id].propose_changes(changes, **how)
+        index = self[id].propose_membership_changes(changes, **how)
         self.turn(id)
         return index
 
@@ -416,7 +416,7 @@ class Group:
         self._configure(leave_joint(self[self.leader].configuration))
 
     def _configure(self, configuration: Configuration) -> None:
-        self[self.leader]._as_leader().propose_configuration(configuration, careful=True)
+        self[self.leader]._require_leader_role().propose_configuration(configuration, careful=True)
         self.turn(self.leader)
         self.run(0.3)
 
@@ -465,7 +465,7 @@ class Laws:
         raft, node = self._group[id], self._group.nodes[id]
         raft.check()
         node.store.check()
-        if raft._snapshot or (node.unfinished and node.unfinished.snapshot):
+        if raft._snapshot_to_install or (node.unfinished and node.unfinished.snapshot):
             return  # until it is installed, the disk differs from the log
         term, commit = self._seen[id]
         assert raft.term >= term, f"the term of {id} went back from {term} to {raft.term}"
@@ -606,7 +606,7 @@ def holds(store: MemoryLogStore, index: int, term: int | None) -> bool:
 
 def same(one: Entry, other: Entry) -> bool:
     """Return whether two nodes hold the same entry. A witness keeps no data, so that is not compared."""
-    return one == other or (without_data(one) == without_data(other) and b"" in (one.data, other.data))
+    return one == other or (entry_for_witness(one) == entry_for_witness(other) and b"" in (one.data, other.data))
 
 
 def overlap(one: Configuration, other: Configuration) -> bool:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.raft.hunt import Failover
+from rayraft.raft.failover import Failover
 from rayraft.raft.lease import NEVER
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.ready import Role
@@ -43,10 +43,10 @@ class Elections:
         self._last_leader_contact = NEVER  # time of the last contact with this term's leader
         self.just_quiesced = False  # whether the leader has announced quiescence since the last tick
         # A restarted node may have made a promise to a leader, so it waits for one full promise period.
-        self._promised_until = raft.now + raft.config.election_timeout if raft.term else NEVER
-        self.promise_renewed = False  # whether the leader has made contact since the last `Raft.ready`
+        self._no_vote_until = raft.now + raft.config.election_timeout if raft.term else NEVER
+        self.no_vote_promise_renewed = False  # whether the leader has made contact since the last `Raft.ready`
         self._failover = Failover(self, raft)
-        self.campaign_at = raft.now  # when to campaign, unless a leader makes contact first
+        self.election_deadline = raft.now  # when to campaign, unless a leader makes contact first
         self.reset_timer()
 
     # --- campaigning (§5.2, thesis §9.6) ------------------------------------------------------------------------------
@@ -57,7 +57,7 @@ class Elections:
         An election begins with a pre-vote (thesis §9.6), so a partitioned node does not disrupt the group.
         """
         raft = self._raft
-        if raft.is_leader or self.is_promised():
+        if raft.is_leader or self.has_promised_not_to_vote():
             self.reset_timer()
         elif not self._may_campaign():
             self.reset_timer()
@@ -73,7 +73,7 @@ class Elections:
             return not raft.is_witness and not raft.removed
         # The newest configuration removes this node but is not committed. If no other node has that entry, only this
         # node can win (thesis §4.2.2).
-        known = raft.log.configurations.at(raft.log.commit)
+        known = raft.log.configurations.in_effect_at(raft.log.commit)
         return raft.id in known.all_voters() and raft.id not in known.witnesses and not raft.removed
 
     def _check_if_removed(self) -> None:
@@ -99,12 +99,14 @@ class Elections:
         self._votes = {raft.id: True}
         if pre_vote and self._failover.active:
             self._votes |= {
-                offer.src: True for offer in self._failover.offered.values() if self._is_valid_pre_vote(offer)
+                offer.src: True
+                for offer in self._failover.unsolicited_pre_votes.values()
+                if self._is_valid_pre_vote(offer)
             }
         self._vote_request = RequestVote(
             term, raft.id, NO_NODE, raft.log.last_index(), raft.log.last_term(), pre_vote, transfer
         )
-        for node in raft.configuration.all_voters() - self._votes.keys() - {self._failover.excluded_node}:
+        for node in raft.configuration.all_voters() - self._votes.keys() - {self._failover.crashed_node_to_skip}:
             raft.send_after_persist(msgspec.structs.replace(self._vote_request, dst=node))
         self._count_votes()
 
@@ -121,17 +123,17 @@ class Elections:
         if result is VoteResult.WON and raft.role is Role.PRE_CANDIDATE:
             self._become_candidate()
         elif result is VoteResult.WON:
-            self._win()
+            self._win_election()
         elif result is VoteResult.LOST:
             raft.become_leaderless_follower()
 
     @property
-    def campaigned_by_transfer(self) -> bool:
+    def last_campaign_was_transfer(self) -> bool:
         """Whether this node's last campaign was triggered by a leadership transfer."""
         return self._vote_request is not None and self._vote_request.transfer
 
-    def _win(self) -> None:
-        self._votes, tails = {}, self._failover.tails
+    def _win_election(self) -> None:
+        self._votes, tails = {}, self._failover.peer_log_tails
         self._failover.end()
         self._raft.become_leader(tails)
 
@@ -144,15 +146,15 @@ class Elections:
         """Draw a new randomized election timeout (§5.2). It is much shorter during a fast failover."""
         raft, timeout = self._raft, self._raft.config.election_timeout
         least, most = timeout, 2 * timeout
-        if raft.now < self._failover.until:
-            least = self._failover.backoff_slots() * raft.config.crash_stagger
+        if raft.now < self._failover.expires_at:
+            least = self._failover.campaign_backoff_slots() * raft.config.crash_stagger
             most = 3 * least
-        self.campaign_at = raft.now + (least + (most - least) * self._rng.random())
+        self.election_deadline = raft.now + (least + (most - least) * self._rng.random())
 
     def campaign_on_next_tick(self) -> None:
         """Campaign at the next tick, if this node is allowed to."""
         if self._may_campaign():
-            self.campaign_at = self._raft.now
+            self.election_deadline = self._raft.now
 
     # --- voting (§5.2, §5.4.1) ----------------------------------------------------------------------------------------
 
@@ -161,14 +163,14 @@ class Elections:
         raft, failover = self._raft, self._failover
         failover.record_log_tail(message)
         if message.term > raft.term and not message.transfer and self._has_live_leader():
-            failover.ignored_request = message if message.pre_vote else None
+            failover.early_vote_request = message if message.pre_vote else None
             return  # the term is unchanged too, so a removed or partitioned node causes no disruption
         if message.term > raft.term and not message.pre_vote:
             raft.become_follower(message.term, NO_NODE)
         free = self._vote_is_available(message)
         granted = free and raft.log.is_up_to_date(message.last_index, message.last_term)
         if granted and message.pre_vote:
-            granted = failover.yield_to(message)
+            granted = failover.yield_to_rival_candidate(message)
         elif granted:
             raft.grant_vote(message.src)
             self.reset_timer()  # only when granting, so a rejected candidate cannot delay a viable one
@@ -184,7 +186,7 @@ class Elections:
         if message.pre_vote:
             return message.term > raft.term
         # The promise to the leader holds even if another message has already raised this node's term.
-        if message.term != raft.term or (self.is_promised() and not message.transfer):
+        if message.term != raft.term or (self.has_promised_not_to_vote() and not message.transfer):
             return False
         return raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
 
@@ -202,7 +204,7 @@ class Elections:
             return
         if message.pre_vote:
             if pre_granted and raft.role is Role.FOLLOWER:
-                self._failover.offered[message.src] = message
+                self._failover.unsolicited_pre_votes[message.src] = message
             expected = raft.role is Role.PRE_CANDIDATE and (not message.granted or self._is_valid_pre_vote(message))
         else:
             expected = raft.role is Role.CANDIDATE and message.term == raft.term
@@ -226,20 +228,20 @@ class Elections:
         """Record contact with this term's leader, and renew the promise not to vote for one election timeout."""
         raft = self._raft
         self._last_leader_contact = raft.now
-        self._promised_until, self.promise_renewed = raft.now + raft.config.election_timeout, True
-        self._failover.ignored_request, self._failover.offered = None, {}
+        self._no_vote_until, self.no_vote_promise_renewed = raft.now + raft.config.election_timeout, True
+        self._failover.early_vote_request, self._failover.unsolicited_pre_votes = None, {}
         self.reset_timer()
 
-    def rebase_quiescence(self, elapsed: float) -> None:
+    def restart_quiescent_period(self, elapsed: float) -> None:
         """Restart the idle leader's heartbeat pause from now, because the last clock reading may be seconds old."""
         self.just_quiesced = False
         self._last_leader_contact += elapsed
-        self.campaign_at += elapsed
+        self.election_deadline += elapsed
 
     def quiesce(self, seconds: float) -> None:
         """Delay the election timer, because the idle leader will be silent for ``seconds`` longer than usual."""
         self._last_leader_contact += seconds
-        self.campaign_at += seconds
+        self.election_deadline += seconds
         self.just_quiesced = True
 
     @property
@@ -252,36 +254,38 @@ class Elections:
         self._last_leader_contact = self._raft.now
         self.reset_timer()
 
-    def start_promise(self) -> None:
+    def start_no_vote_promise(self) -> None:
         """Start the period in which this node promises not to vote, as its response to the leader is sent.
 
         The clock may have been read well before the leader's message arrived. A promise counted from that reading would
         expire too early.
         """
-        self._promised_until, self.promise_renewed = self._raft.now + self._raft.config.election_timeout, False
+        self._no_vote_until, self.no_vote_promise_renewed = self._raft.now + self._raft.config.election_timeout, False
 
-    def is_promised(self) -> bool:
+    def has_promised_not_to_vote(self) -> bool:
         """Return whether a leader's lease may depend on this node staying out of elections."""
         raft = self._raft
-        return raft.config.max_clock_drift is not None and (self.promise_renewed or raft.now < self._promised_until)
+        return raft.config.max_clock_drift is not None and (
+            self.no_vote_promise_renewed or raft.now < self._no_vote_until
+        )
 
     def _has_live_leader(self) -> bool:
         """Return whether a leader made contact within the minimum election timeout, so no election is needed."""
         raft = self._raft
         heard = raft.leader != NO_NODE and raft.now - self._last_leader_contact < raft.config.election_timeout
-        return heard or raft.is_leader or self.is_promised()
+        return heard or raft.is_leader or self.has_promised_not_to_vote()
 
     def on_leader_down(self, leader: NodeId) -> None:
         """Schedule an early election because ``leader`` appears to have crashed, but respect its lease."""
         self._last_leader_contact = NEVER
-        self._failover.begin(leader, self._promised_until if self.is_promised() else self._raft.now)
+        self._failover.begin(leader, self._no_vote_until if self.has_promised_not_to_vote() else self._raft.now)
 
     # --- other transitions --------------------------------------------------------------------------------------------
 
     def on_new_term(self) -> None:
-        self._failover.offered = {}
+        self._failover.unsolicited_pre_votes = {}
 
-    def on_following(self, leader: NodeId) -> None:
+    def on_became_follower(self, leader: NodeId) -> None:
         """Discard the votes, because this node is now a follower. ``leader`` may be `NO_NODE`."""
         self._votes = {}
         if leader:

@@ -17,7 +17,7 @@ from rayraft.raft.lease import lease_start
 from rayraft.raft.membership import ChangePending, ChangeRefused, encode_configuration, leave_joint
 from rayraft.raft.progress import PROBE, REPLICATE, SNAPSHOT, FollowerProgress, Inflights
 from rayraft.raft.quorum import VoteResult, committed_index, vote_result
-from rayraft.raft.reads import FOREVER, ReadRounds, ReadState, RemoteRead
+from rayraft.raft.reads import FOREVER, FollowerReadToken, ReadRounds, ReadState
 from rayraft.raft.ready import TooMuchUncommitted, TransferInProgress
 from rayraft.raft.standbys import NO_STANDBYS, Standbys
 from rayraft.raft.types import (
@@ -33,7 +33,7 @@ from rayraft.raft.types import (
     NodeId,
     ReadIndexResponse,
     TimeoutNow,
-    size_of,
+    total_entry_size,
 )
 
 if TYPE_CHECKING:
@@ -68,16 +68,18 @@ class LeaderRole:
         """Start the term. ``tails`` holds the last index and term that other nodes reported, possibly stale."""
         self._raft = raft
         self.progress: dict[NodeId, FollowerProgress] = {}
-        self._departing: dict[NodeId, float] = {}  # removed nodes that still receive messages, and until when
-        self.reads = ReadRounds()
+        self._removed_node_deadlines: dict[
+            NodeId, float
+        ] = {}  # removed nodes that still receive messages, and until when
+        self.read_rounds = ReadRounds()
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval  # when to broadcast the next heartbeat
         self.commit_notice_due = FOREVER  # when to announce by heartbeat a commit that no AppendEntries has carried
         self.last_active_at = raft.now  # time of the last activity
-        self._quiesce_stamp = FOREVER  # stamp of the last heartbeats, if they requested quiescence
+        self._quiesce_requested_at = FOREVER  # stamp of the last heartbeats, if they requested quiescence
         self.standbys = Standbys(raft)  # followers whose messages are delayed
         self.quorum_checked_at = raft.now
         self.noop_index = raft.log.last_index() + 1
-        self.uncommitted = Inflights(1 << 62, raft.config.max_uncommitted_bytes)
+        self.uncommitted_window = Inflights(1 << 62, raft.config.max_uncommitted_bytes)
         self.transfer: LeadershipTransfer | None = None
         self.lease_revoked = False
         self._transfer_attempted_at = raft.now
@@ -96,7 +98,9 @@ class LeaderRole:
     @property
     def next_deadline(self) -> float:
         """Return when the leader must next send a heartbeat or delayed message, or abort a leadership transfer."""
-        deadline = min(self.heartbeat_due, self.commit_notice_due, self.standbys.entries_due, self.standbys.reads_due)
+        deadline = min(
+            self.heartbeat_due, self.commit_notice_due, self.standbys.send_entries_at, self.standbys.confirm_reads_at
+        )
         return deadline if self.transfer is None else min(deadline, self.transfer.deadline)
 
     # --- the log ------------------------------------------------------------------------------------------------------
@@ -107,7 +111,7 @@ class LeaderRole:
             raise ValueError("nothing to propose")
         if self.transfer is not None:
             raise TransferInProgress(self.transfer.target)
-        if self.uncommitted.full:
+        if self.uncommitted_window.full:
             raise TooMuchUncommitted(f"{self._raft.config.max_uncommitted_bytes} bytes are waiting for a quorum")
         first = self._raft.log.last + 1
         self.append(list(map(Entry, count(first), repeat(self._raft.term), repeat(kind), payloads)))
@@ -115,12 +119,12 @@ class LeaderRole:
 
     def append(self, entries: list[Entry]) -> None:
         self.last_active_at = self._raft.now
-        self.uncommitted.add(entries[-1].index, self._raft.log.append(entries))
+        self.uncommitted_window.add(entries[-1].index, self._raft.log.append(entries))
 
     def maybe_commit(self) -> None:
         """Advance the commit index to what a quorum has persisted, if that entry is of this term (§5.4.2)."""
         log, before = self._raft.log, self._raft.log.commit
-        configuration, match, newest = log.configurations.newest, {self._raft.id: log.stable}, 0
+        configuration, match, newest = log.configurations.newest, {self._raft.id: log.durable_index}, 0
         for node, progress in self.progress.items():
             match[node] = progress.match
             newest = max(newest, progress.match)
@@ -130,12 +134,12 @@ class LeaderRole:
         if index <= before or index < self.noop_index:
             return
         log.commit_to(index)
-        self.uncommitted.free_to(index)
+        self.uncommitted_window.release_acknowledged(index)
         # An inherited entry may have crashed earlier leaders, so all nodes should try it at once rather than one by
         # one.
         if before < self.noop_index - 1:
             self._notify_commit()
-        changed_at = log.configurations.indexes[-1]
+        changed_at = log.configurations.entry_indexes[-1]
         if changed_at <= index and (before < changed_at or before < self.noop_index):
             self._on_configuration_committed()
 
@@ -146,15 +150,15 @@ class LeaderRole:
 
         This runs once per `Raft.ready`, so everything proposed in between is batched into the same messages.
         """
-        raft, reads = self._raft, bool(self.reads.waiting)
+        raft, reads = self._raft, bool(self.read_rounds.reads_awaiting_round)
         commit, last = raft.log.commit, raft.log.last
         lacking = False
         for progress in self.progress.values():
             lacking = lacking or progress.next <= last
         standbys = NO_STANDBYS
-        if (lacking or reads) and self.transfer is None and raft.now < self.standbys.entries_due:
-            standbys = self.standbys.nodes or self.standbys.choose(self.progress.values())
-        if reads and self.noop_committed and self.reads.begin(commit) is not None:
+        if (lacking or reads) and self.transfer is None and raft.now < self.standbys.send_entries_at:
+            standbys = self.standbys.nodes or self.standbys.choose_standbys(self.progress.values())
+        if reads and self.noop_committed and self.read_rounds.begin_round(commit) is not None:
             self._request_read_confirmation(standbys)
         held = unaware = False
         for progress in self.progress.values():
@@ -164,7 +168,7 @@ class LeaderRole:
             if progress.match < last and (progress.next <= last or progress.state is PROBE):
                 while not progress.paused and self._send_append(progress):
                     pass
-            unaware = unaware or (progress.commit_sent < commit and self._has_commit_update(progress))
+            unaware = unaware or (progress.sent_commit_index < commit and self._has_commit_update(progress))
         if held is not bool(self.standbys.nodes):
             self.standbys.delay_entries(standbys if held else NO_STANDBYS)
         self.commit_notice_due = (
@@ -176,7 +180,7 @@ class LeaderRole:
         raft, log = self._raft, self._raft.log
         # A witness receives only entries that are durable on the leader. If a crash erased an entry from all full nodes
         # while a witness kept it, the witness would refuse to vote for any of them.
-        last = log.stable if progress.witness else log.last
+        last = log.durable_index if progress.witness else log.last
         probing = progress.state is PROBE
         if progress.next > last and not probing:
             return False
@@ -187,15 +191,19 @@ class LeaderRole:
             return False
         entries = log.entries(progress.next, raft.config.max_append_bytes, last + 1)
         if progress.witness:
-            entries = [without_data(entry) for entry in entries]
-        size = size_of(entries)
+            entries = [entry_for_witness(entry) for entry in entries]
+        size = total_entry_size(entries)
         end = prev_index + len(entries)
-        commit = log.commit if log.commit < log.repairs.first else log.repairs.safe_commit_index(log.commit, end)
+        commit = (
+            log.commit
+            if log.commit < log.repairs.lowest_target_index
+            else log.repairs.safe_commit_index(log.commit, end)
+        )
         raft.send(AppendEntries(raft.term, raft.id, progress.node, prev_index, prev_term, commit, tuple(entries)))
-        if self._quiesce_stamp != FOREVER:
+        if self._quiesce_requested_at != FOREVER:
             self._unquiesce()
         progress.record_sent(end, len(entries), size)
-        progress.commit_sent = max(progress.commit_sent, min(commit, end))
+        progress.sent_commit_index = max(progress.sent_commit_index, min(commit, end))
         return progress.next <= last
 
     def _send_snapshot(self, progress: FollowerProgress) -> None:
@@ -213,7 +221,7 @@ class LeaderRole:
                 progress.become_probe()
             return
         advanced = progress.acknowledge(message.index)
-        progress.inflights.free_to(message.index)
+        progress.inflights.release_acknowledged(message.index)
         # Any success ends probing, because the follower's log is known to match up to `match`.
         if progress.state is PROBE or (progress.state is SNAPSHOT and self._can_resume_replication(progress)):
             progress.become_replicate()
@@ -246,9 +254,9 @@ class LeaderRole:
             self._abort_transfer()
             if raft.leading is not self:
                 return
-        if self._departing:
+        if self._removed_node_deadlines:
             self._drop_removed_nodes()
-        if now >= min(self.heartbeat_due, self.standbys.reads_due):
+        if now >= min(self.heartbeat_due, self.standbys.confirm_reads_at):
             self._broadcast_heartbeat()
         elif now >= self.commit_notice_due:
             self._notify_commit()
@@ -257,9 +265,9 @@ class LeaderRole:
             self._transfer_to_preferred_leader()
 
     def _quorum_active(self) -> bool:
-        return vote_result(self._raft.configuration, self.active()) is VoteResult.WON
+        return vote_result(self._raft.configuration, self.responsiveness_by_node()) is VoteResult.WON
 
-    def active(self) -> dict[NodeId, bool]:
+    def responsiveness_by_node(self) -> dict[NodeId, bool]:
         """Return, for each node, whether it has responded within the last election timeout."""
         horizon = self._raft.now - self._raft.config.election_timeout
         active = {node: progress.last_response >= horizon for node, progress in self.progress.items()}
@@ -282,11 +290,11 @@ class LeaderRole:
     def _broadcast_heartbeat(self) -> None:
         raft = self._raft
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval
-        self.standbys.reads_due = FOREVER
+        self.standbys.confirm_reads_at = FOREVER
         age, silence = self._lease_age(), raft.config.idle_heartbeat_interval if self._is_idle() else 0.0
         for progress in self.progress.values():
             self._send_heartbeat(progress, age, silence)
-        self._quiesce_stamp = raft.stamp() if silence else FOREVER
+        self._quiesce_requested_at = raft.new_timestamp() if silence else FOREVER
         if silence:
             self._quiesce_if_agreed(silence)
 
@@ -300,7 +308,11 @@ class LeaderRole:
             after is not None
             and raft.now - self.last_active_at >= after
             and raft.log.commit == last
-            and not (self.reads.waiting or self.reads.pending_id or self._departing)
+            and not (
+                self.read_rounds.reads_awaiting_round
+                or self.read_rounds.pending_round_id
+                or self._removed_node_deadlines
+            )
             and self.transfer is None
             and all(progress.state is REPLICATE and progress.match == last for progress in self.progress.values())
         )
@@ -308,7 +320,7 @@ class LeaderRole:
     def _quiesce_if_agreed(self, silence: float) -> None:
         """Postpone the next heartbeat by ``silence`` seconds if every member has agreed that the group is idle."""
         if self._all_agreed_to_quiesce():
-            self.heartbeat_due = self._raft.time_of(self._quiesce_stamp) + silence
+            self.heartbeat_due = self._raft.timestamp_to_local_time(self._quiesce_requested_at) + silence
             for progress in self.progress.values():
                 progress.last_response = max(progress.last_response, self.heartbeat_due)
 
@@ -317,11 +329,11 @@ class LeaderRole:
         return self.heartbeat_due > self._raft.now + self._raft.config.heartbeat_interval
 
     def _all_agreed_to_quiesce(self) -> bool:
-        return all(progress.quiesced_since >= self._quiesce_stamp for progress in self.progress.values())
+        return all(progress.quiesced_since >= self._quiesce_requested_at for progress in self.progress.values())
 
     def _unquiesce(self) -> None:
         """Leave idle mode and resume the normal heartbeat interval, which followers expect after any other message."""
-        self._quiesce_stamp = FOREVER
+        self._quiesce_requested_at = FOREVER
         self.heartbeat_due = min(self.heartbeat_due, self._raft.now + self._raft.config.heartbeat_interval)
 
     def wake(self) -> None:
@@ -337,7 +349,7 @@ class LeaderRole:
         return self._raft.now - self.lease_start() if self.noop_committed else FOREVER
 
     def _send_heartbeat(self, progress: FollowerProgress, age: float, silence: float = 0.0) -> None:
-        raft, node, pending = self._raft, progress.node, self.reads.pending_id
+        raft, node, pending = self._raft, progress.node, self.read_rounds.pending_round_id
         newest = raft.log.commit
         commit = min(raft.log.repairs.safe_commit_index(newest, progress.match), progress.match)
         if not silence:
@@ -345,18 +357,30 @@ class LeaderRole:
         time = 0 if raft.log_time is None or not raft.serves else raft.log_time.read(raft.now)
         raft.send(
             Heartbeat(
-                raft.term, raft.id, node, commit, pending, raft.stamp(), progress.stamp, age, newest, silence, time
+                raft.term,
+                raft.id,
+                node,
+                commit,
+                pending,
+                raft.new_timestamp(),
+                progress.last_follower_timestamp,
+                age,
+                newest,
+                silence,
+                time,
             )
         )
-        progress.commit_sent = max(progress.commit_sent, commit)
+        progress.sent_commit_index = max(progress.sent_commit_index, commit)
 
     def _has_commit_update(self, progress: FollowerProgress) -> bool:
         """Return whether a heartbeat would advance the commit index last sent to the follower."""
         log = self._raft.log
         commit = (
-            log.commit if log.commit < log.repairs.first else log.repairs.safe_commit_index(log.commit, progress.match)
+            log.commit
+            if log.commit < log.repairs.lowest_target_index
+            else log.repairs.safe_commit_index(log.commit, progress.match)
         )
-        return progress.commit_sent < min(commit, progress.match)
+        return progress.sent_commit_index < min(commit, progress.match)
 
     def _notify_commit(self) -> None:
         """Send heartbeats to announce a commit that no AppendEntries has carried in time."""
@@ -369,39 +393,41 @@ class LeaderRole:
     def on_heartbeat_response(self, message: HeartbeatResponse) -> None:
         progress, now = self.progress[message.src], self._raft.now
         progress.last_response = max(progress.last_response, now)
-        progress.stamp = message.stamp
-        progress.confirmed_at = max(progress.confirmed_at, self._raft.time_of(message.echo))
+        progress.last_follower_timestamp = message.stamp
+        progress.acked_heartbeat_sent_at = max(
+            progress.acked_heartbeat_sent_at, self._raft.timestamp_to_local_time(message.echo)
+        )
         progress.on_heartbeat_response(now, self._raft.config.heartbeat_interval)
         if progress.state is PROBE and progress.match == self._raft.log.last_index():
             self._send_append(progress)  # the follower is caught up, so only an empty append can end probing
         if message.silence:
             progress.quiesced_since = max(progress.quiesced_since, message.echo)
             self._quiesce_if_agreed(message.silence)
-        if message.read_id > progress.acked_read:
-            progress.acked_read = message.read_id
+        if message.read_id > progress.acked_read_round:
+            progress.acked_read_round = message.read_id
             self._confirm_reads()
 
     def _confirm_reads(self) -> None:
-        acked = {node: progress.acked_read for node, progress in self.progress.items()}
-        acked[self._raft.id] = self.reads.pending_id
-        for state in self.reads.confirm(committed_index(self._raft.configuration, acked)):
+        acked = {node: progress.acked_read_round for node, progress in self.progress.items()}
+        acked[self._raft.id] = self.read_rounds.pending_round_id
+        for state in self.read_rounds.confirm(committed_index(self._raft.configuration, acked)):
             self._release_reads(state)
-        if not self.reads.pending_id:
-            self.standbys.reads_due = FOREVER
+        if not self.read_rounds.pending_round_id:
+            self.standbys.confirm_reads_at = FOREVER
 
     def _release_reads(self, state: ReadState) -> None:
         """Hand confirmed local reads to the caller of `Raft`, and respond to follower reads (thesis §6.4)."""
         own = []
         for token in state.tokens:
-            if isinstance(token, RemoteRead):
+            if isinstance(token, FollowerReadToken):
                 self._raft.send(ReadIndexResponse(self._raft.term, self._raft.id, token.node, token.id, state.index))
-                self._bring_up_to_date(token.node)
+                self._send_commit_for_reads(token.node)
             else:
                 own.append(token)
         if own:
             self._raft.add_confirmed_reads(ReadState(state.index, own))
 
-    def _bring_up_to_date(self, node: NodeId) -> None:
+    def _send_commit_for_reads(self, node: NodeId) -> None:
         """Send ``node`` its missing committed entries and the commit index, which its reads are waiting for."""
         progress, commit = self.progress.get(node), self._raft.log.commit
         if progress is None:
@@ -413,7 +439,7 @@ class LeaderRole:
 
     def lease_start(self) -> float:
         """Return the latest time on this node's clock at which a quorum still followed it (thesis §6.4.1)."""
-        confirmed = {node: progress.confirmed_at for node, progress in self.progress.items()}
+        confirmed = {node: progress.acked_heartbeat_sent_at for node, progress in self.progress.items()}
         return lease_start(self._raft.configuration, confirmed, self._raft.id, self._raft.now)
 
     def holds_lease(self, now: float) -> bool:
@@ -424,7 +450,7 @@ class LeaderRole:
     # --- membership (§6, thesis §4) -----------------------------------------------------------------------------------
 
     def propose_configuration(self, configuration: Configuration, *, careful: bool) -> int:
-        """Propose ``configuration`` and return its index. See `Raft.propose_changes`."""
+        """Propose ``configuration`` and return its index. See `Raft.propose_membership_changes`."""
         log = self._raft.log
         if not self.noop_committed:
             raise ChangePending("the leader has not committed an entry in its term yet. Try again shortly")
@@ -436,7 +462,7 @@ class LeaderRole:
         if self.transfer is not None:
             raise TransferInProgress(self.transfer.target)
         if careful:
-            self._require_health(configuration)
+            self._require_healthy_voters(configuration)
         return self._append_configuration(configuration)
 
     def _append_configuration(self, configuration: Configuration) -> int:
@@ -447,11 +473,11 @@ class LeaderRole:
         self._confirm_reads()  # the new quorum may already have confirmed some reads
         return index
 
-    def _require_health(self, configuration: Configuration) -> None:
+    def _require_healthy_voters(self, configuration: Configuration) -> None:
         """Raise ChangeRefused unless the new voters have caught up and a quorum of the voters is responding."""
         commit = self._raft.log.commit
         heard = {node for node, progress in self.progress.items() if progress.match} | {self._raft.id}
-        active = {node: active and node in heard for node, active in self.active().items()}
+        active = {node: active and node in heard for node, active in self.responsiveness_by_node().items()}
         if vote_result(configuration, active) is not VoteResult.WON:
             silent = sorted(node for node in configuration.all_voters() if not active.get(node))
             raise ChangeRefused(
@@ -477,22 +503,22 @@ class LeaderRole:
             witness = node in raft.configuration.witnesses
             self.progress[node] = FollowerProgress(node, first, inflights, raft.now, witness=witness)
         for node in self.progress.keys() - members:
-            self._departing.setdefault(node, FOREVER)
-        for node in members & self._departing.keys():
-            del self._departing[node]
+            self._removed_node_deadlines.setdefault(node, FOREVER)
+        for node in members & self._removed_node_deadlines.keys():
+            del self._removed_node_deadlines[node]
 
     def _on_configuration_committed(self) -> None:
         """Leave joint consensus and release removed nodes, now that the newest configuration is committed (§6)."""
         raft = self._raft
-        for node, until in self._departing.items():
+        for node, until in self._removed_node_deadlines.items():
             if until == FOREVER:
-                self._departing[node] = raft.now + raft.config.election_timeout
+                self._removed_node_deadlines[node] = raft.now + raft.config.election_timeout
         if self.transfer is not None:
             return  # a new entry would delay the target, so the leader after the transfer finishes this
         if raft.configuration.is_joint and raft.configuration.auto_leave:
             self._append_configuration(leave_joint(raft.configuration))
         elif self._removal_committed:
-            self._resign()
+            self._step_down_after_removal()
 
     @property
     def _removal_committed(self) -> bool:
@@ -501,8 +527,8 @@ class LeaderRole:
         return log.configurations.newest_index <= log.commit and self._raft.id not in configuration.all_voters()
 
     def _drop_removed_nodes(self) -> None:
-        for node in [node for node, until in self._departing.items() if until <= self._raft.now]:
-            del self._departing[node], self.progress[node]
+        for node in [node for node, until in self._removed_node_deadlines.items() if until <= self._raft.now]:
+            del self._removed_node_deadlines[node], self.progress[node]
 
     # --- leadership transfer (thesis §3.10) ---------------------------------------------------------------------------
 
@@ -518,9 +544,9 @@ class LeaderRole:
         self.transfer = LeadershipTransfer(target, raft.now + raft.config.election_timeout)
         self._send_timeout_now_if_ready()
 
-    def successor(self, avoid: Collection[NodeId] = ()) -> NodeId:
+    def best_transfer_target(self, avoid: Collection[NodeId] = ()) -> NodeId:
         """Return the responsive follower with the most complete log, which can take over soonest, or 0."""
-        active = self.active()
+        active = self.responsiveness_by_node()
         ready = [p for p in self.progress.values() if active[p.node] and self.may_lead(p.node) and p.node not in avoid]
         return max(ready, key=lambda p: (p.match, -p.node)).node if ready else NO_NODE
 
@@ -547,10 +573,10 @@ class LeaderRole:
         elif self.noop_committed and log.configurations.newest_index <= log.commit:
             self._on_configuration_committed()
 
-    def _resign(self) -> None:
+    def _step_down_after_removal(self) -> None:
         """Transfer leadership, because this node's removal is committed (thesis §4.2.2)."""
         raft = self._raft
-        self.transfer = LeadershipTransfer(self.successor(), raft.now + raft.config.election_timeout)
+        self.transfer = LeadershipTransfer(self.best_transfer_target(), raft.now + raft.config.election_timeout)
         self._send_timeout_now_if_ready()
 
     def _transfer_to_preferred_leader(self) -> None:
@@ -576,23 +602,23 @@ class LeaderRole:
     def check(self) -> None:
         """Verify the class invariants that can be checked locally."""
         raft = self._raft
-        self.reads.check()
+        self.read_rounds.check()
         members = set(raft.configuration.members()) - {raft.id}
-        assert self.progress.keys() == members | self._departing.keys(), "3: progress tracks all members"
+        assert self.progress.keys() == members | self._removed_node_deadlines.keys(), "3: progress tracks all members"
         for progress in self.progress.values():
             progress.check()
             assert progress.match <= raft.log.last_index(), "1: no match index exceeds the leader's last index"
-        pending = [i for i in raft.log.configurations.indexes if i > raft.log.commit and i > self.noop_index]
+        pending = [i for i in raft.log.configurations.entry_indexes if i > raft.log.commit and i > self.noop_index]
         assert len(pending) <= 1, "4: one change at a time"
-        agreed = self._quiesce_stamp < FOREVER and self._all_agreed_to_quiesce()
+        agreed = self._quiesce_requested_at < FOREVER and self._all_agreed_to_quiesce()
         assert agreed or not self.quiesced, "6: quiescence requires every member's agreement"
 
     def drop_reads(self) -> list[Any]:
         """Drop all pending reads after leadership is lost, and return the tokens of the local ones."""
-        return [token for token in self.reads.drop_all() if not isinstance(token, RemoteRead)]
+        return [token for token in self.read_rounds.drop_all() if not isinstance(token, FollowerReadToken)]
 
 
-def without_data(entry: Entry) -> Entry:
+def entry_for_witness(entry: Entry) -> Entry:
     """Return an entry as a witness stores it: without its data, unless it is a configuration."""
     if entry.kind is EntryKind.CONFIGURATION or not entry.data:
         return entry

@@ -27,7 +27,7 @@ def lease_start(
     return committed_index(configuration, {**confirmed_at, leader: now})
 
 
-class Freshness:
+class StalenessBound:
     """An upper bound on the staleness of a follower's state.
 
     A heartbeat asserts that, ``age`` seconds before it was sent, its sender was the leader and nothing above ``newest``
@@ -37,23 +37,25 @@ class Freshness:
     1. ``_fresh_as_of`` never decreases while the follower runs, because applied entries stay applied.
     """
 
-    __slots__ = ("_fresh_as_of", "_pending_index", "_pending_time")
+    __slots__ = ("_fresh_as_of", "_unapplied_commit_index", "_unapplied_commit_time")
 
     def __init__(self) -> None:
         self._fresh_as_of = NEVER
-        self._pending_index = 0
-        self._pending_time = NEVER
+        self._unapplied_commit_index = 0
+        self._unapplied_commit_time = NEVER
 
     def record_commit(self, commit: int, moment: float, applied: int) -> None:
         """Record that nothing above ``commit`` was committed at time ``moment`` on this node's clock."""
-        self.as_of(applied)
+        self.fresh_as_of(applied)
         if commit <= applied:
             self._fresh_as_of = max(self._fresh_as_of, moment)
-        elif self._pending_index <= applied:  # otherwise keep the earlier bound, which is closer to being applied
-            self._pending_index, self._pending_time = commit, moment
+        elif (
+            self._unapplied_commit_index <= applied
+        ):  # otherwise keep the earlier bound, which is closer to being applied
+            self._unapplied_commit_index, self._unapplied_commit_time = commit, moment
 
-    def as_of(self, applied: int) -> float:
+    def fresh_as_of(self, applied: int) -> float:
         """Return the local time up to which the state contains every acknowledged write, or -inf if unknown."""
-        if self._pending_index <= applied:
-            self._fresh_as_of = max(self._fresh_as_of, self._pending_time)
+        if self._unapplied_commit_index <= applied:
+            self._fresh_as_of = max(self._fresh_as_of, self._unapplied_commit_time)
         return self._fresh_as_of

@@ -8,9 +8,9 @@ from typing import Protocol
 
 from rayraft.raft.configurations import Configurations
 from rayraft.raft.repairs import Repairs
-from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState, SnapshotMeta, size_of
+from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState, SnapshotMeta, total_entry_size
 
-_COMMAND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
+_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
 
 
 class LogReader(Protocol):
@@ -64,11 +64,11 @@ class RaftLog:
         last = store.last_index()
         self._tail: list[Entry] = []
         self._tail_bytes = 0
-        self._offset = last + 1  # index of the first entry in the tail
+        self._tail_start_index = last + 1  # index of the first entry in the tail
         self.last = last
-        self._base_term = store.term(last)  # term of the entry just before the tail
-        self.stable = last
-        self.offered = last
+        self._term_before_tail = store.term(last)  # term of the entry just before the tail
+        self.durable_index = last
+        self.write_issued_index = last
         start = store.snapshot().index
         stored = [store.entries(index, index + 1, 0)[0] for index in store.configuration_indexes()]
         self.configurations = Configurations(start, store.snapshot().configuration, stored)
@@ -85,15 +85,15 @@ class RaftLog:
         return self.last
 
     def last_term(self) -> int:
-        return self._tail[-1].term if self._tail else self._base_term
+        return self._tail[-1].term if self._tail else self._term_before_tail
 
     def term(self, index: int) -> int | None:
         """Return the term at ``index``, or None if that entry was compacted or does not exist yet."""
-        if index >= self._offset:
-            position = index - self._offset
+        if index >= self._tail_start_index:
+            position = index - self._tail_start_index
             return self._tail[position].term if position < len(self._tail) else None
-        if index == self._offset - 1:
-            return self._base_term
+        if index == self._tail_start_index - 1:
+            return self._term_before_tail
         try:
             return self._store.term(index)
         except KeyError:
@@ -111,12 +111,12 @@ class RaftLog:
         high = self.last_index() + 1 if high is None else high
         if low >= high:
             return []
-        if low < self._offset:
-            return self._store.entries(low, min(high, self._offset), max_bytes)
-        start = end = low - self._offset
+        if low < self._tail_start_index:
+            return self._store.entries(low, min(high, self._tail_start_index), max_bytes)
+        start = end = low - self._tail_start_index
         remaining = max_bytes
         tail = self._tail
-        limit = high - self._offset
+        limit = high - self._tail_start_index
         while end < limit:
             remaining -= len(tail[end].data) + ENTRY_OVERHEAD_BYTES
             if remaining < 0 and end > start:
@@ -126,7 +126,7 @@ class RaftLog:
 
     def last_index_of_term(self, term: int, upto: int) -> int | None:
         """Return the last index ``<= upto`` that has ``term``, or None."""
-        index = self._last_below_term(term + 1, min(upto, self.last))
+        index = self._last_index_below_term(term + 1, min(upto, self.last))
         return index if self.term(index) == term else None
 
     def conflict_hint(self, prev_index: int) -> tuple[int, int]:
@@ -136,9 +136,9 @@ class RaftLog:
         term = self.term(prev_index)
         if term is None:  # a compacted entry is committed, so the leader can continue after the commit index
             return 0, self.commit + 1
-        return term, max(self._last_below_term(term, prev_index), self.commit) + 1
+        return term, max(self._last_index_below_term(term, prev_index), self.commit) + 1
 
-    def _last_below_term(self, term: int, upto: int) -> int:
+    def _last_index_below_term(self, term: int, upto: int) -> int:
         """Return the last index ``<= upto`` whose term is below ``term``, or ``first_index - 1`` if there is none.
 
         Bisection works because of invariant 4.
@@ -155,13 +155,13 @@ class RaftLog:
         size = ENTRY_OVERHEAD_BYTES * len(entries)
         for entry in entries:
             size += len(entry.data)
-            if entry.kind is not _COMMAND:
+            if entry.kind is not _COMMAND_ENTRY_KIND:
                 self.configurations.append(entry)
                 self.repairs.append(entry)
         self._tail_bytes += size
         return size
 
-    def accept(self, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> int | None:
+    def accept_from_leader(self, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> int | None:
         """Accept entries from the leader (figure 2). Return the last matching index, or None to reject them.
 
         Only a real conflict truncates the log, so a delayed or duplicate message never erases newer entries.
@@ -173,25 +173,25 @@ class RaftLog:
             return self.last
         for position, entry in enumerate(entries):
             if not self.matches(entry.index, entry.term):
-                self._replace_from(entries[position:])
+                self._replace_entries_from(entries[position:])
                 break
         return prev_index + len(entries)
 
-    def _replace_from(self, entries: Sequence[Entry]) -> None:
+    def _replace_entries_from(self, entries: Sequence[Entry]) -> None:
         first = entries[0].index
         if first <= self.commit:
             raise AssertionError(f"entry {first} conflicts with a committed entry (commit index {self.commit})")
-        if first < self._offset:
-            self._base_term = self.term(first - 1) or 0
-            self._tail, self._tail_bytes, self._offset = [], 0, first
+        if first < self._tail_start_index:
+            self._term_before_tail = self.term(first - 1) or 0
+            self._tail, self._tail_bytes, self._tail_start_index = [], 0, first
         elif first <= self.last:
-            del self._tail[first - self._offset :]
-            self._tail_bytes = size_of(self._tail)
+            del self._tail[first - self._tail_start_index :]
+            self._tail_bytes = total_entry_size(self._tail)
         self.last = first - 1
         self.configurations.truncate(first)
         self.repairs.truncate(first)
-        self.offered = min(self.offered, first - 1)
-        self.stable = min(self.stable, first - 1)
+        self.write_issued_index = min(self.write_issued_index, first - 1)
+        self.durable_index = min(self.durable_index, first - 1)
         self.append(entries)
 
     # --- watermarks ---------------------------------------------------------------------------------------------------
@@ -205,46 +205,46 @@ class RaftLog:
         self.commit = index
         return True
 
-    def take_unwritten(self) -> list[Entry]:
+    def take_unwritten_entries(self) -> list[Entry]:
         """Return the entries not yet handed out for writing, and record that they have been."""
-        fresh = self._tail[self.offered + 1 - self._offset :]
-        self.offered = self.last
+        fresh = self._tail[self.write_issued_index + 1 - self._tail_start_index :]
+        self.write_issued_index = self.last
         return fresh
 
     def stable_to(self, index: int, term: int) -> None:
         """Record that the write ending at (``index``, ``term``) is durable, unless that entry has been replaced."""
-        if self.stable < index <= self.last and self._tail[index - self._offset].term == term:
-            self.stable = index
+        if self.durable_index < index <= self.last and self._tail[index - self._tail_start_index].term == term:
+            self.durable_index = index
 
     def applied_to(self, index: int) -> None:
         if not self.applied <= index <= self.commit:
             raise AssertionError(f"applied {index} is outside [{self.applied}, {self.commit}]")
         self.applied = index
-        if len(self.configurations.indexes) > 1:
+        if len(self.configurations.entry_indexes) > 1:
             self.configurations.drop_before(index)
         if self._tail_bytes > self._cache_bytes:
-            self._trim()
+            self._evict_cached_entries()
 
-    def _trim(self) -> None:
+    def _evict_cached_entries(self) -> None:
         """Evict the older half of the tail from memory, but only entries that are durable and applied."""
-        droppable = min(self.stable, self.applied) + 1 - self._offset
+        droppable = min(self.durable_index, self.applied) + 1 - self._tail_start_index
         goal, dropped = self._cache_bytes // 2, 0
         while dropped < droppable and self._tail_bytes > goal:
             self._tail_bytes -= self._tail[dropped].size
             dropped += 1
         if dropped:
-            self._base_term = self._tail[dropped - 1].term
+            self._term_before_tail = self._tail[dropped - 1].term
             del self._tail[:dropped]
-            self._offset += dropped
+            self._tail_start_index += dropped
 
     def restore(self, snapshot: SnapshotMeta) -> None:
         """Reset the log to a snapshot received from the leader (§7).
 
         The caller must install the snapshot in the store before the store is read again.
         """
-        self._tail, self._tail_bytes, self._offset = [], 0, snapshot.index + 1
-        self._base_term = snapshot.term
-        self.last = self.stable = self.offered = self.commit = snapshot.index
+        self._tail, self._tail_bytes, self._tail_start_index = [], 0, snapshot.index + 1
+        self._term_before_tail = snapshot.term
+        self.last = self.durable_index = self.write_issued_index = self.commit = snapshot.index
         self.configurations = Configurations(snapshot.index, snapshot.configuration)
         self.repairs = Repairs()
 
@@ -252,16 +252,16 @@ class RaftLog:
         """Verify the class invariants. The AssertionError names the violated one."""
         last = self.last_index()
         assert self.applied <= self.commit <= last, "1: applied <= commit <= last"
-        assert last == self._offset + len(self._tail) - 1, "3: the tail ends at the last entry"
+        assert last == self._tail_start_index + len(self._tail) - 1, "3: the tail ends at the last entry"
         assert self.first_index() - 1 <= self.commit, "1: compacted past the commit index"
-        assert self.stable <= self.offered <= last, "2: stable <= offered <= last"
-        assert self._offset <= self.stable + 1, "3: an entry that is not durable left the tail"
+        assert self.durable_index <= self.write_issued_index <= last, "2: stable <= offered <= last"
+        assert self._tail_start_index <= self.durable_index + 1, "3: an entry that is not durable left the tail"
         for position, entry in enumerate(self._tail):
-            assert entry.index == self._offset + position, "3: the tail is contiguous"
+            assert entry.index == self._tail_start_index + position, "3: the tail is contiguous"
         terms = [entry.term for entry in self._tail]
         assert terms == sorted(terms), "4: terms never decrease"
         self.configurations.check()
         held = [entry.index for entry in self._tail if entry.kind is EntryKind.CONFIGURATION]
-        oldest = max(self._offset, self.configurations.indexes[0] + 1)
-        known = [index for index in self.configurations.indexes if index >= oldest]
+        oldest = max(self._tail_start_index, self.configurations.entry_indexes[0] + 1)
+        known = [index for index in self.configurations.entry_indexes if index >= oldest]
         assert [index for index in held if index >= oldest] == known, "6: configurations match the log"

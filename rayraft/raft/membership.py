@@ -1,6 +1,6 @@
 """Membership changes: the rules for moving from one configuration to the next (Raft §6, thesis chapter 4).
 
-A simple change (`simple_change`) affects at most one voter, so every old quorum overlaps every new quorum. Larger
+A simple change (`apply_simple_change`) affects at most one voter, so every old quorum overlaps every new quorum. Larger
 changes use joint consensus (`enter_joint`, `leave_joint`), which needs a majority of both voter sets. These are pure
 functions from one `Configuration` to the next, and a CONFIGURATION entry stores the complete result.
 
@@ -54,12 +54,12 @@ class MembershipChange(msgspec.Struct, frozen=True, array_like=True):
 # --- transitions ------------------------------------------------------------------------------------------------------
 
 
-def simple_change(configuration: Configuration, changes: Iterable[MembershipChange]) -> Configuration:
+def apply_simple_change(configuration: Configuration, changes: Iterable[MembershipChange]) -> Configuration:
     """Return the configuration after ``changes`` to at most one voter and any learners (thesis §4.2.1)."""
     _require_not_joint(configuration)
-    draft = _Draft(configuration)
+    draft = _ConfigurationDraft(configuration)
     draft.apply(changes)
-    after = draft.finish()
+    after = draft.to_configuration()
     if len(set(configuration.voters) ^ set(after.voters)) > 1:
         raise ChangeRefused(
             "more than one voter would change at once. Use joint consensus, or make one change at a time"
@@ -77,23 +77,23 @@ def enter_joint(
     _require_not_joint(configuration)
     if not configuration.voters:
         raise ChangeRefused("there are no voters yet. Add the first one with a simple change")
-    draft = _Draft(configuration)
+    draft = _ConfigurationDraft(configuration)
     draft.outgoing = set(draft.voters)
     draft.auto_leave = auto_leave
     draft.apply(changes)
-    return draft.finish()
+    return draft.to_configuration()
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
     """Return the final configuration, in which the new voters decide alone and demoted voters are learners."""
     if not configuration.is_joint:
         raise ChangeRefused("the group is not in a joint configuration, so there is nothing to leave")
-    draft = _Draft(configuration)
+    draft = _ConfigurationDraft(configuration)
     draft.outgoing = set()
     draft.learners |= draft.learners_next
     draft.learners_next = set()
     draft.auto_leave = False
-    return draft.finish()
+    return draft.to_configuration()
 
 
 def with_preferred_leaders(configuration: Configuration, nodes: Sequence[NodeId]) -> Configuration:
@@ -108,7 +108,7 @@ def with_preferred_leaders(configuration: Configuration, nodes: Sequence[NodeId]
 
 def needs_joint(configuration: Configuration, changes: Iterable[MembershipChange]) -> bool:
     """Return whether more than one voter would change, which requires joint consensus."""
-    draft = _Draft(configuration)
+    draft = _ConfigurationDraft(configuration)
     draft.apply(changes)
     return len(set(configuration.voters) ^ draft.voters) > 1
 
@@ -127,7 +127,7 @@ def check_ids_not_reused(configuration: Configuration, changes: Iterable[Members
             )
 
 
-class _Draft:
+class _ConfigurationDraft:
     """A mutable configuration to which changes are applied."""
 
     def __init__(self, before: Configuration) -> None:
@@ -135,7 +135,9 @@ class _Draft:
         self.learners, self.learners_next = set(before.learners), set(before.learners_next)
         self.auto_leave = before.auto_leave
         self.witnesses = set(before.witnesses)  # includes witnesses that these changes remove
-        self.full_nodes = set(before.members()) - self.witnesses  # the other members, also including removed ones
+        self.non_witness_nodes = (
+            set(before.members()) - self.witnesses
+        )  # the other members, also including removed ones
         self.preferred = list(before.preferred)
         self.highest_id = max([before.highest_id, *before.members()])
 
@@ -149,7 +151,7 @@ class _Draft:
             if change.kind is ChangeKind.REMOVE:
                 self.preferred = [other for other in self.preferred if other != node]
                 continue
-            self._record_kind(node, witness=change.kind is ChangeKind.ADD_WITNESS)
+            self._record_witness_status(node, witness=change.kind is ChangeKind.ADD_WITNESS)
             if change.kind is not ChangeKind.ADD_LEARNER:
                 self.voters.add(node)
             elif node in self.outgoing:
@@ -157,16 +159,16 @@ class _Draft:
             else:
                 self.learners.add(node)
 
-    def _record_kind(self, node: NodeId, *, witness: bool) -> None:
-        if node in (self.full_nodes if witness else self.witnesses):
+    def _record_witness_status(self, node: NodeId, *, witness: bool) -> None:
+        if node in (self.non_witness_nodes if witness else self.witnesses):
             raise ChangeRefused(
                 f"node {node} is {'not a witness' if witness else 'a witness'}, and that cannot change. "
                 "Remove it and add a node with a new ID"
             )
-        (self.witnesses if witness else self.full_nodes).add(node)
+        (self.witnesses if witness else self.non_witness_nodes).add(node)
         self.highest_id = max(self.highest_id, node)
 
-    def finish(self) -> Configuration:
+    def to_configuration(self) -> Configuration:
         if not self.voters:
             raise ChangeRefused("no voter would be left. Add another voter first")
         if self.voters <= self.witnesses:

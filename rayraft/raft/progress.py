@@ -43,7 +43,7 @@ class Inflights:
         self._bytes += size
         self.full = len(self._messages) >= self._max_messages or self._bytes >= self._max_bytes
 
-    def free_to(self, index: int) -> None:
+    def release_acknowledged(self, index: int) -> None:
         """Free every message up to the acknowledged ``index``."""
         messages = self._messages
         while messages and messages[0][0] <= index:
@@ -81,13 +81,13 @@ class FollowerProgress:
     state: ProgressState = PROBE
     probe_sent: bool = False
     snapshot_index: int = 0  # index of the snapshot being sent
-    commit_sent: int = 0  # the highest commit index sent to the follower
-    acked_read: int = 0  # the newest read round this follower has confirmed
-    confirmed_at: float = NEVER  # send time of the newest acknowledged heartbeat, on the leader's clock
-    stamp: float = 0.0  # the follower's clock in its newest response
+    sent_commit_index: int = 0  # the highest commit index sent to the follower
+    acked_read_round: int = 0  # the newest read round this follower has confirmed
+    acked_heartbeat_sent_at: float = NEVER  # send time of the newest acknowledged heartbeat, on the leader's clock
+    last_follower_timestamp: float = 0.0  # the follower's clock in its newest response
     quiesced_since: float = 0.0  # stamp of the newest heartbeat on which the follower agreed to quiesce
     # The value of `match`, and the time, when a heartbeat response first found unacknowledged entries (-1 if none).
-    stalled_at: int = -1
+    stalled_match_index: int = -1
     stalled_since: float = 0.0
 
     @property
@@ -103,17 +103,17 @@ class FollowerProgress:
         # After a snapshot, the follower has at least the entries that the snapshot covers.
         after_snapshot = self.snapshot_index + 1 if self.state is SNAPSHOT else 0
         self.next = max(self.match + 1, after_snapshot)
-        self._enter(PROBE)
+        self._enter_state(PROBE)
 
     def become_replicate(self) -> None:
         self.next = self.match + 1
-        self._enter(REPLICATE)
+        self._enter_state(REPLICATE)
 
     def become_snapshot(self, index: int) -> None:
-        self._enter(SNAPSHOT)
+        self._enter_state(SNAPSHOT)
         self.snapshot_index = index
 
-    def _enter(self, state: ProgressState) -> None:
+    def _enter_state(self, state: ProgressState) -> None:
         self.state = state
         self.probe_sent = False
         self.snapshot_index = 0
@@ -143,9 +143,9 @@ class FollowerProgress:
         """
         self.probe_sent = False
         if self.state is not REPLICATE or self.next == self.match + 1:
-            self.stalled_at = -1
-        elif self.stalled_at != self.match:
-            self.stalled_at, self.stalled_since = self.match, now
+            self.stalled_match_index = -1
+        elif self.stalled_match_index != self.match:
+            self.stalled_match_index, self.stalled_since = self.match, now
         elif now - self.stalled_since >= timeout:
             self.become_probe()
 

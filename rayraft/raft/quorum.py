@@ -23,7 +23,7 @@ from typing import Final, TypeVar
 
 from rayraft.raft.types import Configuration, NodeId
 
-UNBOUNDED: Final = (1 << 63) - 1
+UNBOUNDED_INDEX: Final = (1 << 63) - 1
 """The committed index of an empty configuration. It exceeds every index, so it is the identity for ``min``."""
 
 
@@ -50,7 +50,7 @@ def committed_index(configuration: Configuration, match: Mapping[NodeId, Number]
     timestamps, in which case the result is the highest one that a quorum has confirmed. A leader may commit this index
     only if the entry is of its own term (§5.4.2), which the caller must check.
     """
-    committed: Number = UNBOUNDED
+    committed: Number = UNBOUNDED_INDEX
     for voters in (configuration.voters, configuration.outgoing):
         if voters:
             ascending = sorted(map(match.get, voters, repeat(0)))

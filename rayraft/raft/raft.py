@@ -13,19 +13,19 @@ from typing import Any
 
 from rayraft.raft.elections import Elections
 from rayraft.raft.leader import LeaderRole
-from rayraft.raft.lease import NEVER, Freshness
+from rayraft.raft.lease import NEVER, StalenessBound
 from rayraft.raft.log import LogReader, RaftLog
 from rayraft.raft.membership import (
     MembershipChange,
+    apply_simple_change,
     check_ids_not_reused,
     enter_joint,
     needs_joint,
-    simple_change,
     with_preferred_leaders,
 )
 from rayraft.raft.progress import FollowerProgress, ProgressState
-from rayraft.raft.quorum import UNBOUNDED
-from rayraft.raft.reads import FOREVER, NO_READ, ForwardedReads, ReadState, RemoteRead
+from rayraft.raft.quorum import UNBOUNDED_INDEX
+from rayraft.raft.reads import FOREVER, WAKE_LEADER_REQUEST_ID, FollowerReadToken, ForwardedReads, ReadState
 from rayraft.raft.ready import LogClock, NotLeader, RaftConfig, Ready, Role
 from rayraft.raft.repairs import Repair, encode_repair
 from rayraft.raft.types import (
@@ -51,9 +51,9 @@ from rayraft.raft.types import (
     VoteResponse,
 )
 
-_COMMAND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
-_LEADER_MESSAGES = (AppendEntries, Heartbeat, InstallSnapshot)
-_RESPONSES = (VoteResponse, AppendResponse, HeartbeatResponse, InstallSnapshotResponse)
+_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
+_LEADER_MESSAGE_TYPES = (AppendEntries, Heartbeat, InstallSnapshot)
+_RESPONSE_MESSAGE_TYPES = (VoteResponse, AppendResponse, HeartbeatResponse, InstallSnapshotResponse)
 
 
 class Raft:
@@ -81,19 +81,19 @@ class Raft:
         self.leading: LeaderRole | None = None
         self.now = now
         self._notified_of_removal = False
-        self._started = floor_to_stamp(now)
+        self._started_at = round_down_to_timestamp(now)
         # The random base keeps a stamp from an earlier process from being mistaken for one from this process.
-        self._stamp_base = rng.randrange(1, 1 << 30) - math.floor(now)
+        self._timestamp_base = rng.randrange(1, 1 << 30) - math.floor(now)
         self._forwarded_reads = ForwardedReads(rng.getrandbits(48))
-        self._freshness = Freshness()
-        self._written = hard_state
-        self._messages: list[AnyMessage] = []
-        self._messages_after: list[AnyMessage] = []
-        self._reads: list[ReadState] = []
+        self._freshness = StalenessBound()
+        self._written_hard_state = hard_state
+        self._outgoing_messages: list[AnyMessage] = []
+        self._messages_after_persist: list[AnyMessage] = []
+        self._confirmed_reads: list[ReadState] = []
         self._rejected_reads: list[Any] = []
-        self._snapshot: SnapshotMeta | None = None
-        self._applying = self.log.applied  # the last committed index handed to the caller
-        self.apply_limit = UNBOUNDED  # set by the caller to hold back the entries above this index
+        self._snapshot_to_install: SnapshotMeta | None = None
+        self._last_index_sent_to_apply = self.log.applied  # the last committed index handed to the caller
+        self.apply_limit = UNBOUNDED_INDEX  # set by the caller to hold back the entries above this index
         self.log_time: LogClock | None = None  # optionally set by the caller
         self.elections = Elections(self, rng)
 
@@ -112,12 +112,14 @@ class Raft:
     def is_witness(self) -> bool:
         """Return whether this node is a witness, or was one until a removal that is not applied yet."""
         known = self.log.configurations
-        return self.id in known.newest.witnesses or self.id in known.at(self.log.applied).witnesses
+        return self.id in known.newest.witnesses or self.id in known.in_effect_at(self.log.applied).witnesses
 
     @property
     def removed(self) -> bool:
         """Return whether this node has been removed from the group, which is permanent."""
-        applied = self.log.applied if self._snapshot is None else self._snapshot.index  # a snapshot is installed first
+        applied = (
+            self.log.applied if self._snapshot_to_install is None else self._snapshot_to_install.index
+        )  # a snapshot is installed first
         return self._notified_of_removal or self.log.configurations.has_removed(self.id, applied)
 
     @property
@@ -138,7 +140,7 @@ class Raft:
     @property
     def responsive_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that responded within the last election timeout. It is empty except on the leader."""
-        active = self.leading.active() if self.leading else {}
+        active = self.leading.responsiveness_by_node() if self.leading else {}
         return tuple(node for node in sorted(active) if active[node] and node != self.id)
 
     @property
@@ -146,24 +148,24 @@ class Raft:
         """Return the local time up to which every acknowledged write is applied here, or -inf if unknown."""
         if self.leading is not None and self.leading.noop_committed and self.log.applied >= self.log.commit:
             return self.leading.lease_start()
-        return self._freshness.as_of(self.log.applied)
+        return self._freshness.fresh_as_of(self.log.applied)
 
     @property
     def next_deadline(self) -> float:
         """Return when `tick` is next due, unless a message arrives first."""
         if self.leading is not None:
             return self.leading.next_deadline
-        return min(self.elections.campaign_at, self._forwarded_reads.resend_at)
+        return min(self.elections.election_deadline, self._forwarded_reads.resend_at)
 
     def tick(self, now: float) -> None:
         """Advance the clock, which drives a leader's heartbeats and quorum check, or else the election timer."""
         if now > self.now:
             if self.elections.just_quiesced:
-                self.elections.rebase_quiescence(now - self.now)
+                self.elections.restart_quiescent_period(now - self.now)
             self.now = now
         if self.leading is not None:
             self.leading.tick()
-        elif self.now >= self.elections.campaign_at:
+        elif self.now >= self.elections.election_deadline:
             self.elections.campaign()
 
     @property
@@ -177,7 +179,7 @@ class Raft:
             self.leading.wake()
         elif self.elections.quiesced:
             self.elections.wake()
-            self.send(ReadIndexRequest(self.term, self.id, self.leader, NO_READ))
+            self.send(ReadIndexRequest(self.term, self.id, self.leader, WAKE_LEADER_REQUEST_ID))
 
     def campaign(self) -> None:
         """Start an election now, as if the election timer had expired (§5.2)."""
@@ -189,45 +191,47 @@ class Raft:
         Raise NotLeader, TransferInProgress, TooMuchUncommitted if the quorum lags by
         `RaftConfig.max_uncommitted_bytes`, or ValueError if ``payloads`` is empty.
         """
-        return self._as_leader().propose(payloads)
+        return self._require_leader_role().propose(payloads)
 
     def propose_digest(self, data: bytes = b"") -> int:
         """Append an entry that compares the replicas' state digests, and return its index.
 
         Raise the same exceptions as `propose`.
         """
-        return self._as_leader().propose([data], EntryKind.DIGEST)
+        return self._require_leader_role().propose([data], EntryKind.DIGEST)
 
     def propose_repair(self, repair: Repair) -> int:
         """Append an operator's repair of an earlier entry and return its index. Raise as `propose` does."""
-        return self._as_leader().propose([encode_repair(repair)], EntryKind.REPAIR)
+        return self._require_leader_role().propose([encode_repair(repair)], EntryKind.REPAIR)
 
-    def _as_leader(self) -> LeaderRole:
+    def _require_leader_role(self) -> LeaderRole:
         if self.leading is None:
             raise NotLeader(self.leader)
         return self.leading
 
     # --- membership and leadership ------------------------------------------------------------------------------------
 
-    def propose_changes(self, changes: Sequence[MembershipChange], *, careful: bool = True) -> int:
+    def propose_membership_changes(self, changes: Sequence[MembershipChange], *, careful: bool = True) -> int:
         """Append the configuration that results from ``changes`` and return its index (§6, thesis §4).
 
         If several voters change, the group passes through joint consensus and leaves it automatically. With
         ``careful``, reject new voters that have not caught up, and configurations with no responsive quorum. Raise
         NotLeader, ChangeRefused or TransferInProgress.
         """
-        leader, current = self._as_leader(), self.configuration
+        leader, current = self._require_leader_role(), self.configuration
         check_ids_not_reused(current, changes)
         is_joint = needs_joint(current, changes)
-        after = enter_joint(current, changes, auto_leave=True) if is_joint else simple_change(current, changes)
+        after = enter_joint(current, changes, auto_leave=True) if is_joint else apply_simple_change(current, changes)
         return leader.propose_configuration(after, careful=careful)
 
-    def propose_preferred(self, nodes: Sequence[NodeId]) -> int:
+    def propose_preferred_leaders(self, nodes: Sequence[NodeId]) -> int:
         """Append the list of preferred leaders, most preferred first, and return the entry's index.
 
-        Leadership moves to a preferred node whenever it is healthy. Raise the same exceptions as `propose_changes`.
+        Leadership moves to a preferred node whenever it is healthy. Raise the same exceptions as `propose_membership_changes`.
         """
-        return self._as_leader().propose_configuration(with_preferred_leaders(self.configuration, nodes), careful=False)
+        return self._require_leader_role().propose_configuration(
+            with_preferred_leaders(self.configuration, nodes), careful=False
+        )
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to ``target`` (thesis §3.10).
@@ -236,18 +240,18 @@ class Raft:
         over within an election timeout, this node keeps leading. Raise NotLeader, TransferInProgress, or ChangeRefused
         if ``target`` cannot lead.
         """
-        leader = self._as_leader()
+        leader = self._require_leader_role()
         if target != self.id:
             leader.transfer_to(target)
 
-    def hand_over(self, avoid: Collection[NodeId] = ()) -> NodeId:
+    def transfer_to_best_follower(self, avoid: Collection[NodeId] = ()) -> NodeId:
         """Transfer leadership to the most up-to-date follower not in ``avoid``. Return its ID, or 0 if none.
 
         A leader uses this when its disk or machine stalls, or when it has no usable state.
         """
         if self.leading is None or self.leading.transfer is not None:
             return NO_NODE
-        target = self.leading.successor(avoid)
+        target = self.leading.best_transfer_target(avoid)
         if target:
             self.leading.transfer_to(target)
         return target
@@ -256,19 +260,19 @@ class Raft:
 
     def read_index(self, token: Any) -> None:
         """Request a linearizable read. ``token`` is returned in ``Ready.reads``. Raise NotLeader."""
-        self._as_leader().reads.add(token)
+        self._require_leader_role().read_rounds.add(token)
 
     def lease_read(self, token: Any) -> None:
         """Request a read like `read_index`, but skip the quorum round while the lease holds. Raise NotLeader.
 
         The lease is checked against the last `tick`, whose time must not precede the arrival of the read.
         """
-        leader = self._as_leader()
+        leader = self._require_leader_role()
         leader.last_active_at = self.now
         if leader.holds_lease(self.now):
-            self._reads.append(ReadState(self.log.commit, [token]))
+            self._confirmed_reads.append(ReadState(self.log.commit, [token]))
         else:
-            leader.reads.add(token)
+            leader.read_rounds.add(token)
 
     def can_serve_lease_read(self, now: float) -> bool:
         """Return whether a lease read that arrived by ``now``, on the clock of `tick`, can be served immediately."""
@@ -284,7 +288,7 @@ class Raft:
         Raise NotLeader if no leader is known.
         """
         if self.leading is not None:
-            self.leading.reads.add(token)
+            self.leading.read_rounds.add(token)
         elif self.leader == NO_NODE:
             raise NotLeader(NO_NODE)
         else:
@@ -292,7 +296,7 @@ class Raft:
 
     def add_confirmed_reads(self, state: ReadState) -> None:
         """Queue reads that `LeaderRole` has confirmed."""
-        self._reads.append(state)
+        self._confirmed_reads.append(state)
 
     # --- reports from the transport -----------------------------------------------------------------------------------
 
@@ -343,35 +347,41 @@ class Raft:
 
     def ready(self) -> Ready | None:
         """Return the pending work, or None. Process it in the order given in `Ready`, then call `advance`."""
-        if self.elections.promise_renewed:
-            self.elections.start_promise()
+        if self.elections.no_vote_promise_renewed:
+            self.elections.start_no_vote_promise()
         if self.leading is not None:
             self.leading.replicate()
-        elif self._forwarded_reads.waiting or self._forwarded_reads.in_flight:
+        elif self._forwarded_reads.unsent_reads or self._forwarded_reads.in_flight:
             self._forward_reads()
-        written, snapshot, log = self._written, self._snapshot, self.log
-        entries = log.take_unwritten() if log.offered < log.last else []
-        committed = self._next_committed() if self._applying < log.commit else []
-        messages, messages_after = self._messages, self._messages_after
-        reads, refused_reads = self._reads, self._rejected_reads
+        written, snapshot, log = self._written_hard_state, self._snapshot_to_install, self.log
+        entries = log.take_unwritten_entries() if log.write_issued_index < log.last else []
+        committed = self._next_entries_to_apply() if self._last_index_sent_to_apply < log.commit else []
+        messages, messages_after = self._outgoing_messages, self._messages_after_persist
+        reads, refused_reads = self._confirmed_reads, self._rejected_reads
         new_vote = self.term != written.term or self.vote != written.vote
         must_write = new_vote or entries or snapshot is not None
         if not (must_write or committed or messages or messages_after or reads or refused_reads):
             return None
         hard_state = None
         if must_write:
-            hard_state = self._written = HardState(self.term, self.vote, log.commit)
+            hard_state = self._written_hard_state = HardState(self.term, self.vote, log.commit)
         if new_vote or snapshot is not None:  # no message may reveal a term that is not yet persisted
             messages, messages_after = [], messages + messages_after
         must_sync = new_vote or bool(entries)
-        self._messages, self._messages_after, self._reads, self._rejected_reads, self._snapshot = [], [], [], [], None
+        (
+            self._outgoing_messages,
+            self._messages_after_persist,
+            self._confirmed_reads,
+            self._rejected_reads,
+            self._snapshot_to_install,
+        ) = [], [], [], [], None
         return Ready(
             hard_state, entries, must_sync, snapshot, messages, messages_after, committed, reads, refused_reads
         )
 
     def advance(self, ready: Ready) -> bool:
         """Record that ``ready`` has been fully processed. Return whether there is more work."""
-        log, leading, written = self.log, self.leading, self._written
+        log, leading, written = self.log, self.leading, self._written_hard_state
         if ready.snapshot is not None:
             log.applied_to(ready.snapshot.index)
         if ready.entries:
@@ -384,13 +394,16 @@ class Raft:
         if ready.committed:
             log.applied_to(ready.committed[-1].index)
         return bool(
-            self._messages
-            or self._messages_after
-            or self._reads
+            self._outgoing_messages
+            or self._messages_after_persist
+            or self._confirmed_reads
             or self._rejected_reads
-            or self._snapshot is not None
-            or log.offered < log.last
-            or (self._applying < log.commit and self._applying < self._last_applicable_index())
+            or self._snapshot_to_install is not None
+            or log.write_issued_index < log.last
+            or (
+                self._last_index_sent_to_apply < log.commit
+                and self._last_index_sent_to_apply < self._last_applicable_index()
+            )
             or self.term != written.term
             or self.vote != written.vote
         )
@@ -399,23 +412,24 @@ class Raft:
         """Return the last index that may be applied. An entry and any operator repairs of it must be committed."""
         log, commit = self.log, self.log.commit
         return min(
-            commit if commit < log.repairs.first else log.repairs.safe_commit_index(commit, commit), self.apply_limit
+            commit if commit < log.repairs.lowest_target_index else log.repairs.safe_commit_index(commit, commit),
+            self.apply_limit,
         )
 
-    def _next_committed(self) -> list[Entry]:
+    def _next_entries_to_apply(self) -> list[Entry]:
         """Return the next committed entries to apply.
 
         The batch ends at an entry that triggers a state digest, because `apply_limit` may hold back later entries.
         """
         last = self._last_applicable_index()
-        if self._snapshot is not None or self._applying >= last:
+        if self._snapshot_to_install is not None or self._last_index_sent_to_apply >= last:
             return []
-        entries = self.log.entries(self._applying + 1, self.config.max_apply_bytes, last + 1)
+        entries = self.log.entries(self._last_index_sent_to_apply + 1, self.config.max_apply_bytes, last + 1)
         for count, entry in enumerate(entries, 1):
-            if entry.kind is not _COMMAND and entry.is_digest_point:
+            if entry.kind is not _COMMAND_ENTRY_KIND and entry.is_digest_point:
                 del entries[count:]
                 break
-        self._applying = entries[-1].index
+        self._last_index_sent_to_apply = entries[-1].index
         return entries
 
     # --- roles --------------------------------------------------------------------------------------------------------
@@ -426,10 +440,12 @@ class Raft:
             self.term, self.vote = term, NO_NODE
             self.elections.on_new_term()
             # The new leader may replace entries that are not yet written, so their acknowledgments must not be sent.
-            self._messages_after = [m for m in self._messages_after if not isinstance(m, AppendResponse)]
+            self._messages_after_persist = [
+                m for m in self._messages_after_persist if not isinstance(m, AppendResponse)
+            ]
         self.role, self.leading = Role.FOLLOWER, None
         self.set_leader(leader)
-        self.elections.on_following(leader)
+        self.elections.on_became_follower(leader)
         if stepped_down is not None:
             self.elections.reset_timer()
             self._rejected_reads.extend(stepped_down.drop_reads())
@@ -492,7 +508,7 @@ class Raft:
         elif message.term < self.term:
             self._on_stale_term(message)
         else:
-            self._step_current(message)
+            self._step_in_current_term(message)
 
     def _is_from_removed_node(self, message: AnyMessage) -> bool:
         """Return whether a removed node is requesting a vote or responding with a higher term.
@@ -500,11 +516,13 @@ class Raft:
         It may do neither (thesis §4.2.3). Messages from a leader are accepted, because it may be committing its own
         removal.
         """
-        disturbs = isinstance(message, RequestVote) or (message.term > self.term and isinstance(message, _RESPONSES))
+        disturbs = isinstance(message, RequestVote) or (
+            message.term > self.term and isinstance(message, _RESPONSE_MESSAGE_TYPES)
+        )
         return disturbs and self.log.configurations.has_removed(message.src, self.log.commit)
 
-    def _step_current(self, message: AnyMessage) -> None:
-        from_leader = isinstance(message, _LEADER_MESSAGES)
+    def _step_in_current_term(self, message: AnyMessage) -> None:
+        from_leader = isinstance(message, _LEADER_MESSAGE_TYPES)
         if message.term > self.term:
             self.become_follower(message.term, message.src if from_leader else NO_NODE)
         if from_leader:
@@ -523,14 +541,14 @@ class Raft:
             if isinstance(message, HeartbeatResponse):
                 self.leading.on_heartbeat_response(message)
             elif isinstance(message, ReadIndexRequest):
-                self.leading.reads.add(RemoteRead(message.src, message.id))
+                self.leading.read_rounds.add(FollowerReadToken(message.src, message.id))
 
     def _on_stale_term(self, message: AnyMessage) -> None:
         """Send the current term to a stale leader, so that it steps down (§5.1).
 
         This response also lets a node rejoin after its term ran ahead during a partition.
         """
-        if isinstance(message, _LEADER_MESSAGES):
+        if isinstance(message, _LEADER_MESSAGE_TYPES):
             self.send_after_persist(AppendResponse(self.term, self.id, message.src, False, 0))
 
     def _on_leader_contact(self, leader: NodeId) -> None:
@@ -552,19 +570,19 @@ class Raft:
         if prev_index < log.commit:
             # The message is delayed or predates a snapshot. Committed entries always match (§5.4.3), so skip them.
             prev_index, prev_term, entries = log.commit, log.term(log.commit) or 0, entries[log.commit - prev_index :]
-        matched = log.accept(prev_index, prev_term, entries)
+        matched = log.accept_from_leader(prev_index, prev_term, entries)
         if matched is None:
             self.send_after_persist(
                 AppendResponse(self.term, self.id, message.src, False, prev_index, *log.conflict_hint(prev_index))
             )
         else:
-            self._acknowledge(message.src, matched)
-            self._learn_commit(message.commit, matched)
+            self._acknowledge_append(message.src, matched)
+            self._adopt_leader_commit(message.commit, matched)
 
-    def _acknowledge(self, leader: NodeId, index: int) -> None:
-        self._messages_after.append(AppendResponse(self.term, self.id, leader, True, index))
+    def _acknowledge_append(self, leader: NodeId, index: int) -> None:
+        self._messages_after_persist.append(AppendResponse(self.term, self.id, leader, True, index))
 
-    def _learn_commit(self, leader_commit: int, verified: int) -> None:
+    def _adopt_leader_commit(self, leader_commit: int, verified: int) -> None:
         """Adopt the leader's commit index, but only as far as this log is known to match (figure 2)."""
         self.log.commit_to(min(leader_commit, verified))
 
@@ -572,13 +590,15 @@ class Raft:
         self.log.commit_to(message.commit)  # the leader caps this at the follower's match index
         if message.age < FOREVER:
             age = message.age / (1 - (self.config.max_clock_drift or 0.0))  # the leader's clock may run slower
-            self._freshness.record_commit(message.newest, self.time_of(message.echo) - age, self.log.applied)
+            self._freshness.record_commit(
+                message.newest, self.timestamp_to_local_time(message.echo) - age, self.log.applied
+            )
         if message.silence:
             self.elections.quiesce(message.silence)
         if message.time and self.log_time is not None:
             self.log_time.on_heartbeat(message.time)
         answer = HeartbeatResponse(
-            self.term, self.id, message.src, message.read_id, self.stamp(), message.stamp, message.silence
+            self.term, self.id, message.src, message.read_id, self.new_timestamp(), message.stamp, message.silence
         )
         self.send_after_persist(answer)
 
@@ -586,52 +606,52 @@ class Raft:
         snapshot = message.snapshot
         if snapshot.index > self.log.commit and not self.log.matches(snapshot.index, snapshot.term):
             self.log.restore(snapshot)
-            self._snapshot = snapshot
-            self._applying = snapshot.index
-            self._acknowledge(message.src, snapshot.index)
+            self._snapshot_to_install = snapshot
+            self._last_index_sent_to_apply = snapshot.index
+            self._acknowledge_append(message.src, snapshot.index)
             return
         # The log already contains everything in the snapshot, so only the commit index may advance (§7).
         self.log.commit_to(snapshot.index)
-        self._acknowledge(message.src, self.log.commit)
+        self._acknowledge_append(message.src, self.log.commit)
 
     # --- follower reads (thesis §6.4) ---------------------------------------------------------------------------------
 
     def _forward_reads(self) -> None:
         if self.leader == NO_NODE:
             return
-        id = self._forwarded_reads.request(self.now, self.config.heartbeat_interval)
+        id = self._forwarded_reads.request_id_to_send(self.now, self.config.heartbeat_interval)
         if id is not None:
             self.send(ReadIndexRequest(self.term, self.id, self.leader, id))
 
     def _on_read_index_response(self, message: ReadIndexResponse) -> None:
         state = self._forwarded_reads.on_response(message.id, message.index)
         if state is not None:
-            self._reads.append(state)
+            self._confirmed_reads.append(state)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, message: AnyMessage) -> None:
         """Send ``message`` immediately. It must not depend on anything that is not yet persisted."""
-        self._messages.append(message)
+        self._outgoing_messages.append(message)
 
     def send_after_persist(self, message: AnyMessage) -> None:
         """Send ``message`` after the next write, because it depends on a term, vote or entry being persisted."""
-        self._messages_after.append(message)
+        self._messages_after_persist.append(message)
 
-    def stamp(self) -> float:
+    def new_timestamp(self) -> float:
         """Return a heartbeat timestamp for the current time that no earlier process of this node has used."""
-        return floor_to_stamp(self.now) + self._stamp_base
+        return round_down_to_timestamp(self.now) + self._timestamp_base
 
-    def time_of(self, echo: float) -> float:
+    def timestamp_to_local_time(self, echo: float) -> float:
         """Convert a timestamp that a peer echoed back to local time. Return -inf if this process did not issue it."""
-        moment = echo - self._stamp_base
-        return moment if self._started <= moment <= self.now else NEVER
+        moment = echo - self._timestamp_base
+        return moment if self._started_at <= moment <= self.now else NEVER
 
     def check(self) -> None:
         """Verify the class invariants that can be checked locally."""
-        assert self.term >= self._written.term, "1: term never decreases"
-        if self.term == self._written.term:
-            assert self._written.vote in (NO_NODE, self.vote), "1: vote changes only with the term"
+        assert self.term >= self._written_hard_state.term, "1: term never decreases"
+        if self.term == self._written_hard_state.term:
+            assert self._written_hard_state.vote in (NO_NODE, self.vote), "1: vote changes only with the term"
         assert (self.leading is not None) == (self.role is Role.LEADER), "3: leading is set exactly on a leader"
         self.log.check()
         self.elections.check()
@@ -639,8 +659,10 @@ class Raft:
             self.leading.check()
 
 
-STAMPS_PER_SECOND = 1 << 20  # A power of two, so that sums of stamps are exact and `Raft.time_of` never rounds up.
+TIMESTAMP_TICKS_PER_SECOND = (
+    1 << 20
+)  # A power of two, so that sums of stamps are exact and `Raft.timestamp_to_local_time` never rounds up.
 
 
-def floor_to_stamp(moment: float) -> float:
-    return math.floor(moment * STAMPS_PER_SECOND) / STAMPS_PER_SECOND
+def round_down_to_timestamp(moment: float) -> float:
+    return math.floor(moment * TIMESTAMP_TICKS_PER_SECOND) / TIMESTAMP_TICKS_PER_SECOND

@@ -14,7 +14,7 @@ import msgspec
 from rayraft.raft.types import NodeId
 
 FOREVER = float("inf")
-NO_READ = 0  # the ID of a request whose only purpose is to wake the leader
+WAKE_LEADER_REQUEST_ID = 0  # the ID of a request whose only purpose is to wake the leader
 
 
 class ReadState(msgspec.Struct, frozen=True):
@@ -24,7 +24,7 @@ class ReadState(msgspec.Struct, frozen=True):
     tokens: list[Any]
 
 
-class RemoteRead(msgspec.Struct, frozen=True):
+class FollowerReadToken(msgspec.Struct, frozen=True):
     """The leader's token for a follower's ReadIndex request."""
 
     node: NodeId
@@ -39,43 +39,43 @@ class ReadRounds:
     3. At most ``max_in_flight`` rounds are in flight, so under load many reads share each round.
     """
 
-    __slots__ = ("_in_flight", "_last_id", "_max_in_flight", "waiting")
+    __slots__ = ("_in_flight", "_last_round_id", "_max_in_flight", "reads_awaiting_round")
 
     def __init__(self, max_in_flight: int = 2) -> None:
         self._max_in_flight = max_in_flight
-        self.waiting: list[Any] = []  # reads that have not joined a round yet
+        self.reads_awaiting_round: list[Any] = []  # reads that have not joined a round yet
         self._in_flight: deque[ReadState] = deque()  # the last round has the ID ``_last_id``
-        self._last_id = 0
+        self._last_round_id = 0
 
     def add(self, token: Any) -> None:
-        self.waiting.append(token)
+        self.reads_awaiting_round.append(token)
 
-    def begin(self, commit: int) -> int | None:
+    def begin_round(self, commit: int) -> int | None:
         """Start a round at index ``commit`` for the waiting reads. Return its ID, or None if none can start."""
-        if not self.waiting or len(self._in_flight) >= self._max_in_flight:
+        if not self.reads_awaiting_round or len(self._in_flight) >= self._max_in_flight:
             return None
-        self._last_id += 1
-        self._in_flight.append(ReadState(commit, self.waiting))
-        self.waiting = []
-        return self._last_id
+        self._last_round_id += 1
+        self._in_flight.append(ReadState(commit, self.reads_awaiting_round))
+        self.reads_awaiting_round = []
+        return self._last_round_id
 
     @property
-    def pending_id(self) -> int:
+    def pending_round_id(self) -> int:
         """Return the newest unconfirmed round, or 0. Every heartbeat repeats it, so a lost one only delays reads."""
-        return self._last_id if self._in_flight else 0
+        return self._last_round_id if self._in_flight else 0
 
     def confirm(self, upto: int) -> list[ReadState]:
         """Remove and return the reads of all rounds up to ``upto``, which a quorum has confirmed."""
         confirmed = []
-        while self._in_flight and self._last_id - len(self._in_flight) < upto:
+        while self._in_flight and self._last_round_id - len(self._in_flight) < upto:
             confirmed.append(self._in_flight.popleft())
         return confirmed
 
     def drop_all(self) -> list[Any]:
         """Drop all reads after leadership is lost, and return their tokens."""
-        tokens = [token for round_ in self._in_flight for token in round_.tokens] + self.waiting
+        tokens = [token for round_ in self._in_flight for token in round_.tokens] + self.reads_awaiting_round
         self._in_flight.clear()
-        self.waiting = []
+        self.reads_awaiting_round = []
         return tokens
 
     def check(self) -> None:
@@ -90,38 +90,38 @@ class ForwardedReads:
        share the next request.
     """
 
-    __slots__ = ("_last_id", "in_flight", "resend_at", "waiting")
+    __slots__ = ("_last_request_id", "in_flight", "resend_at", "unsent_reads")
 
     def __init__(self, first_id: int) -> None:
         """``first_id`` must exceed every ID that an earlier process of this node may have used."""
-        self._last_id = first_id
-        self.waiting: list[Any] = []
+        self._last_request_id = first_id
+        self.unsent_reads: list[Any] = []
         self.in_flight: list[Any] = []
         self.resend_at = FOREVER
 
     def add(self, token: Any) -> None:
-        self.waiting.append(token)
+        self.unsent_reads.append(token)
 
-    def request(self, now: float, timeout: float) -> int | None:
+    def request_id_to_send(self, now: float, timeout: float) -> int | None:
         """Return the ID of the request to send now, if any. A request is resent after ``timeout`` seconds."""
         if self.in_flight:
             if now < self.resend_at:
                 return None
-        elif self.waiting:
-            self.in_flight, self.waiting = self.waiting, []
-            self._last_id += 1
+        elif self.unsent_reads:
+            self.in_flight, self.unsent_reads = self.unsent_reads, []
+            self._last_request_id += 1
         else:
             return None
         self.resend_at = now + timeout
-        return self._last_id
+        return self._last_request_id
 
     def on_response(self, id: int, index: int) -> ReadState | None:
-        if id != self._last_id or not self.in_flight:
+        if id != self._last_request_id or not self.in_flight:
             return None  # a duplicate response
         tokens, self.in_flight, self.resend_at = self.in_flight, [], FOREVER
         return ReadState(index, tokens)
 
     def drop_all(self) -> list[Any]:
         """Drop all reads after a leader change, and return their tokens."""
-        tokens, self.in_flight, self.waiting, self.resend_at = self.in_flight + self.waiting, [], [], FOREVER
+        tokens, self.in_flight, self.unsent_reads, self.resend_at = self.in_flight + self.unsent_reads, [], [], FOREVER
         return tokens

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.types import Entry, EntryKind
 
 
@@ -49,31 +49,31 @@ class Repairs:
     """
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
-        self._targets: dict[int, int] = {}  # repair index -> target index
-        self.first = UNBOUNDED
+        self._target_by_repair_index: dict[int, int] = {}  # repair index -> target index
+        self.lowest_target_index = UNBOUNDED_INDEX
         for entry in entries:
             self.append(entry)
 
     def append(self, entry: Entry) -> None:
         if entry.kind is EntryKind.REPAIR and entry.data:  # witnesses store it without data
-            self._targets[entry.index] = decode_repair(entry.data).index
-            self.first = min(self._targets.values())
+            self._target_by_repair_index[entry.index] = decode_repair(entry.data).index
+            self.lowest_target_index = min(self._target_by_repair_index.values())
 
     def truncate(self, first: int) -> None:
         """Drop the repairs at index ``first`` and later, whose entries have been truncated."""
-        self._targets = {at: entry for at, entry in self._targets.items() if at < first}
-        self.first = min(self._targets.values(), default=UNBOUNDED)
+        self._target_by_repair_index = {at: entry for at, entry in self._target_by_repair_index.items() if at < first}
+        self.lowest_target_index = min(self._target_by_repair_index.values(), default=UNBOUNDED_INDEX)
 
-    def committed_for(self, index: int, commit: int) -> list[int]:
+    def committed_repair_indexes(self, index: int, commit: int) -> list[int]:
         """Return the indexes of the committed repairs of the entry at ``index``."""
-        return [at for at, entry in self._targets.items() if entry == index and at <= commit]
+        return [at for at, entry in self._target_by_repair_index.items() if entry == index and at <= commit]
 
     def last_repair_up_to(self, index: int) -> int:
         """Return the index of the last repair that targets any entry up to ``index``, or 0."""
-        return max((at for at, entry in self._targets.items() if entry <= index), default=0)
+        return max((at for at, entry in self._target_by_repair_index.items() if entry <= index), default=0)
 
     def safe_commit_index(self, commit: int, last: int) -> int:
         """Cap ``commit`` for a node whose log ends at ``last``, so it applies no entry without its repairs."""
-        if commit < self.first:
+        if commit < self.lowest_target_index:
             return commit
-        return min([commit, *(entry - 1 for at, entry in self._targets.items() if at > last)])
+        return min([commit, *(entry - 1 for at, entry in self._target_by_repair_index.items() if at > last)])

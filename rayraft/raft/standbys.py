@@ -20,28 +20,28 @@ if TYPE_CHECKING:
     from rayraft.raft.raft import Raft
 
 NO_STANDBYS: frozenset[NodeId] = frozenset()
-_WON = VoteResult.WON
-_NODE = itemgetter(-1)
+_VOTE_WON = VoteResult.WON
+_get_node_id = itemgetter(-1)
 
 
 class Standbys:
     """The followers that a leader does not need for its quorum (standbys), whose messages it delays and batches.
 
-    ``entries_due`` is when their delayed entries are sent, and ``reads_due`` is when they are asked to confirm reads.
+    ``send_entries_at`` is when their delayed entries are sent, and ``confirm_reads_at`` is when they are asked to confirm reads.
     Each is `FOREVER` while nothing is delayed.
 
     1. The set of standbys, ``nodes``, is fixed while entries are delayed, and empty otherwise.
     """
 
-    __slots__ = ("_raft", "entries_due", "nodes", "reads_due")
+    __slots__ = ("_raft", "confirm_reads_at", "nodes", "send_entries_at")
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self.nodes = NO_STANDBYS
-        self.entries_due = FOREVER
-        self.reads_due = FOREVER
+        self.send_entries_at = FOREVER
+        self.confirm_reads_at = FOREVER
 
-    def choose(self, followers: Collection[FollowerProgress]) -> frozenset[NodeId]:
+    def choose_standbys(self, followers: Collection[FollowerProgress]) -> frozenset[NodeId]:
         """Return the followers that the quorum does not need.
 
         The quorum is filled from the followers that responded recently, highest match index first. A follower that
@@ -63,20 +63,20 @@ class Standbys:
             if is_silent:
                 break
             needed[node] = True
-            if vote_result(raft.log.configurations.newest, needed) is _WON:
-                return frozenset(map(_NODE, matching))
+            if vote_result(raft.log.configurations.newest, needed) is _VOTE_WON:
+                return frozenset(map(_get_node_id, matching))
         return NO_STANDBYS
 
     def delay_entries(self, nodes: frozenset[NodeId]) -> None:
         """Delay entries for ``nodes`` by `RaftConfig.standby_delay`. An empty set ends the delay."""
         self.nodes = nodes
-        self.entries_due = self._raft.now + self._raft.config.standby_delay if nodes else FOREVER
+        self.send_entries_at = self._raft.now + self._raft.config.standby_delay if nodes else FOREVER
 
     def delay_reads(self) -> None:
         """Give the other followers `RaftConfig.standby_delay` to confirm reads before contacting the standbys."""
-        self.reads_due = self._raft.now + self._raft.config.standby_delay
+        self.confirm_reads_at = self._raft.now + self._raft.config.standby_delay
 
     def flush(self) -> None:
         """Send the delayed entries at the next opportunity, because the quorum may now need these followers."""
-        if self.entries_due != FOREVER:
-            self.entries_due = self._raft.now
+        if self.send_entries_at != FOREVER:
+            self.send_entries_at = self._raft.now

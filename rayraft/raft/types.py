@@ -48,12 +48,12 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.kind is EntryKind.DIGEST and not self.data
 
 
-_data_of = attrgetter("data")
+_get_entry_data = attrgetter("data")
 
 
-def size_of(entries: Sequence[Entry]) -> int:
+def total_entry_size(entries: Sequence[Entry]) -> int:
     """Return the total `Entry.size` of ``entries``."""
-    return sum(map(len, map(_data_of, entries))) + ENTRY_OVERHEAD_BYTES * len(entries)
+    return sum(map(len, map(_get_entry_data, entries))) + ENTRY_OVERHEAD_BYTES * len(entries)
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -99,9 +99,9 @@ class AdminRequestHandler:
                     f"nodes {sorted(missing)} are not members, so the group was changed concurrently. Check its "
                     "membership"
                 )
-            return self._raft.propose_changes(request.changes)
+            return self._raft.propose_membership_changes(request.changes)
         if isinstance(request, PreferLeaders):
-            return self._raft.propose_preferred(request.nodes)
+            return self._raft.propose_preferred_leaders(request.nodes)
         if isinstance(request, RepairEntry):
             return self._repair(request.repair)
         if isinstance(request, TryAgain):

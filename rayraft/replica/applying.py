@@ -66,7 +66,7 @@ class EntryApplier:
         index, notes = entry.index, self._crash_marker.record
         notes.applying = index
         try:
-            usual = index != notes.suspect and index < self._log.repairs.first
+            usual = index != notes.suspect and index < self._log.repairs.lowest_target_index
             outcome = self._machine.apply(entry) if usual else self._apply_suspect_or_repaired(entry)
         except Exception:  # the process survived, so this does not count as a crash
             self._crash_marker.record_handled_error()
@@ -104,7 +104,7 @@ class EntryApplier:
 
     def repairs_of(self, index: int) -> list[Repair]:
         """Return the operator's repairs of the entry at ``index``, without duplicates from repeated requests."""
-        indexes = self._log.repairs.committed_for(index, self._log.commit)
+        indexes = self._log.repairs.committed_repair_indexes(index, self._log.commit)
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
     @property

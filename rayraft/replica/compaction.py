@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotMeta
 from rayraft.replica.admission import Admission
@@ -163,7 +163,7 @@ class Compaction:
 
     def _may_save(self) -> bool:
         """Return whether a snapshot can start. A leader first prepares its memory, because forking stalls clients."""
-        free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED
+        free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED_INDEX
         return free and (
             not self._raft.is_leader or (not self._transfer_before_pause() and self._snapshotter.prepare())
         )
@@ -178,7 +178,7 @@ class Compaction:
         may = not (self._transfer_attempted or self._snapshot_requested)
         if may and isinstance(snapshotter, ForkSnapshotter) and snapshotter.would_pause_long():
             self._transfer_attempted = True
-            self._raft.hand_over()
+            self._raft.transfer_to_best_follower()
         return self._transfer_attempted and bool(self._raft.transferring)
 
     # --- taking and recording snapshots -------------------------------------------------------------------------------
@@ -214,7 +214,7 @@ class Compaction:
         self._snapshot_requested, self._transfer_attempted, self.has_work = False, False, True
         index = self._raft.log.applied
         term = self._raft.log.term(index)
-        members = self._raft.log.configurations.at(index)
+        members = self._raft.log.configurations.in_effect_at(index)
         if self._snapshotter.busy or self._health.halted is not None:
             return
         if term is None or index <= self._store.snapshot().index or index == self.unverified_index:

@@ -15,10 +15,10 @@ import msgspec
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.query_guard import CHECKS_AFTER_DIVERGENCE
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.raft.quorum import UNBOUNDED, majority
+from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, size_of
+from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, total_entry_size
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.digester import QUERY_SEARCH_INDEX, Digester
 from rayraft.replica.divergence import Divergence, Verdict
@@ -99,7 +99,7 @@ class DivergenceCheck:
         self._proposed = (0, 0)  # (term, index) of the last DIGEST entry that this node proposed
         self.verdict_index = snapshot_index  # digest points up to this index have a verdict
         self.has_work = False  # whether a comparison or report is in progress
-        self.due_index = UNBOUNDED  # the applied index at which the next digest point is due
+        self.due_index = UNBOUNDED_INDEX  # the applied index at which the next digest point is due
         self.due_time = FOREVER  # the time at which the next digest point is due
         self._schedule_next(snapshot_index)
         self.verified_index = snapshot_index
@@ -118,7 +118,7 @@ class DivergenceCheck:
     @property
     def apply_limit(self) -> int:
         """Return the last index that may be applied until this node has started its digest."""
-        return UNBOUNDED if self._comparison.digest_start_at is None else self.digest_point
+        return UNBOUNDED_INDEX if self._comparison.digest_start_at is None else self.digest_point
 
     def compare(self) -> None:
         """Collect this node's finished state digest. On the leader, also investigate a mismatch with no majority."""
@@ -146,7 +146,9 @@ class DivergenceCheck:
         early = EARLY_CHECK_BASE ** len(str(index))  # the next power of ten
         self._counted_from = index
         if self._interval_entries:
-            self.due_index = min(index + self._interval_entries, early if early < self._interval_entries else UNBOUNDED)
+            self.due_index = min(
+                index + self._interval_entries, early if early < self._interval_entries else UNBOUNDED_INDEX
+            )
             self.due_time = self._comparison.began + max(
                 CHECK_INTERVAL_SECONDS, self._last_digest_seconds / MAX_DIGEST_TIME_SHARE
             )
@@ -298,7 +300,7 @@ class DivergenceCheck:
                 return
             more = self._raft.log.entries(low, self._raft.config.max_apply_bytes, divergence.index + 1)
             entries += more
-            size += size_of(more)
+            size += total_entry_size(more)
         self._on_divergence(Evidence(snapshots.load(snapshot).read() if snapshot.index else b"", entries))
 
     def record_cause(self, cause: str) -> None:

@@ -83,4 +83,4 @@ class Recovery:
             if raft.now - halt.since < grace_period:
                 return
             unfit |= {node for node, at in halt.snapshot_requesters.items() if raft.now - at < grace_period}
-        raft.hand_over(avoid=unfit)
+        raft.transfer_to_best_follower(avoid=unfit)

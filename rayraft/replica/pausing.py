@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.replica.forked import ChildFailed
 
@@ -64,7 +64,7 @@ class ApplyPause:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self.readers: list[StateReaderThread] = []
-        self.limit = UNBOUNDED  # the last index that may be applied
+        self.limit = UNBOUNDED_INDEX  # the last index that may be applied
         self.count = 0  # number of pauses so far
 
     def pause_for(self, reader: StateReaderThread | None, index: int) -> None:
@@ -79,7 +79,7 @@ class ApplyPause:
         self.readers = [reader for reader in self.readers if not reader.has_ended()]
         if self.readers:
             return False
-        self.limit, self._raft.apply_limit = UNBOUNDED, apply_limit
+        self.limit, self._raft.apply_limit = UNBOUNDED_INDEX, apply_limit
         return True
 
     def wait(self) -> None:

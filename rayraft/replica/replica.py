@@ -15,7 +15,7 @@ from rayraft.machine.determinism import Evidence
 from rayraft.machine.pieces import is_chunk_request
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, not_leader_reply, reply
-from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready
@@ -179,7 +179,7 @@ class Replica:
         raft, leading, compaction = self.raft, self.raft.leading, self.compaction
         deadline = raft.next_deadline if leading is None else leading.next_deadline
         deadline = min(deadline, self._due_timers.next_due, self._watching.next_expiry)
-        compares = self.divergence_check.digester.busy or raft.apply_limit < UNBOUNDED
+        compares = self.divergence_check.digester.busy or raft.apply_limit < UNBOUNDED_INDEX
         if compares or (compaction.has_work and compaction.busy) or self.sender.outgoing:
             deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.sender.next_chunk)
         if self.query_runner.jobs:
@@ -430,7 +430,7 @@ class Replica:
         """Whether this node can append to the log now."""
         leading = self.raft.leading
         return leading is not None and not (
-            leading.uncommitted.full or self._health.halted is not None or self._must_hold_requests()
+            leading.uncommitted_window.full or self._health.halted is not None or self._must_hold_requests()
         )
 
     def _must_hold_requests(self) -> bool:
@@ -523,7 +523,7 @@ class Replica:
         if self._was_leader:
             if self._health.halted is not None:
                 self._health.halted.since = self.raft.now
-            self._watchdog.on_became_leader(self.clock(), handed_over=self.raft.elections.campaigned_by_transfer)
+            self._watchdog.on_became_leader(self.clock(), handed_over=self.raft.elections.last_campaign_was_transfer)
         else:
             self.timing.drop_in_flight()
             self.reject_all(not_leader_reply(self.raft.leader, self.raft.term))
@@ -533,7 +533,7 @@ class Replica:
         """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
         self._watchdog.record_turn(now, now - self._turn_clock.turn_start)
-        if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.hand_over():
+        if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():
             self._watchdog.on_leadership_transfer(now)
             self.counters.handed_over += 1
 

@@ -103,7 +103,9 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypat
         node.seal()
         handed: list[int] = []
         node._running().run(
-            lambda replica: monkeypatch.setattr(replica.raft, "hand_over", lambda: handed.append(1) or 2)
+            lambda replica: monkeypatch.setattr(
+                replica.raft, "transfer_to_best_follower", lambda: handed.append(1) or 2
+            )
         )
         assert node._disk_monitor is not None
         node._disk_monitor.check_disk()

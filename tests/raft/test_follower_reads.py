@@ -221,11 +221,11 @@ def test_a_request_of_a_stranger_is_left_alone() -> None:
 
 def test_a_request_is_repeated_in_time_and_not_more_often() -> None:
     reads = ForwardedReads(first_id=7)
-    assert reads.request(0.0, timeout=1.0) is None
+    assert reads.request_id_to_send(0.0, timeout=1.0) is None
     reads.add("a")
-    assert reads.request(0.0, timeout=1.0) == 8
-    assert reads.request(0.9, timeout=1.0) is None
-    assert reads.request(1.0, timeout=1.0) == 8
+    assert reads.request_id_to_send(0.0, timeout=1.0) == 8
+    assert reads.request_id_to_send(0.9, timeout=1.0) is None
+    assert reads.request_id_to_send(1.0, timeout=1.0) == 8
     assert reads.resend_at == 2.0
     assert reads.on_response(7, 5) is None
     assert reads.on_response(8, 5) == ReadState(5, ["a"])

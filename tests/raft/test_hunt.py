@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rayraft.raft.hunt import ELECTION_GRACE_SLOTS, MAX_BACKOFF_DOUBLINGS, Failover
+from rayraft.raft.failover import ELECTION_GRACE_SLOTS, MAX_BACKOFF_DOUBLINGS, Failover
 from rayraft.raft.ready import Role
 from rayraft.raft.types import NO_NODE, AppendResponse, InstallSnapshot, RequestVote, VoteResponse
 from tests.harness import Group
@@ -21,14 +21,14 @@ def test_each_pre_vote_that_led_nowhere_doubles_the_wait() -> None:
     waits = []
     for _ in range(MAX_BACKOFF_DOUBLINGS + 3):
         hunt.pre_vote_rounds += 1
-        waits.append(hunt.backoff_slots())
+        waits.append(hunt.campaign_backoff_slots())
     assert waits == [1, 2, 4, 8, 16, 32, 32, 32]
 
 
 def test_an_election_of_a_newer_term_is_given_time() -> None:
     hunt = hunt_after_a_crash()
-    hunt.pre_vote_rounds, hunt._raft.term = 1, hunt.term + 1
-    assert hunt.backoff_slots() == ELECTION_GRACE_SLOTS
+    hunt.pre_vote_rounds, hunt._raft.term = 1, hunt.crashed_leader_term + 1
+    assert hunt.campaign_backoff_slots() == ELECTION_GRACE_SLOTS
 
 
 def led_by_1(size: int, **config: Any) -> Group:

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from rayraft.raft.lease import Freshness
+from rayraft.raft.lease import StalenessBound
 from rayraft.raft.membership import ChangeKind, MembershipChange
-from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import (
     AppendEntries,
@@ -96,7 +96,7 @@ def test_a_read_waits_for_what_is_committed_and_not_applied() -> None:
     group[1].apply_limit = group[1].log.applied
     group.commit(b"x")
     assert not group[1].can_serve_lease_read(group.now)
-    group[1].apply_limit = UNBOUNDED
+    group[1].apply_limit = UNBOUNDED_INDEX
     group.turn(1)
     assert group[1].can_serve_lease_read(group.now)
 
@@ -378,17 +378,17 @@ def test_a_stamp_that_comes_back_names_no_later_moment_and_is_never_lost(now: fl
         raft = group[1]
         for moment in (now, now + 0.3, now + 1000 / 3):
             raft.tick(moment)
-            assert raft.now - 1e-6 <= raft.time_of(raft.stamp()) <= raft.now
+            assert raft.now - 1e-6 <= raft.timestamp_to_local_time(raft.new_timestamp()) <= raft.now
 
 
 def test_a_stamp_of_an_earlier_process_names_no_moment() -> None:
     group = led_by_1()
-    old = group[2].stamp()
+    old = group[2].new_timestamp()
     group.crash(2)
     group.restart(2)
     group.tick(0.5)
-    assert group[2].time_of(old) == float("-inf")
-    assert group[2].time_of(0.0) == float("-inf")
+    assert group[2].timestamp_to_local_time(old) == float("-inf")
+    assert group[2].timestamp_to_local_time(0.0) == float("-inf")
 
 
 # --- how fresh a follower is ------------------------------------------------------------------------------------------
@@ -492,17 +492,17 @@ def test_a_follower_that_lags_is_not_fresh_before_it_has_applied_what_a_heartbea
 
 
 def test_a_follower_whose_machine_is_slow_is_as_fresh_as_what_it_applied() -> None:
-    freshness = Freshness()
+    freshness = StalenessBound()
     freshness.record_commit(commit=5, moment=1.0, applied=5)
     freshness.record_commit(commit=9, moment=2.0, applied=5)
     freshness.record_commit(commit=12, moment=3.0, applied=7)
-    assert freshness.as_of(8) == 1.0
-    assert freshness.as_of(9) == 2.0
+    assert freshness.fresh_as_of(8) == 1.0
+    assert freshness.fresh_as_of(9) == 2.0
     freshness.record_commit(commit=12, moment=4.0, applied=9)
-    assert freshness.as_of(11) == 2.0
-    assert freshness.as_of(12) == 4.0
+    assert freshness.fresh_as_of(11) == 2.0
+    assert freshness.fresh_as_of(12) == 4.0
     freshness.record_commit(commit=12, moment=3.5, applied=12)
-    assert freshness.as_of(12) == 4.0, "it never goes back"
+    assert freshness.fresh_as_of(12) == 4.0, "it never goes back"
 
 
 @pytest.mark.parametrize("restarted", [1, 2])

@@ -37,38 +37,38 @@ def test_an_empty_log_matches_at_its_beginning() -> None:
 
 def test_entries_after_a_match_are_appended() -> None:
     log = log_with(1, 1)
-    assert log.accept(2, 1, entries(3, 2, 2)) == 4
+    assert log.accept_from_leader(2, 1, entries(3, 2, 2)) == 4
     assert terms_of(log) == [1, 1, 2, 2]
 
 
 @pytest.mark.parametrize(("prev_index", "prev_term"), [(3, 1), (2, 2), (9, 9)])
 def test_entries_after_a_gap_or_a_difference_are_refused(prev_index: int, prev_term: int) -> None:
     log = log_with(1, 1)
-    assert log.accept(prev_index, prev_term, entries(prev_index + 1, 2)) is None
+    assert log.accept_from_leader(prev_index, prev_term, entries(prev_index + 1, 2)) is None
     assert terms_of(log) == [1, 1]
 
 
 def test_a_conflict_replaces_the_log_from_there_on() -> None:
     log = log_with(1, 1, 1, 1)
-    assert log.accept(1, 1, entries(2, 1, 2)) == 3
+    assert log.accept_from_leader(1, 1, entries(2, 1, 2)) == 3
     assert terms_of(log) == [1, 1, 2]
-    assert (log.stable, log.offered) == (2, 2), "entry 3 is to be written again"
-    assert log.take_unwritten() == entries(3, 2)
+    assert (log.durable_index, log.write_issued_index) == (2, 2), "entry 3 is to be written again"
+    assert log.take_unwritten_entries() == entries(3, 2)
 
 
 def test_entries_that_are_there_already_erase_nothing() -> None:
     log = log_with(1, 1, 1, 1)
-    assert log.accept(1, 1, entries(2, 1)) == 2
-    assert log.accept(0, 0, []) == 0
+    assert log.accept_from_leader(1, 1, entries(2, 1)) == 2
+    assert log.accept_from_leader(0, 0, []) == 0
     assert terms_of(log) == [1, 1, 1, 1]
-    assert log.take_unwritten() == []
+    assert log.take_unwritten_entries() == []
 
 
 def test_what_is_committed_is_never_replaced() -> None:
     log = log_with(1, 1)
     log.commit_to(2)
     with pytest.raises(AssertionError, match="conflicts with a committed entry"):
-        log.accept(1, 1, entries(2, 2))
+        log.accept_from_leader(1, 1, entries(2, 2))
 
 
 def test_the_commit_index_never_passes_the_log_nor_goes_back() -> None:
@@ -101,22 +101,22 @@ def test_a_restart_knows_the_commit_index_as_far_as_the_log_reaches() -> None:
 def test_each_entry_is_offered_once() -> None:
     log = log_with()
     log.append(entries(1, 1, 1))
-    assert log.take_unwritten() == entries(1, 1, 1)
+    assert log.take_unwritten_entries() == entries(1, 1, 1)
     log.append(entries(3, 1))
-    assert log.take_unwritten() == entries(3, 1)
-    assert log.take_unwritten() == []
+    assert log.take_unwritten_entries() == entries(3, 1)
+    assert log.take_unwritten_entries() == []
 
 
 def test_a_write_of_replaced_entries_makes_nothing_stable() -> None:
     log = log_with(1)
     log.append(entries(2, 2, 2))
-    log.take_unwritten()
-    log.accept(1, 1, entries(2, 3, 3))
+    log.take_unwritten_entries()
+    log.accept_from_leader(1, 1, entries(2, 3, 3))
     log.stable_to(3, 2)
-    assert log.stable == 1
-    log.take_unwritten()
+    assert log.durable_index == 1
+    log.take_unwritten_entries()
     log.stable_to(3, 3)
-    assert log.stable == 3
+    assert log.durable_index == 3
 
 
 def test_reading_stops_at_the_limit_but_never_at_nothing() -> None:
@@ -159,7 +159,7 @@ def test_memory_is_given_back_for_what_is_durable_and_applied() -> None:
     store = MemoryLogStore()
     log = RaftLog(store, cache_bytes=100)
     log.append(entries(1, *[1] * 20))
-    store.write(HardState(1), log.take_unwritten())
+    store.write(HardState(1), log.take_unwritten_entries())
     log.commit_to(20)
     log.applied_to(20)
     assert len(log._tail) == 20, "not yet durable"
@@ -175,11 +175,11 @@ def test_a_snapshot_starts_the_log_over() -> None:
     log = RaftLog(store)
     log.append(entries(4, 2))
     log.restore(SnapshotMeta(9, 3))
-    assert (log.last_index(), log.last_term(), log.commit, log.stable) == (9, 3, 9, 9)
-    assert log.accept(9, 3, entries(10, 3)) == 10, "even before the store has followed"
+    assert (log.last_index(), log.last_term(), log.commit, log.durable_index) == (9, 3, 9, 9)
+    assert log.accept_from_leader(9, 3, entries(10, 3)) == 10, "even before the store has followed"
     store.install(SnapshotMeta(9, 3), HardState(3))
     log.applied_to(9)
-    assert log.take_unwritten() == entries(10, 3)
+    assert log.take_unwritten_entries() == entries(10, 3)
     log.check()
 
 
@@ -215,7 +215,7 @@ class LogAgainstList(RuleBasedStateMachine):
         if len(sent) < count and len(sent) == same and data.draw(st.booleans()):
             self.term += 1
             sent = sent + entries(prev + same + 1, *[self.term] * (count - same))
-        assert self.log.accept(prev, self.term_at(prev), sent) == prev + len(sent)
+        assert self.log.accept_from_leader(prev, self.term_at(prev), sent) == prev + len(sent)
         if sent and sent[-1] not in self.model:
             self.model[prev:] = sent
             self.stable = min(self.stable, prev + same)
@@ -223,17 +223,17 @@ class LogAgainstList(RuleBasedStateMachine):
     @rule(ahead=st.integers(1, 3), back=st.integers(0, 10))
     def refuse(self, ahead: int, back: int) -> None:
         last = len(self.model)
-        assert self.log.accept(last + ahead, self.term, entries(last + ahead + 1, self.term)) is None
+        assert self.log.accept_from_leader(last + ahead, self.term, entries(last + ahead + 1, self.term)) is None
         prev = max(self.commit, last - back)
         if prev > self.commit:
-            assert self.log.accept(prev, self.term + 1, []) is None
+            assert self.log.accept_from_leader(prev, self.term + 1, []) is None
             term, first = self.log.conflict_hint(prev)
             assert term == self.term_at(prev)
             assert first == max(self.commit + 1, min(e.index for e in self.model if e.term == term))
 
     @rule()
     def write(self) -> None:
-        if fresh := self.log.take_unwritten():
+        if fresh := self.log.take_unwritten_entries():
             self.store.write(HardState(self.term, 0, self.commit), fresh)
             self.store.sync()
             self.log.stable_to(fresh[-1].index, fresh[-1].term)
@@ -286,7 +286,7 @@ class LogAgainstList(RuleBasedStateMachine):
         self.log.check()
         self.store.check()
         assert (self.log.first_index(), self.log.last_index()) == (self.first, len(self.model))
-        assert (self.log.commit, self.log.applied, self.log.stable) == (self.commit, self.applied, self.stable)
+        assert (self.log.commit, self.log.applied, self.log.durable_index) == (self.commit, self.applied, self.stable)
         assert self.log.last_term() == self.term_at(len(self.model))
         assert self.log._tail_bytes == sum(e.size for e in self.log._tail)
 

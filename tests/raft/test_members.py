@@ -170,7 +170,7 @@ def test_one_change_at_a_time() -> None:
     with pytest.raises(ChangeRefused, match="not committed yet"):
         group.change(remove(3))
     with pytest.raises(ChangeRefused, match="not committed yet"):
-        group[1].propose_preferred([1])
+        group[1].propose_preferred_leaders([1])
     group.run(0.1)
     change_and_settle(group, remove(3))
     assert voters(group, 2) == (1, 2, 4)
@@ -860,7 +860,7 @@ def test_a_crash_is_answered_at_once_by_the_full_nodes_only() -> None:
 
 
 def prefer(group: Group, *nodes: int) -> None:
-    group[group.leader].propose_preferred(nodes)
+    group[group.leader].propose_preferred_leaders(nodes)
     group.turn(group.leader)
     group.run(0.1)
 

@@ -18,6 +18,7 @@ from rayraft.raft.membership import (
     ChangePending,
     ChangeRefused,
     MembershipChange,
+    apply_simple_change,
     check,
     check_ids_not_reused,
     decode_configuration,
@@ -25,7 +26,6 @@ from rayraft.raft.membership import (
     enter_joint,
     leave_joint,
     needs_joint,
-    simple_change,
     with_preferred_leaders,
 )
 from rayraft.raft.progress import FollowerProgress, Inflights
@@ -60,7 +60,7 @@ class Group:
         changes = changes_of(*stanza.input)
         match stanza.command:
             case "simple":
-                after = simple_change(self.configuration, changes)
+                after = apply_simple_change(self.configuration, changes)
             case "enter-joint":
                 auto_leave = stanza.option("autoleave", "false") == "true"
                 after = enter_joint(self.configuration, changes, auto_leave=auto_leave)
@@ -133,15 +133,15 @@ def test_every_expected_line_is_compared(path: Path) -> None:
 
 
 def test_witnesses_vote_and_never_become_anything_else() -> None:
-    group = simple_change(Configuration((1, 2)), changes_of("w3"))
+    group = apply_simple_change(Configuration((1, 2)), changes_of("w3"))
     assert (group.voters, group.witnesses) == ((1, 2, 3), (3,))
-    assert simple_change(group, changes_of("w3")) == group
+    assert apply_simple_change(group, changes_of("w3")) == group
     for word in ("v3", "l3", "r3 v3", "r3 l3"):
         with pytest.raises(ChangeRefused, match="3 is a witness, and that cannot change"):
-            simple_change(group, changes_of(word))
+            apply_simple_change(group, changes_of(word))
     for word in ("w2", "r2 w2", "l4 w4"):
         with pytest.raises(ChangeRefused, match="is not a witness, and that cannot change"):
-            simple_change(group, changes_of(word))
+            apply_simple_change(group, changes_of(word))
     joint = enter_joint(group, changes_of("r3 w4"), auto_leave=True)
     assert (joint.outgoing, joint.witnesses) == ((1, 2, 3), (3, 4)), "it votes as a witness until the half is left"
     assert leave_joint(joint).witnesses == (4,)
@@ -152,29 +152,29 @@ def test_witnesses_vote_and_never_become_anything_else() -> None:
 def test_every_majority_stores_the_data() -> None:
     """Otherwise two witnesses of three could commit the removal of the only node that has the data."""
     with pytest.raises(ChangeRefused, match="witnesses alone would be a majority"):
-        simple_change(Configuration((1, 2), witnesses=(2,)), changes_of("w3"))
+        apply_simple_change(Configuration((1, 2), witnesses=(2,)), changes_of("w3"))
     with pytest.raises(ChangeRefused, match="witnesses alone would be a majority"):
         enter_joint(Configuration((1, 2, 3), witnesses=(3,)), changes_of("r1 w4"), auto_leave=True)
-    assert simple_change(Configuration((1, 2, 3), witnesses=(3,)), changes_of("w4")).witnesses == (3, 4)
+    assert apply_simple_change(Configuration((1, 2, 3), witnesses=(3,)), changes_of("w4")).witnesses == (3, 4)
 
 
 def test_somebody_must_be_able_to_lead() -> None:
     with pytest.raises(ChangeRefused, match="only witnesses would vote"):
-        simple_change(Configuration((1, 2), witnesses=(2,)), changes_of("r1"))
+        apply_simple_change(Configuration((1, 2), witnesses=(2,)), changes_of("r1"))
     with pytest.raises(ChangeRefused, match="only witnesses would vote"):
         enter_joint(Configuration((1,)), changes_of("r1 w2 w3"), auto_leave=False)
     with pytest.raises(ChangeRefused, match="only witnesses would vote"):
-        simple_change(Configuration(), changes_of("w1"))
+        apply_simple_change(Configuration(), changes_of("w1"))
 
 
 def test_ids_are_never_used_again() -> None:
-    group = simple_change(simple_change(Configuration((1, 2, 3)), changes_of("v7")), changes_of("r7"))
+    group = apply_simple_change(apply_simple_change(Configuration((1, 2, 3)), changes_of("v7")), changes_of("r7"))
     assert (group.voters, group.highest_id) == ((1, 2, 3), 7)
     for word in ("v7", "l5", "w4", "v8 v6", "r3 v3"):
         with pytest.raises(ChangeRefused, match="Use 8 or higher"):
             check_ids_not_reused(group, changes_of(word))
     check_ids_not_reused(group, changes_of("v8 l9 r1 l2 v2 v0 u4"))
-    assert simple_change(group, changes_of("v9 r9")).highest_id == 9, "also one that was a member only on the way"
+    assert apply_simple_change(group, changes_of("v9 r9")).highest_id == 9, "also one that was a member only on the way"
     with pytest.raises(ChangeRefused, match="Use 4 or higher"):
         check_ids_not_reused(Configuration((1, 3)), changes_of("v2"))
     check_ids_not_reused(Configuration(), changes_of("v1"))
@@ -184,9 +184,9 @@ def test_preferred_are_members_that_can_lead() -> None:
     group = with_preferred_leaders(Configuration((1, 2, 3), learners=(4,), witnesses=(3,)), [4, 2, 4])
     assert group.preferred == (4, 2)
     check(group)
-    assert simple_change(group, changes_of("r2")).preferred == (4,)
+    assert apply_simple_change(group, changes_of("r2")).preferred == (4,)
     assert enter_joint(group, changes_of("r2"), auto_leave=True).preferred == (4,)
-    assert simple_change(group, changes_of("l2 v4 v2")).preferred == (4, 2)
+    assert apply_simple_change(group, changes_of("l2 v4 v2")).preferred == (4, 2)
     with pytest.raises(ChangeRefused, match="not a member"):
         with_preferred_leaders(group, [5])
     with pytest.raises(ChangeRefused, match="witness"):
@@ -203,7 +203,7 @@ def test_a_demoted_voter_votes_until_the_joint_configuration_is_left() -> None:
 @pytest.mark.parametrize("words", ["v5", "v5 r2"])
 def test_who_comes_during_a_joint_phase_that_ends_by_itself_is_to_ask_again(words: str) -> None:
     """The phase belongs to another operator's change, so this operator cannot end it, and should try again."""
-    change = enter_joint if " " in words else simple_change
+    change = enter_joint if " " in words else apply_simple_change
     options = {"auto_leave": True} if " " in words else {}
     for auto_leave, error in ((True, ChangePending), (False, ChangeRefused)):
         joint = enter_joint(Configuration((1, 2, 3)), changes_of("r3 v4"), auto_leave=auto_leave)
@@ -248,7 +248,7 @@ def successors(
 ) -> Iterator[tuple[Configuration, Configuration]]:
     """Return each step that the functions allow from ``before``, as a pair."""
     with contextlib.suppress(ChangeRefused):
-        yield before, simple_change(before, changes)
+        yield before, apply_simple_change(before, changes)
     try:
         joint = enter_joint(before, changes, auto_leave=True)
     except ChangeRefused:
@@ -272,7 +272,7 @@ def check_joint_is_one_by_one(before: Configuration, changes: Sequence[Membershi
     try:
         check_ids_not_reused(before, changes)
         for change in changes:
-            after = simple_change(after, [change])
+            after = apply_simple_change(after, [change])
     except ChangeRefused:
         return
     result = leave_joint(enter_joint(before, changes, auto_leave=False))
@@ -300,13 +300,13 @@ def test_simple_is_refused_for_its_size_exactly_when_joint_is_needed(
         joint = enter_joint(before, changes, auto_leave=False)
     except ChangeRefused:
         with pytest.raises(ChangeRefused):
-            simple_change(before, changes)
+            apply_simple_change(before, changes)
         return
     if needs_joint(before, changes):
         with pytest.raises(ChangeRefused, match="more than one voter"):
-            simple_change(before, changes)
+            apply_simple_change(before, changes)
     else:
-        assert simple_change(before, changes) == leave_joint(joint)
+        assert apply_simple_change(before, changes) == leave_joint(joint)
 
 
 @given(configurations(), change_lists)
@@ -330,10 +330,10 @@ def test_a_joint_configuration_without_the_old_voters_is_caught(monkeypatch: pyt
     def forgetful(
         configuration: Configuration, changes: Sequence[MembershipChange], *, auto_leave: bool
     ) -> Configuration:
-        draft = membership._Draft(configuration)
+        draft = membership._ConfigurationDraft(configuration)
         draft.apply(changes)
         draft.outgoing = set(draft.voters)
-        return draft.finish()
+        return draft.to_configuration()
 
     before, changes = Configuration((1, 2, 3)), changes_of("v4 v5")
     check_steps(before, changes)
@@ -354,14 +354,14 @@ def test_a_demotion_that_forgets_the_learner_is_caught(monkeypatch: pytest.Monke
 
 
 def test_a_learner_that_counts_as_a_voter_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add_learner_as_voter(self: membership._Draft, changes: Sequence[MembershipChange]) -> None:
+    def add_learner_as_voter(self: membership._ConfigurationDraft, changes: Sequence[MembershipChange]) -> None:
         for change in changes:
             self.voters.add(change.node)
             self.learners.add(change.node)
 
     before, changes = Configuration((1, 2, 3)), changes_of("l4")
     check_steps(before, changes)
-    monkeypatch.setattr(membership._Draft, "apply", add_learner_as_voter)
+    monkeypatch.setattr(membership._ConfigurationDraft, "apply", add_learner_as_voter)
     with pytest.raises(AssertionError, match="2:"):
         check_steps(before, changes)
 

@@ -35,35 +35,35 @@ def a_repeated_append_erases_what_follows(patch: pytest.MonkeyPatch) -> None:
             return None
         fresh = [entry for entry in entries if entry.index > self.commit]
         if fresh:
-            self._replace_from(fresh)
+            self._replace_entries_from(fresh)
         return prev_index + len(entries)
 
-    patch.setattr(RaftLog, "accept", mutant)
+    patch.setattr(RaftLog, "accept_from_leader", mutant)
 
 
 def replaced_entries_stay_stable(patch: pytest.MonkeyPatch) -> None:
     """The mark up to which the log is durable does not go back when entries are replaced."""
-    replace = RaftLog._replace_from
+    replace = RaftLog._replace_entries_from
 
     def mutant(self: RaftLog, entries: Sequence[Entry]) -> None:
-        before = self.stable
+        before = self.durable_index
         replace(self, entries)
-        self.stable = min(before, self.offered)
-        self.stable = max(self.stable, min(before, self.last_index()))
+        self.durable_index = min(before, self.write_issued_index)
+        self.durable_index = max(self.durable_index, min(before, self.last_index()))
 
-    patch.setattr(RaftLog, "_replace_from", mutant)
+    patch.setattr(RaftLog, "_replace_entries_from", mutant)
 
 
 def memory_is_given_back_too_early(patch: pytest.MonkeyPatch) -> None:
     """Applied entries are dropped from memory even if they are not durable."""
-    trim = RaftLog._trim
+    trim = RaftLog._evict_cached_entries
 
     def mutant(self: RaftLog) -> None:
-        stable, self.stable = self.stable, self.applied
+        stable, self.durable_index = self.durable_index, self.applied
         trim(self)
-        self.stable = stable
+        self.durable_index = stable
 
-    patch.setattr(RaftLog, "_trim", mutant)
+    patch.setattr(RaftLog, "_evict_cached_entries", mutant)
 
 
 def a_snapshot_keeps_the_old_term(patch: pytest.MonkeyPatch) -> None:
@@ -73,7 +73,7 @@ def a_snapshot_keeps_the_old_term(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: RaftLog, snapshot: SnapshotMeta) -> None:
         term = self.last_term()
         restore(self, snapshot)
-        self._base_term = term
+        self._term_before_tail = term
 
     patch.setattr(RaftLog, "restore", mutant)
 
@@ -99,7 +99,7 @@ def bytes_are_not_freed(patch: pytest.MonkeyPatch) -> None:
         while self._messages and self._messages[0][0] <= index:
             self._messages.popleft()
 
-    patch.setattr(Inflights, "free_to", mutant)
+    patch.setattr(Inflights, "release_acknowledged", mutant)
 
 
 def one_answer_frees_one_message(patch: pytest.MonkeyPatch) -> None:
@@ -109,7 +109,7 @@ def one_answer_frees_one_message(patch: pytest.MonkeyPatch) -> None:
         if self._messages and self._messages[0][0] == index:
             self._bytes -= self._messages.popleft()[1]
 
-    patch.setattr(Inflights, "free_to", mutant)
+    patch.setattr(Inflights, "release_acknowledged", mutant)
 
 
 def match_regresses(patch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ import pytest
 from rayraft.raft import raft as raft_module
 from rayraft.raft.configurations import Configurations
 from rayraft.raft.elections import Elections
-from rayraft.raft.hunt import Failover
+from rayraft.raft.failover import Failover
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.lease import NEVER
 from rayraft.raft.log import RaftLog
@@ -87,7 +87,7 @@ def reset_the_timer_always(self: Elections, message: RequestVote) -> None:
 def count_every_response(self: Elections, message: VoteResponse) -> None:
     self._votes[message.src * 1000 + len(self._votes)] = message.granted
     if sum(self._votes.values()) * 2 > len(self._raft.configuration.voters):
-        self._win()
+        self._win_election()
 
 
 def send_before_the_write(self: Raft) -> Ready | None:
@@ -98,9 +98,9 @@ def send_before_the_write(self: Raft) -> Ready | None:
 
 
 def keep_answers_of_the_old_term(self: Raft, term: int, leader: NodeId) -> None:
-    kept = list(self._messages_after)
+    kept = list(self._messages_after_persist)
     become_follower(self, term, leader)
-    self._messages_after = kept
+    self._messages_after_persist = kept
 
 
 def forget_to_step_down(self: LeaderRole) -> bool:
@@ -139,7 +139,7 @@ def notice_a_stall_in_every_answer(self: FollowerProgress, now: float, patience:
         self.become_probe()
 
 
-free_to, add_to_window = Inflights.free_to, Inflights.add
+free_to, add_to_window = Inflights.release_acknowledged, Inflights.add
 send_append = LeaderRole._send_append
 broadcast_heartbeat = LeaderRole._broadcast_heartbeat
 
@@ -147,7 +147,7 @@ broadcast_heartbeat = LeaderRole._broadcast_heartbeat
 def wait_for_everyone(self: LeaderRole) -> None:
     """An entry is committed only when every voter has it."""
     log = self._raft.log
-    commit_at(self, min(log.stable, *(progress.match for progress in self.progress.values())))
+    commit_at(self, min(log.durable_index, *(progress.match for progress in self.progress.values())))
 
 
 def stop_behind_the_slowest(self: LeaderRole, progress: FollowerProgress) -> bool:
@@ -187,7 +187,7 @@ def commit_at(self: LeaderRole, index: int) -> None:
     log = self._raft.log
     if index > log.commit and log.term(index) == self._raft.term:
         log.commit_to(index)
-        self.uncommitted.free_to(index)
+        self.uncommitted_window.release_acknowledged(index)
         if log.configurations.newest_index <= index:
             self._on_configuration_committed()
 
@@ -196,7 +196,7 @@ def elect_by_one_half(self: Elections) -> None:
     configuration = self._raft.configuration
     half = Configuration(voters=configuration.outgoing or configuration.voters)
     if vote_result(half, self._votes) is VoteResult.WON:
-        self._become_candidate() if self._raft.role is Role.PRE_CANDIDATE else self._win()
+        self._become_candidate() if self._raft.role is Role.PRE_CANDIDATE else self._win_election()
 
 
 def remember_only_the_newest_removal(self: Configurations, node: NodeId, upto: int) -> bool:
@@ -210,7 +210,7 @@ def count_the_stagger_from_the_last_turn(self: Raft, node: NodeId, now: float) -
 
 def offer_nothing(self: Raft, node: NodeId, now: float) -> None:
     report_down(self, node, now)
-    self._messages_after = [m for m in self._messages_after if not isinstance(m, VoteResponse)]
+    self._messages_after_persist = [m for m in self._messages_after_persist if not isinstance(m, VoteResponse)]
 
 
 def offer_whatever_was_promised(self: Raft, node: NodeId, now: float) -> None:
@@ -229,9 +229,9 @@ def take_offers_of_any_term(self: Elections, offer: VoteResponse) -> bool:
 
 
 def remember_offers(self: Elections) -> None:
-    offers = self._failover.offered
+    offers = self._failover.unsolicited_pre_votes
     on_leader_heard(self)
-    self._failover.offered = offers
+    self._failover.unsolicited_pre_votes = offers
 
 
 def count_no_offer_that_comes_late(self: Elections, message: VoteResponse) -> None:
@@ -266,7 +266,7 @@ def believe_every_tail(self: LeaderRole, raft: Raft, tails: Mapping[NodeId, tupl
 on_leader_heard = Elections.on_leader_contact
 may_read = Raft.can_serve_lease_read
 report_down = Raft.report_down
-find_standbys = Standbys.choose
+find_standbys = Standbys.choose_standbys
 on_heartbeat = Raft._on_heartbeat
 
 
@@ -286,12 +286,14 @@ def read_before_it_is_applied(self: Raft, now: float) -> bool:
 
 def promise_from_the_last_look_at_the_clock(self: Elections) -> None:
     on_leader_heard(self)
-    self.promise_renewed = False
+    self.no_vote_promise_renewed = False
 
 
 def fresh_without_the_drift(self: Raft, message: Heartbeat) -> None:
     on_heartbeat(self, message)
-    self._freshness.record_commit(message.newest, self.time_of(message.echo) - message.age, self.log.applied)
+    self._freshness.record_commit(
+        message.newest, self.timestamp_to_local_time(message.echo) - message.age, self.log.applied
+    )
 
 
 def keep_reads_of_the_old_leader(self: Raft, leader: NodeId) -> None:
@@ -347,11 +349,11 @@ def write_no_vote(self: Raft) -> Ready | None:
 def commit_by(self: LeaderRole, *, any_term: bool = False, before_the_write: bool = False) -> None:
     log = self._raft.log
     match = {node: progress.match for node, progress in self.progress.items()}
-    match[self._raft.id] = log.last_index() if before_the_write else log.stable
+    match[self._raft.id] = log.last_index() if before_the_write else log.durable_index
     index = committed_index(self._raft.configuration, match)
     if index > log.commit and (any_term or log.term(index) == self._raft.term):
         log.commit_to(index)
-        self.uncommitted.free_to(index)
+        self.uncommitted_window.release_acknowledged(index)
 
 
 def commit_older_terms(self: LeaderRole) -> None:
@@ -363,7 +365,7 @@ def count_the_leader_too_early(self: LeaderRole) -> None:
 
 
 def believe_any_write(self: RaftLog, index: int, term: int) -> None:
-    self.stable = max(self.stable, min(index, self.last_index()))
+    self.durable_index = max(self.durable_index, min(index, self.last_index()))
 
 
 def free_only_its_own(self: Inflights, index: int) -> None:
@@ -376,7 +378,7 @@ def never_notice_a_stall(self: FollowerProgress, now: float, patience: float) ->
 
 
 def answer_without_asking(self: LeaderRole) -> None:
-    for state in self.reads.confirm(self.reads.pending_id):
+    for state in self.read_rounds.confirm(self.read_rounds.pending_round_id):
         self._release_reads(state)
 
 
@@ -395,20 +397,20 @@ def change_at_once(self: LeaderRole, configuration: Configuration, *, careful: b
 
 
 def keep_what_was_truncated(self: Configurations, first: int) -> None:
-    kept = [index for index in self.indexes if index < first]
-    self.indexes[:] = [*kept, *(first - 1 for _ in self.indexes[len(kept) :])][: len(self.indexes)]
+    kept = [index for index in self.entry_indexes if index < first]
+    self.entry_indexes[:] = [*kept, *(first - 1 for _ in self.entry_indexes[len(kept) :])][: len(self.entry_indexes)]
 
 
 def count_learners(self: LeaderRole) -> None:
     log, configuration = self._raft.log, self._raft.configuration
-    match = {node: progress.match for node, progress in self.progress.items()} | {self._raft.id: log.stable}
+    match = {node: progress.match for node, progress in self.progress.items()} | {self._raft.id: log.durable_index}
     everybody = Configuration(voters=tuple(configuration.members()))
     commit_at(self, committed_index(everybody, match))
 
 
 def count_the_removed_leader(self: LeaderRole) -> None:
     log, configuration = self._raft.log, self._raft.configuration
-    match = {node: progress.match for node, progress in self.progress.items()} | {self._raft.id: log.stable}
+    match = {node: progress.match for node, progress in self.progress.items()} | {self._raft.id: log.durable_index}
     with_itself = Configuration(voters=tuple(sorted({*configuration.voters, self._raft.id})))
     quorum = sorted(match.get(node, 0) for node in configuration.voters if node != self._raft.id)
     index = committed_index(with_itself, match) if self._raft.id in configuration.voters else quorum[-1]
@@ -417,7 +419,7 @@ def count_the_removed_leader(self: LeaderRole) -> None:
 
 def count_one_half(self: LeaderRole) -> None:
     log, configuration = self._raft.log, self._raft.configuration
-    match = {node: progress.match for node, progress in self.progress.items()} | {self._raft.id: log.stable}
+    match = {node: progress.match for node, progress in self.progress.items()} | {self._raft.id: log.durable_index}
     commit_at(self, committed_index(Configuration(voters=configuration.outgoing or configuration.voters), match))
 
 
@@ -444,17 +446,17 @@ def keep_the_lease(self: LeaderRole) -> None:
 
 def forget_the_promise(self: Raft, *args: Any) -> None:
     start_node(self, *args)
-    self.elections._promised_until = NEVER
+    self.elections._no_vote_until = NEVER
 
 
 def break_the_promise_for_a_report(self: Raft, node: NodeId, now: float) -> None:
-    self.elections._promised_until, self.elections.promise_renewed = NEVER, False
+    self.elections._no_vote_until, self.elections.no_vote_promise_renewed = NEVER, False
     report_down(self, node, now)
 
 
 def promise_only_against_new_terms(self: Elections, message: RequestVote) -> None:
     if message.term == self._raft.term and not message.pre_vote:
-        self._promised_until, self.promise_renewed = NEVER, False
+        self._no_vote_until, self.no_vote_promise_renewed = NEVER, False
     on_request_vote(self, message)
 
 

@@ -415,9 +415,9 @@ def test_a_write_of_entries_that_were_replaced_meanwhile_vouches_for_nothing() -
     ready, group.nodes[1].unfinished = group.nodes[1].unfinished, None
     assert ready is not None
     group._finish(1, group.nodes[1], group[1], ready)
-    assert group[1].log.stable == 1
+    assert group[1].log.durable_index == 1
     group.turn(1)
-    assert group[1].log.stable == 3
+    assert group[1].log.durable_index == 3
     assert group.terms(1) == [1, 3, 3]
 
 

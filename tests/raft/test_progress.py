@@ -43,11 +43,11 @@ def test_one_answer_frees_every_message_before_it() -> None:
     window = Inflights(8, 1000)
     for index in (3, 5, 9):
         window.add(index, 10)
-    window.free_to(6)
+    window.release_acknowledged(6)
     assert len(window) == 1
-    window.free_to(4)
+    window.release_acknowledged(4)
     assert len(window) == 1, "a late answer frees nothing twice"
-    window.free_to(9)
+    window.release_acknowledged(9)
     window.check()
     assert not window.full
     assert len(window) == 0
@@ -68,7 +68,7 @@ def test_replication_runs_ahead_of_the_answers_up_to_the_window() -> None:
     follower.record_sent(8, 2, 20)
     assert (follower.next, follower.paused) == (9, True)
     follower.acknowledge(6)
-    follower.inflights.free_to(6)
+    follower.inflights.release_acknowledged(6)
     assert not follower.paused
 
 
@@ -279,7 +279,7 @@ class WindowAgainstList(RuleBasedStateMachine):
 
     @rule(back=st.integers(-1, 10))
     def free(self, back: int) -> None:
-        self.window.free_to(self.last - back)
+        self.window.release_acknowledged(self.last - back)
         self.model = [item for item in self.model if item[0] > self.last - back]
 
     @rule()
@@ -355,7 +355,7 @@ class FollowerOnALine(RuleBasedStateMachine):
         news = self.progress.acknowledge(index)
         assert news == (index > self.best)
         self.best = max(self.best, index)
-        self.progress.inflights.free_to(index)
+        self.progress.inflights.release_acknowledged(index)
         if self.progress.state is ProgressState.PROBE:
             self.progress.become_replicate()
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayraft.raft import quorum
-from rayraft.raft.quorum import UNBOUNDED, VoteResult, committed_index, majority, vote_result
+from rayraft.raft.quorum import UNBOUNDED_INDEX, VoteResult, committed_index, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
 from tests.raft import scenarios
 from tests.raft.scenarios import Stanza
@@ -30,7 +30,7 @@ def test_reference_tables(path: Path) -> None:
 def answer_committed(stanza: Stanza) -> str:
     match = {node: int(index) for node, index in answers_by_node(stanza, "idx").items()}
     index = committed_index(configuration_of(stanza), match)
-    if index == UNBOUNDED:
+    if index == UNBOUNDED_INDEX:
         return "<empty majority quorum>∞"
     return str(index)
 
@@ -207,7 +207,7 @@ def test_learners_and_strangers_do_not_count(
 
 
 def test_an_empty_configuration_decides_everything() -> None:
-    assert committed_index(Configuration(), {}) == UNBOUNDED
+    assert committed_index(Configuration(), {}) == UNBOUNDED_INDEX
     assert vote_result(Configuration(), {}) is VoteResult.WON
 
 

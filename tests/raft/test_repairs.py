@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.repairs import Repair, Repairs, encode_repair
@@ -29,21 +29,21 @@ def command(index: int) -> Entry:
 
 def test_who_does_not_have_the_repair_may_not_apply_the_entry() -> None:
     repairs = Repairs([repair(8, 5), repair(9, 3)])
-    assert repairs.first == 3
+    assert repairs.lowest_target_index == 3
     assert repairs.safe_commit_index(2, 2) == 2
     assert repairs.safe_commit_index(9, 7) == 2
     assert repairs.safe_commit_index(9, 8) == 2
     assert repairs.safe_commit_index(9, 9) == 9
-    assert (repairs.committed_for(5, 9), repairs.committed_for(5, 7)) == ([8], [])
+    assert (repairs.committed_repair_indexes(5, 9), repairs.committed_repair_indexes(5, 7)) == ([8], [])
     assert (repairs.last_repair_up_to(3), repairs.last_repair_up_to(5), repairs.last_repair_up_to(2)) == (9, 9, 0)
 
 
 def test_what_was_truncated_repairs_nothing() -> None:
     repairs = Repairs([repair(8, 5), repair(9, 3)])
     repairs.truncate(9)
-    assert (repairs.first, repairs.safe_commit_index(8, 7)) == (5, 4)
+    assert (repairs.lowest_target_index, repairs.safe_commit_index(8, 7)) == (5, 4)
     repairs.truncate(2)
-    assert repairs.first == UNBOUNDED
+    assert repairs.lowest_target_index == UNBOUNDED_INDEX
 
 
 def test_an_entry_is_held_back_until_its_repair_is_committed_also_after_a_restart() -> None:

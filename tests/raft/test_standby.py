@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.raft import Raft
-from rayraft.raft.reads import RemoteRead
+from rayraft.raft.reads import FollowerReadToken
 from rayraft.raft.types import AppendEntries, Configuration, Heartbeat, ReadIndexResponse, RequestVote
 from tests.harness import Group
 
@@ -170,7 +170,7 @@ def test_a_node_that_is_gone_when_its_read_is_confirmed_is_brought_nothing() -> 
     group = led_by_1()
     leading = group[1].leading
     assert leading is not None
-    leading.reads.add(RemoteRead(9, 1))
+    leading.read_rounds.add(FollowerReadToken(9, 1))
     group.turn(1)
     group.settle()
     assert group.count_sent(ReadIndexResponse, dst=9) == 1

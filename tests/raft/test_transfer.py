@@ -118,7 +118,7 @@ def test_only_the_leader_hands_over() -> None:
     group = led_by_1()
     with pytest.raises(NotLeader):
         group.transfer(3, at=2)
-    assert group[2].hand_over() == 0
+    assert group[2].transfer_to_best_follower() == 0
 
 
 def test_an_unfit_leader_hands_over_to_the_live_node_that_has_most() -> None:
@@ -126,8 +126,8 @@ def test_an_unfit_leader_hands_over_to_the_live_node_that_has_most() -> None:
     group.isolate(2, 3)
     group.commit(b"x")
     group.heal()
-    assert group[1].hand_over() == 4
-    assert group[1].hand_over() == 0, "that is under way already"
+    assert group[1].transfer_to_best_follower() == 4
+    assert group[1].transfer_to_best_follower() == 0, "that is under way already"
     group.turn(1)
     group.settle()
     assert group.leader == 4
@@ -138,7 +138,7 @@ def test_an_unfit_leader_without_a_live_follower_hands_over_to_nobody() -> None:
     lead_on(group[1])
     group.isolate(1)
     group.run(1.5)
-    assert group[1].hand_over() == 0
+    assert group[1].transfer_to_best_follower() == 0
     assert not group[1].transferring
 
 

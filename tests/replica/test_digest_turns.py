@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.raft.quorum import UNBOUNDED, majority
+from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica import Replica
 from rayraft.replica.divergence_check import FAR_BEHIND_ENTRIES, STAGGER_SECONDS
@@ -123,7 +123,7 @@ def check_a_new_leader_does_not_wait() -> None:
     node.raft.report_down(group.elect().raft.id, node.raft.now)
     group.cut = {group.elect().raft.id}
     group.elect(node.raft.id)
-    assert node.raft.apply_limit == UNBOUNDED
+    assert node.raft.apply_limit == UNBOUNDED_INDEX
     answers = ask(node, "get", "k0")
     group.until(lambda: answers)
     assert result_of(answers) == 0

@@ -212,7 +212,7 @@ def test_a_decision_that_is_ordered_twice_is_logged_once() -> None:
         group.rest(5.0)
         group.until(group.all_stuck)
     log = group[1].raft.log
-    assert len(log.repairs.committed_for(index, log.commit)) == 1
+    assert len(log.repairs.committed_repair_indexes(index, log.commit)) == 1
     assert group.order(RepairEntry(Repair(index, skipped=(0, 0))))[0] == Status.OK
     with pytest.raises(CommandFailed, match="skipped by an operator"):
         result_of(retry(group, caller, 2))

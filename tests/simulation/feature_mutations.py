@@ -19,9 +19,9 @@ from rayraft.raft import raft as raft_module
 from rayraft.raft.configurations import Configurations
 from rayraft.raft.elections import Elections
 from rayraft.raft.leader import LeaderRole
-from rayraft.raft.lease import Freshness
+from rayraft.raft.lease import StalenessBound
 from rayraft.raft.log import RaftLog
-from rayraft.raft.membership import _Draft
+from rayraft.raft.membership import _ConfigurationDraft
 from rayraft.raft.progress import FollowerProgress, Inflights
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ForwardedReads, ReadState
@@ -60,12 +60,12 @@ def many_members_in_one_step(patch: Patch) -> None:
     """
 
     def all_at_once(configuration: Configuration, changes: Any) -> Configuration:
-        draft = _Draft(configuration)
+        draft = _ConfigurationDraft(configuration)
         draft.apply(changes)
-        return draft.finish()
+        return draft.to_configuration()
 
     patch.setattr(raft_module, "needs_joint", lambda configuration, changes: False)
-    patch.setattr(raft_module, "simple_change", all_at_once)
+    patch.setattr(raft_module, "apply_simple_change", all_at_once)
 
 
 @mutation
@@ -101,7 +101,7 @@ def a_configuration_is_in_force_when_committed(patch: Patch) -> None:
 @mutation
 def snapshot_with_the_newest_configuration(patch: Patch) -> None:
     """A snapshot contains the newest configuration of the log, not the one in force at the snapshot's index."""
-    patch.setattr(Configurations, "at", lambda self, index: self.newest)
+    patch.setattr(Configurations, "in_effect_at", lambda self, index: self.newest)
 
 
 @mutation
@@ -122,7 +122,7 @@ def a_removed_node_is_listened_to(patch: Patch) -> None:
 @mutation
 def a_removed_leader_leads_on(patch: Patch) -> None:
     """A leader neither hands over nor steps down when its own removal is committed."""
-    patch.setattr(LeaderRole, "_resign", core.lead_on_although_removed)
+    patch.setattr(LeaderRole, "_step_down_after_removal", core.lead_on_although_removed)
 
 
 @mutation
@@ -143,7 +143,7 @@ def a_witness_campaigns(patch: Patch) -> None:
 @mutation
 def a_witness_gets_data(patch: Patch) -> None:
     """A leader sends entries to witnesses with their data, which a witness should not store."""
-    patch.setattr(leader_module, "without_data", lambda entry: entry)
+    patch.setattr(leader_module, "entry_for_witness", lambda entry: entry)
 
 
 @mutation
@@ -197,7 +197,7 @@ def a_lease_from_the_answer(patch: Patch) -> None:
 
     def mutant(self: LeaderRole, message: Any) -> None:
         on_response(self, message)
-        self.progress[message.src].confirmed_at = self._raft.now
+        self.progress[message.src].acked_heartbeat_sent_at = self._raft.now
 
     patch.setattr(LeaderRole, "on_heartbeat_response", mutant)
 
@@ -232,7 +232,7 @@ def a_lease_without_the_drift_bound(patch: Patch) -> None:
 @mutation
 def no_promise_at_all(patch: Patch) -> None:
     """Leaders read by their lease, but voters elect a new leader before the lease has ended."""
-    patch.setattr(Elections, "is_promised", lambda self: False)
+    patch.setattr(Elections, "has_promised_not_to_vote", lambda self: False)
 
 
 # --- reads ------------------------------------------------------------------------------------------------------------
@@ -264,7 +264,7 @@ def a_follower_read_without_the_leader(patch: Patch) -> None:
     """A follower answers a linearizable read from its own state, without asking the leader for the commit index."""
 
     def mutant(self: Raft, token: Any) -> None:
-        self._reads.append(ReadState(self.log.applied, [token]))
+        self._confirmed_reads.append(ReadState(self.log.applied, [token]))
 
     patch.setattr(Raft, "follower_read", mutant)
 
@@ -318,9 +318,9 @@ def fresh_before_it_is_applied(patch: Patch) -> None:
 
     It may not have applied the entries up to there.
     """
-    heard = Freshness.record_commit
+    heard = StalenessBound.record_commit
     patch.setattr(
-        Freshness, "record_commit", lambda self, commit, moment, applied: heard(self, applied, moment, applied)
+        StalenessBound, "record_commit", lambda self, commit, moment, applied: heard(self, applied, moment, applied)
     )
 
 
@@ -407,7 +407,7 @@ def the_window_leaks(patch: Patch) -> None:
 
     Each lost answer narrows the window for good.
     """
-    patch.setattr(Inflights, "free_to", core.free_only_its_own)
+    patch.setattr(Inflights, "release_acknowledged", core.free_only_its_own)
 
 
 @mutation
@@ -434,7 +434,7 @@ def a_snapshot_ends_before_the_commit(patch: Patch) -> None:
         begin = self._snapshotter.begin
 
         def later(meta: SnapshotMeta, save: Any) -> None:
-            index = self._raft.log.stable
+            index = self._raft.log.durable_index
             begin(SnapshotMeta(index, self._raft.log.term(index) or 0, meta.configuration), save)
 
         self._snapshotter.begin = later  # type: ignore[method-assign]
@@ -453,7 +453,9 @@ def an_entry_is_applied_twice(patch: Patch) -> None:
 
     def mutant(self: Raft, term: int, leader: int) -> None:
         become(self, term, leader)
-        self._applying = max(self.store.snapshot().index, min(self._applying, self.log.applied - 1))
+        self._last_index_sent_to_apply = max(
+            self.store.snapshot().index, min(self._last_index_sent_to_apply, self.log.applied - 1)
+        )
 
     patch.setattr(Raft, "become_follower", mutant)
 

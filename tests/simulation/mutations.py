@@ -278,10 +278,10 @@ def late_short_append_truncates(patch: Patch) -> None:
             return None
         fresh = [entry for entry in entries if entry.index > self.commit]
         if fresh:
-            self._replace_from(fresh)
+            self._replace_entries_from(fresh)
         return prev_index + len(entries)
 
-    patch.setattr(RaftLog, "accept", mutant)
+    patch.setattr(RaftLog, "accept_from_leader", mutant)
 
 
 @mutation
@@ -292,9 +292,9 @@ def commit_past_what_is_verified(patch: Patch) -> None:
     """
 
     def mutant(self: LeaderRole, progress: FollowerProgress, age: float, rest: float = 0.0) -> None:
-        raft, pending = self._raft, self.reads.pending_id
+        raft, pending = self._raft, self.read_rounds.pending_round_id
         raft.send(Heartbeat(raft.term, raft.id, progress.node, raft.log.commit, pending))
-        progress.commit_sent = max(progress.commit_sent, min(raft.log.commit, progress.match))
+        progress.sent_commit_index = max(progress.sent_commit_index, min(raft.log.commit, progress.match))
 
     on_heartbeat = Raft._on_heartbeat
 
@@ -312,9 +312,9 @@ def a_notice_without_end(patch: Patch) -> None:
     send = LeaderRole._send_heartbeat
 
     def mutant(self: LeaderRole, progress: FollowerProgress, age: float, rest: float = 0.0) -> None:
-        before = progress.commit_sent
+        before = progress.sent_commit_index
         send(self, progress, age, rest)
-        progress.commit_sent = before
+        progress.sent_commit_index = before
 
     patch.setattr(LeaderRole, "_send_heartbeat", mutant)
 
@@ -326,7 +326,7 @@ def a_deposed_leader_is_obeyed(patch: Patch) -> None:
 
     def mutant(self: Raft, message: AnyMessage) -> None:
         if message.term < self.term and type(message).__name__ == "AppendEntries" and not self.is_leader:
-            self._step_current(message)
+            self._step_in_current_term(message)
         else:
             step(self, message)
 
@@ -355,13 +355,13 @@ def append_without_the_consistency_check(patch: Patch) -> None:
 
     It can keep a wrong beginning.
     """
-    accept = RaftLog.accept
+    accept = RaftLog.accept_from_leader
 
     def mutant(self: RaftLog, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> int | None:
         held = self.term(prev_index)
         return accept(self, prev_index, prev_term if held is None else held, entries)
 
-    patch.setattr(RaftLog, "accept", mutant)
+    patch.setattr(RaftLog, "accept_from_leader", mutant)
 
 
 @mutation
@@ -408,8 +408,8 @@ def apply_what_is_not_committed(patch: Patch) -> None:
     ready = Raft.ready
 
     def mutant(self: Raft) -> Ready | None:
-        if not self.is_leader and self.log.stable > self.log.commit:
-            self.log.commit = self.log.stable
+        if not self.is_leader and self.log.durable_index > self.log.commit:
+            self.log.commit = self.log.durable_index
         return ready(self)
 
     patch.setattr(Raft, "ready", mutant)
@@ -509,7 +509,7 @@ def apply_skips_an_entry_after_the_snapshot(patch: Patch) -> None:
     def mutant(self: Raft, *args: Any) -> None:
         init(self, *args)
         if self.log.applied and self.log.commit > self.log.applied:
-            self._applying += 1
+            self._last_index_sent_to_apply += 1
 
     patch.setattr(Raft, "__init__", mutant)
 
@@ -522,9 +522,9 @@ def snapshot_rolls_back(patch: Patch) -> None:
         snapshot = message.snapshot
         if snapshot.index >= self.store.snapshot().index and snapshot.index > 0:
             self.log.restore(snapshot)
-            self._snapshot, self._applying = snapshot, snapshot.index
+            self._snapshot_to_install, self._last_index_sent_to_apply = snapshot, snapshot.index
             self.log.applied = min(self.log.applied, snapshot.index)
-        self._acknowledge(message.src, self.log.commit)
+        self._acknowledge_append(message.src, self.log.commit)
 
     def take_any_chunk(self: SnapshotExchange, message: InstallSnapshot) -> None:
         if message.term >= self._raft.term:
@@ -581,7 +581,7 @@ def late_heartbeat_answers_confirm_reads(patch: Patch) -> None:
     on_response = LeaderRole.on_heartbeat_response
 
     def mutant(self: LeaderRole, message: HeartbeatResponse) -> None:
-        late = msgspec.structs.replace(message, read_id=self.reads.pending_id)
+        late = msgspec.structs.replace(message, read_id=self.read_rounds.pending_round_id)
         on_response(self, late)
 
     patch.setattr(LeaderRole, "on_heartbeat_response", mutant)

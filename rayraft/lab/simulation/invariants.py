@@ -188,16 +188,17 @@ class Invariants:
         if entry.term != raft.term:
             return
         known = raft.log.configurations
-        before = [index for index in known.indexes if index < entry.index][-1]
+        before = [index for index in known.entry_indexes if index < entry.index][-1]
         if before > raft.log.commit or raft.log.term(raft.log.commit) not in (None, raft.term):
             raise self.fail(
                 "configurations",
                 f"leader {raft.id} changed the membership at index {entry.index} before committing both the change "
                 f"at index {before} and an entry from its own term; the commit index is {raft.log.commit}",
             )
-        if not quorums_overlap(known.at(before), decode_configuration(entry.data)):
+        if not quorums_overlap(known.in_effect_at(before), decode_configuration(entry.data)):
             raise self.fail(
-                "configurations", f"quorums do not overlap: leader {raft.id} changed {known.at(before)} to {entry}"
+                "configurations",
+                f"quorums do not overlap: leader {raft.id} changed {known.in_effect_at(before)} to {entry}",
             )
 
     def _check_entry_in_every_quorum(self, index: int, configuration: Configuration, without: NodeId = NO_NODE) -> None:
@@ -284,7 +285,7 @@ class Invariants:
                 f"node {node} started at index {raft.log.applied}, but its state machine is at {memory.applied}",
             )
         memory.term, memory.commit = raft.term, raft.log.commit
-        memory.committed_configuration = raft.log.configurations.at(
+        memory.committed_configuration = raft.log.configurations.in_effect_at(
             raft.log.commit
         )  # the stored commit index may be older
         memory.match_indexes.clear()
@@ -318,13 +319,16 @@ class Invariants:
                 self._check_lease(raft, newly_elected=newly_elected, completed=completed)
         if log.commit > memory.commit:
             self._check_commit(raft)
-        memory.committed_configuration = log.configurations.at(log.commit)
+        memory.committed_configuration = log.configurations.in_effect_at(log.commit)
         memory.current_leader_term = term if leads else 0
         return newly_elected
 
     def _check_new_leader(self, raft: Raft) -> None:
         self._check_single_leader(raft.id, raft.term)
-        if raft.id not in raft.configuration.all_voters() | raft.log.configurations.at(raft.log.commit).all_voters():
+        if (
+            raft.id
+            not in raft.configuration.all_voters() | raft.log.configurations.in_effect_at(raft.log.commit).all_voters()
+        ):
             raise self.fail("configurations", f"node {raft.id} is leader in term {raft.term} but is not a voter")
         self._check_leader_completeness(raft, bisect_left(self._terms_at_commit, raft.term))
 
@@ -427,7 +431,10 @@ class Invariants:
             node for node, memory in self._observed_node_states.items() if memory.original_disk.has_synced(index, term)
         ]
         known = raft.log.configurations
-        for configuration in (known.at(index), *(known.at(later) for later in known.indexes if later > index)):
+        for configuration in (
+            known.in_effect_at(index),
+            *(known.in_effect_at(later) for later in known.entry_indexes if later > index),
+        ):
             if is_quorum(configuration, holders):
                 return configuration
         raise self.fail("commit rule", f"entry {index} of term {term} is committed, but only {holders} synced it")

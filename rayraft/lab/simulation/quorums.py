@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.raft.membership import ChangeRefused, enter_joint, leave_joint, needs_joint, simple_change
+from rayraft.raft.membership import ChangeRefused, apply_simple_change, enter_joint, leave_joint, needs_joint
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.administration import AdminRequest, ChangeMembers
 
@@ -31,7 +31,7 @@ def is_admin_request_survivable(nodes: Mapping[NodeId, Node], current: Configura
         return True
     try:
         if not needs_joint(current, request.changes):
-            after = [simple_change(current, request.changes)]
+            after = [apply_simple_change(current, request.changes)]
         else:
             joint = enter_joint(current, request.changes, auto_leave=True)
             after = [joint, leave_joint(joint)]

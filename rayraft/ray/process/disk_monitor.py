@@ -112,7 +112,9 @@ class DiskMonitor:
                 directory=str(self._directory),
             )
             now = time.monotonic()
-            if now - self._last_transfer >= TRANSFER_INTERVAL_SECONDS and self._loop.run(lambda r: r.raft.hand_over()):
+            if now - self._last_transfer >= TRANSFER_INTERVAL_SECONDS and self._loop.run(
+                lambda r: r.raft.transfer_to_best_follower()
+            ):
                 self._last_transfer = now
 
     def check_snapshot(self) -> None:

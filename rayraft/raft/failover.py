@@ -31,68 +31,72 @@ MAX_BACKOFF_DOUBLINGS = 5
 class Failover:
     """One node's fast-failover state, active from `Raft.report_down` until a leader is elected or ``until`` passes.
 
-    Before it learns of a crash, a node keeps the messages from nodes that learned of it earlier, in ``ignored_request``
+    Before it learns of a crash, a node keeps the messages from nodes that learned of it earlier, in ``early_vote_request``
     and ``offered``. `Elections` clears both when a leader makes contact.
     """
 
     def __init__(self, elections: Elections, raft: Raft) -> None:
         self._elections = elections
         self._raft = raft
-        self.until = NEVER  # reset when a leader is elected
+        self.expires_at = NEVER  # reset when a leader is elected
         self.crashed_leader = NO_NODE  # the leader that crashed
-        self.term = 0  # the term of the crashed leader
+        self.crashed_leader_term = 0  # the term of the crashed leader
         self.pre_vote_rounds = 0  # pre-vote rounds started since the crash
-        self.tails: dict[NodeId, tuple[int, int]] = {}  # the last index and term that each survivor reported
+        self.peer_log_tails: dict[NodeId, tuple[int, int]] = {}  # the last index and term that each survivor reported
         # The last pre-vote request that arrived while the leader appeared to be alive.
-        self.ignored_request: RequestVote | None = None
-        self.offered: dict[NodeId, VoteResponse] = {}  # unsolicited pre-votes from other nodes
+        self.early_vote_request: RequestVote | None = None
+        self.unsolicited_pre_votes: dict[NodeId, VoteResponse] = {}  # unsolicited pre-votes from other nodes
 
     @property
     def active(self) -> bool:
         """Return whether the leader is known to have crashed and has no successor yet."""
-        return self._raft.now < self.until
+        return self._raft.now < self.expires_at
 
     def begin(self, crashed: NodeId, start: float) -> None:
         """Schedule this node's campaign relative to ``start``, and offer a pre-vote to the first candidate."""
         raft, elections = self._raft, self._elections
-        self.until, self.crashed_leader, self.term = start + raft.config.election_timeout, crashed, raft.term
-        self.pre_vote_rounds, self.tails = 0, {}
+        self.expires_at, self.crashed_leader, self.crashed_leader_term = (
+            start + raft.config.election_timeout,
+            crashed,
+            raft.term,
+        )
+        self.pre_vote_rounds, self.peer_log_tails = 0, {}
         rivals = raft.configuration.all_voters() - frozenset(raft.configuration.witnesses) - {crashed}
         rank = sum(voter < raft.id for voter in rivals)
-        elections.campaign_at = start + rank * raft.config.crash_stagger
-        if self.ignored_request is not None:  # another node noticed the crash first
-            elections.on_request_vote(self.ignored_request)
-        elif rank and not elections.is_promised():
+        elections.election_deadline = start + rank * raft.config.crash_stagger
+        if self.early_vote_request is not None:  # another node noticed the crash first
+            elections.on_request_vote(self.early_vote_request)
+        elif rank and not elections.has_promised_not_to_vote():
             elections.send_vote_response(min(rivals), raft.term + 1, granted=True, pre_vote=True)
 
     def end(self) -> None:
         """End the failover, because a leader has been elected."""
-        self.until, self.tails = NEVER, {}
+        self.expires_at, self.peer_log_tails = NEVER, {}
 
     # --- as a candidate -----------------------------------------------------------------------------------------------
 
-    def backoff_slots(self) -> int:
+    def campaign_backoff_slots(self) -> int:
         """Return the minimum wait before campaigning again, in multiples of `RaftConfig.crash_stagger`.
 
         A newer term means that this node or another is already collecting votes, and yet another term would only
         disrupt a slow election. Otherwise the delay doubles with each failed pre-vote.
         """
-        if self._raft.term > self.term:
+        if self._raft.term > self.crashed_leader_term:
             return ELECTION_GRACE_SLOTS
         return 1 << min(max(self.pre_vote_rounds - 1, 0), MAX_BACKOFF_DOUBLINGS)
 
     @property
-    def excluded_node(self) -> NodeId:
+    def crashed_node_to_skip(self) -> NodeId:
         """Return the crashed node to leave out of vote requests, or `NO_NODE`."""
         return self.crashed_leader if self.active else NO_NODE
 
     def record_log_tail(self, message: RequestVote | VoteResponse) -> None:
-        if self.until != NEVER:
-            self.tails[message.src] = (message.last_index, message.last_term)
+        if self.expires_at != NEVER:
+            self.peer_log_tails[message.src] = (message.last_index, message.last_term)
 
     # --- as a voter ---------------------------------------------------------------------------------------------------
 
-    def yield_to(self, rival: RequestVote) -> bool:
+    def yield_to_rival_candidate(self, rival: RequestVote) -> bool:
         """Return whether to grant ``rival`` a pre-vote. If so, this node abandons its own pre-vote round.
 
         When the logs are equal, the node with the lowest ID goes first.
