@@ -25,7 +25,7 @@ import rayraft
 from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.ray.settings import GROUP_SIZES, bad_size_error
+from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -117,7 +117,7 @@ def flag(*names: str, help: str, panel: str | None = None) -> Any:
 
 def check_node_count(nodes: int) -> int:
     if nodes not in GROUP_SIZES:
-        raise typer.BadParameter(str(bad_size_error(nodes)))
+        raise typer.BadParameter(str(invalid_group_size_error(nodes)))
     return nodes
 
 

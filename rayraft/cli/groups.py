@@ -16,7 +16,7 @@ from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import Configuration
 from rayraft.ray.operate.group import newest_log
 from rayraft.ray.operate.locations import node_locations
-from rayraft.ray.placement import NOWHERE, Place
+from rayraft.ray.placement import UNKNOWN_LOCATION, Place
 from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
 from rayraft.replica.durations import quantile
 from rayraft.replica.status import ReplicaStatus
@@ -81,7 +81,7 @@ class GroupStatus:
     def voter_machines(self) -> dict[int, Place]:
         """The machine that each voting node runs on, where known."""
         newest, places = newest_log(self._reports), node_locations(self._reports.values())
-        return {node: places.get(node, NOWHERE) for node in newest.configuration.voters} if newest else {}
+        return {node: places.get(node, UNKNOWN_LOCATION) for node in newest.configuration.voters} if newest else {}
 
     def total_size(self, field: str) -> str:
         """Return the formatted sum of ``memory`` or ``disk`` over all nodes."""

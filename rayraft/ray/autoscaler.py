@@ -21,16 +21,16 @@ from rayraft.ray.context import is_ray_client
 from rayraft.ray.placement import HEAD_RESOURCE, NODE_GROUP_LABEL, NODE_ID_LABEL
 
 log = logging.getLogger("rayraft")
-REPLY_TIMEOUT_SECONDS = 5.0
+AUTOSCALER_STATUS_TIMEOUT_SECONDS = 5.0
 # Every Ray node has one unit of any resource with this prefix. Both autoscaler versions account for that.
-_ONE_PER_NODE = "node:__internal_implicit_resource_"
+_IMPLICIT_RESOURCE_PREFIX = "node:__internal_implicit_resource_"
 # How long the autoscaler must ignore demand before it counts as rejected. v1 reports less detail, every five seconds.
-REJECTION_SECONDS = {1: 15.0, 2: 3.0}
+DEMAND_REJECTED_AFTER_SECONDS = {1: 15.0, 2: 3.0}
 
 
 class AutoscalerStatus(NamedTuple):
     version: int  # 0 if the cluster has no autoscaler
-    refused: Mapping[str, int] = {}  # the number of unfulfilled requests per resource
+    unfulfilled_demand: Mapping[str, int] = {}  # the number of unfulfilled requests per resource
 
 
 def autoscaler_status() -> AutoscalerStatus:
@@ -38,7 +38,7 @@ def autoscaler_status() -> AutoscalerStatus:
     try:
         if is_ray_client():
             task = ray.remote(num_cpus=0, resources={HEAD_RESOURCE: 0.001}, scheduling_strategy="DEFAULT")(_read_status)
-            status: AutoscalerStatus | None = ray.get(task.remote(), timeout=REPLY_TIMEOUT_SECONDS)
+            status: AutoscalerStatus | None = ray.get(task.remote(), timeout=AUTOSCALER_STATUS_TIMEOUT_SECONDS)
         else:
             status = _read_status()
         if status is not None:
@@ -54,14 +54,14 @@ def _read_status() -> AutoscalerStatus | None:
     from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 
     gcs = ray._private.worker.global_worker.gcs_client
-    reply = GetClusterStatusReply.FromString(gcs.get_cluster_status(timeout_s=REPLY_TIMEOUT_SECONDS))
+    reply = GetClusterStatusReply.FromString(gcs.get_cluster_status(timeout_s=AUTOSCALER_STATUS_TIMEOUT_SECONDS))
     is_launched = any(node.instance_id for node in reply.cluster_resource_state.node_states)
     if is_autoscaler_v2(fetch_from_server=True):
         names = [
             name for each in reply.autoscaling_state.infeasible_resource_requests for name in each.resources_bundle
         ]
         return AutoscalerStatus(2 * is_launched, {name: names.count(name) for name in names})
-    status = json.loads(gcs.internal_kv_get(b"__autoscaling_status", None, REPLY_TIMEOUT_SECONDS) or "{}")
+    status = json.loads(gcs.internal_kv_get(b"__autoscaling_status", None, AUTOSCALER_STATUS_TIMEOUT_SECONDS) or "{}")
     report = status.get("autoscaler_report")
     if not report or not report["active_nodes"]:
         return AutoscalerStatus(1) if is_launched else None
@@ -79,9 +79,9 @@ class MachineRequest:
     """A request for additional machines. It lasts until `withdraw` is called or this process exits."""
 
     def __init__(self) -> None:
-        self._placeholders: list[Any] = []
-        self._resource = ""
-        self._version = 0
+        self._placeholder_actors: list[Any] = []
+        self._placeholder_resource = ""
+        self._autoscaler_version = 0
         self.count = 0  # the number of machines requested
         self._rejected = (0, 0.0)  # how many were rejected, and since when
 
@@ -97,19 +97,26 @@ class MachineRequest:
         Return False if the cluster has no autoscaler. The v1 autoscaler ignores labels.
         """
         self.withdraw()
-        self._version = autoscaler_status().version
-        if not self._version:
+        self._autoscaler_version = autoscaler_status().version
+        if not self._autoscaler_version:
             return False
-        self.count, self._resource = len(selectors), f"{_ONE_PER_NODE}rayraft_{secrets.token_hex(4)}"
+        self.count, self._placeholder_resource = (
+            len(selectors),
+            f"{_IMPLICIT_RESOURCE_PREFIX}rayraft_{secrets.token_hex(4)}",
+        )
         up = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
-        if self._version == 1:  # v1 assumes that one placeholder fits on each live machine, so none may ever run
+        if (
+            self._autoscaler_version == 1
+        ):  # v1 assumes that one placeholder fits on each live machine, so none may ever run
             selectors = [{"rayraft.io/nowhere": "true"}] * (len(up) + self.count)
         else:
             selectors = [{**selector, NODE_ID_LABEL: f"!in({','.join(up)})"} for selector in selectors]
         # Defined inline so that a machine can run it without rayraft installed.
-        placeholder = ray.remote(num_cpus=0, resources={self._resource: 1})(type("RayraftMachineRequest", (), {}))
+        placeholder = ray.remote(num_cpus=0, resources={self._placeholder_resource: 1})(
+            type("RayraftMachineRequest", (), {})
+        )
         for selector in selectors:
-            self._placeholders.append(
+            self._placeholder_actors.append(
                 placeholder.options(label_selector=selector, scheduling_strategy="DEFAULT").remote()
             )
         return True
@@ -118,15 +125,15 @@ class MachineRequest:
         """Return the number of requested machines that the autoscaler has persistently declined to launch."""
         if not self.count:
             return 0
-        count, now = autoscaler_status().refused.get(self._resource, 0), time.monotonic()
+        count, now = autoscaler_status().unfulfilled_demand.get(self._placeholder_resource, 0), time.monotonic()
         if count != self._rejected[0]:
             self._rejected = count, now
-        return count if now - self._rejected[1] >= REJECTION_SECONDS[self._version] else 0
+        return count if now - self._rejected[1] >= DEMAND_REJECTED_AFTER_SECONDS[self._autoscaler_version] else 0
 
     def withdraw(self) -> None:
-        while self._placeholders:
+        while self._placeholder_actors:
             with contextlib.suppress(Exception):  # the Ray head is down; the actor exits with its last handle
-                ray.kill(self._placeholders.pop())
+                ray.kill(self._placeholder_actors.pop())
         self.count, self._rejected = 0, (0, 0.0)
 
 
@@ -135,8 +142,8 @@ class SharedMachineRequest:
 
     def __init__(self) -> None:
         self._request = MachineRequest()
-        self._lost: dict[str, Set[str]] = {}  # by group
-        self._covered: Set[str] = set()  # the lost machines that the current request covers
+        self._lost_machines_by_group: dict[str, Set[str]] = {}  # by group
+        self._machines_being_replaced: Set[str] = set()  # the lost machines that the current request covers
         self._lock = threading.Lock()
 
     def update(self, group: str, lost: Set[str] = frozenset(), selectors: Sequence[Mapping[str, str]] = ()) -> None:
@@ -145,10 +152,12 @@ class SharedMachineRequest:
         The request stays active until no shard is missing a machine.
         """
         with self._lock:
-            self._lost[group] = lost
-            if not any(self._lost.values()):
+            self._lost_machines_by_group[group] = lost
+            if not any(self._lost_machines_by_group.values()):
                 self._request.withdraw()
-                self._covered = set()
-            elif selectors and (not lost <= self._covered or len(selectors) > self._request.count > 0):
+                self._machines_being_replaced = set()
+            elif selectors and (not lost <= self._machines_being_replaced or len(selectors) > self._request.count > 0):
                 self._request.submit(selectors)
-                self._covered = {machine for machines in self._lost.values() for machine in machines}
+                self._machines_being_replaced = {
+                    machine for machines in self._lost_machines_by_group.values() for machine in machines
+                }

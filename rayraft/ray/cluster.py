@@ -46,7 +46,7 @@ from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.rolling import Progress, ignore_progress
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import forget_records
-from rayraft.ray.session import connect_to_ray, use_parents_cluster
+from rayraft.ray.session import connect_to_ray, remember_parent_ray_address
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.supervision import Supervision
 from rayraft.replica.administration import PreferLeaders
@@ -56,8 +56,8 @@ from rayraft.versions import stored_with
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
-CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
-STOP_SECONDS = 10.0  # time allowed for a node to close its disk
+SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
+NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
 
 
 class Origin(enum.Enum):
@@ -131,7 +131,7 @@ class Cluster(GroupActors):
         supervisor = find_supervisor(self._name)
         if supervisor is None:
             return None
-        status: Supervision | Exception = result_of(supervisor.status.remote(*_shard_argument(self._name)))
+        status: Supervision | Exception = result_of(supervisor.status.remote(*_supervisor_call_arguments(self._name)))
         return status
 
     @sets_deadline
@@ -332,9 +332,12 @@ class Cluster(GroupActors):
         self.look_again()
         # An incompatible group must be stoppable, to restart it on this version.
         with contextlib.suppress(WrongVersion):
-            self.wait_until_all_have(min(timeout_s, CATCH_UP_SECONDS))
+            self.wait_until_all_have(min(timeout_s, SHUTDOWN_CATCH_UP_SECONDS))
         record_members(self)
-        gather({node: handle.stop.remote() for node, handle in self._handles.items()}, min(timeout_s, STOP_SECONDS))
+        gather(
+            {node: handle.stop.remote() for node, handle in self._handles.items()},
+            min(timeout_s, NODE_STOP_TIMEOUT_SECONDS),
+        )
         for _ in poll(timeout_s):
             remaining = _kill_actors(self._name)  # includes actors that another client has started meanwhile
             if not remaining:
@@ -384,7 +387,7 @@ def _reduce_for_child(passed: Passed) -> tuple[Any, ...]:
 
 
 def _from_parent(passed: bytes, address: str) -> Any:
-    use_parents_cluster(address)
+    remember_parent_ray_address(address)
     return pickle.loads(passed)
 
 
@@ -439,12 +442,12 @@ def stop_supervisor(name: str) -> None:
     supervisor = find_supervisor(name)
     if supervisor is None:
         return
-    result_of(supervisor.stop.remote(*_shard_argument(name)), STOP_SECONDS)
+    result_of(supervisor.stop.remote(*_supervisor_call_arguments(name)), NODE_STOP_TIMEOUT_SECONDS)
     if not is_shard(name):
         ray.kill(supervisor, no_restart=True)
 
 
-def _shard_argument(name: str) -> tuple[str, ...]:
+def _supervisor_call_arguments(name: str) -> tuple[str, ...]:
     """Return the extra arguments for a supervisor call: the group name if the group is a shard."""
     return (name,) if is_shard(name) else ()
 

@@ -10,7 +10,7 @@ from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray import cluster
-from rayraft.ray.names import list_groups, shards_in
+from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.session import is_connected
 from rayraft.ray.spread.cluster import connect_sharded
 
@@ -64,6 +64,6 @@ def _connect(name: str, timeout_s: float, config: ClientConfig | None) -> Handle
     try:
         return cluster.connect(name, timeout_s=timeout_s, config=config)
     except NoSuchGroup:
-        if not is_connected() or not shards_in(list_groups(), name):
+        if not is_connected() or not shard_numbers_in(list_groups(), name):
             raise
     return connect_sharded(name, config or ClientConfig(), timeout_s)

@@ -10,7 +10,7 @@ import ray
 from rayraft.client.client import FORKED_MESSAGE
 from rayraft.errors import ClientClosed
 
-CONNECT_SECONDS = 5.0
+REACHABILITY_TIMEOUT_SECONDS = 5.0
 
 _forked = False
 _shutting_down = _was_connected = False
@@ -66,7 +66,7 @@ def check_reachable(address: str) -> None:
     """Raise OSError if nothing is listening at ``address``. Ray would take minutes to detect that."""
     host, _, port = address.rpartition(":")
     if host and port.isdigit() and "/" not in host:
-        socket.create_connection((host.strip("[]"), int(port)), CONNECT_SECONDS).close()
+        socket.create_connection((host.strip("[]"), int(port)), REACHABILITY_TIMEOUT_SECONDS).close()
 
 
 def _after_fork() -> None:

@@ -13,7 +13,7 @@ log = logging.getLogger("rayraft")
 REPLY_TIMEOUT_SECONDS = 5.0
 
 
-def leaving() -> dict[str, float]:
+def draining_ray_nodes() -> dict[str, float]:
     """Return the IDs of the draining Ray nodes, each with its wall-clock deadline (inf if unknown).
 
     A draining Ray node keeps running its work but gets no new tasks or actors, and `ray.nodes()` does not distinguish
@@ -21,7 +21,7 @@ def leaving() -> dict[str, float]:
     """
     try:
         if is_ray_client():
-            task = ray.remote(num_cpus=0, scheduling_strategy="DEFAULT")(leaving)
+            task = ray.remote(num_cpus=0, scheduling_strategy="DEFAULT")(draining_ray_nodes)
             deadlines: dict[str, float] = ray.get(task.remote(), timeout=REPLY_TIMEOUT_SECONDS)
             return deadlines
         head = ray._private.worker.global_worker.gcs_client

@@ -27,7 +27,7 @@ def query_process_exits(group: str, nodes: Iterable[NodeId], processes: Collecti
     for node in nodes:
         with contextlib.suppress(Exception):  # the node is down or runs an older version
             calls.append(node_handle(group, node).which_ended.remote(list(processes)))
-    exited = _collect_replies(calls, len(processes), NODE_TIMEOUT_SECONDS)
+    exited = _collect_exit_statuses(calls, len(processes), NODE_TIMEOUT_SECONDS)
     hosts = {host_of(process) for process in processes if process not in exited}
     calls = []
     for machine in ray.nodes() if hosts else ():
@@ -36,10 +36,10 @@ def query_process_exits(group: str, nodes: Iterable[NodeId], processes: Collecti
             place = Place("", machine["NodeManagerAddress"])
             task = ray.remote(num_cpus=0, max_retries=0)(which_ended).options(**place.options())
             calls.append(task.remote(there))
-    return exited | _collect_replies(calls, len(processes) - len(exited), TASK_TIMEOUT_SECONDS)
+    return exited | _collect_exit_statuses(calls, len(processes) - len(exited), TASK_TIMEOUT_SECONDS)
 
 
-def _collect_replies(calls: Iterable[Any], count: int, timeout_s: float) -> dict[str, bool]:
+def _collect_exit_statuses(calls: Iterable[Any], count: int, timeout_s: float) -> dict[str, bool]:
     """Collect replies until ``count`` processes have a known status or the timeout expires."""
     exited: dict[str, bool] = {}
     with contextlib.suppress(TimeoutError):

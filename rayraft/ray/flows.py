@@ -49,7 +49,7 @@ log = logging.getLogger("rayraft")
 
 MAX_CONCURRENT_RUNS = 64  # concurrent runs per worker
 BATCH_SIZE, LINGER_SECONDS = 32, 0.04  # under load, runs that start together share step commits
-ISOLATE_FROM_ATTEMPT = 4  # from this attempt at a step onward, a run is isolated in its own process
+ISOLATE_RUN_FROM_ATTEMPT = 4  # from this attempt at a step onward, a run is isolated in its own process
 # Isolated processes per worker, and the wait before exceeding that limit, because they may be waiting on other runs.
 MAX_ISOLATED_RUNS, ISOLATION_WAIT_SECONDS = 4, 10.0
 LONG_POLL_SECONDS = 600.0  # how often a shared-pool worker renews its long poll and sends the wall-clock time
@@ -97,7 +97,7 @@ class FlowWorker:
         with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group stores the run's error
             slot.callback(free_slot)
             RELEASE_WORKER_SLOT.set(free_slot)
-            if run.start_count < ISOLATE_FROM_ATTEMPT and _install_modules(
+            if run.start_count < ISOLATE_RUN_FROM_ATTEMPT and _install_modules(
                 run, self._pool.partition(POOL_KEY_SEPARATOR)[2]
             ):
                 execute_run(run)
@@ -357,28 +357,28 @@ def resume_workers(coordinator: Handle) -> None:
         )
 
 
-class WorkerKeeper:
+class WorkflowActorReconciler:
     """The part of a supervisor that restores workflow actors, which Ray does not restart after ``ray.kill``."""
 
     def __init__(self, group: str) -> None:
         self._group = group
-        self._seen: set[str] = set()
+        self._known_actor_names: set[str] = set()
 
     def reconcile(self, groups: Groups) -> None:
         """Recreate missing workflow actors. Called on each of the supervisor's passes."""
         actors = {name for name in groups.actors if is_worker_of(self._group, name)}
-        self._seen |= actors
+        self._known_actor_names |= actors
         shared = {*worker_names(self._group)}
-        if self._seen & shared and not shared <= actors:
+        if self._known_actor_names & shared and not shared <= actors:
             create_workers(self._group, SHARED_POOL)
-        if gone := self._seen - actors - shared:
+        if gone := self._known_actor_names - actors - shared:
             # Retry later if the group is unavailable, because the supervisor must go on to repair it.
             with (
                 contextlib.suppress(RayraftError),
                 connect(self._group, timeout_s=MIN_REPLY_TIMEOUT_SECONDS) as coordinator,
             ):
                 restore_workers(coordinator)
-                self._seen -= gone
+                self._known_actor_names -= gone
 
 
 (

@@ -106,7 +106,7 @@ def store_initial_class(directory: str, founding: bytes) -> bytes:
     stored = founding_machine(directory)
     if stored is not None:
         return stored
-    founding = with_sources(founding)
+    founding = attach_module_sources(founding)
     path = Path(directory) / CLASS_FILE
     try:
         write_file(path, pack_initial_class(founding))
@@ -115,7 +115,7 @@ def store_initial_class(directory: str, founding: bytes) -> bytes:
     return founding
 
 
-def with_sources(founding: bytes) -> bytes:
+def attach_module_sources(founding: bytes) -> bytes:
     if read_attached_sources(founding) is not None:
         return founding
     cls, args, kwargs = cloudpickle.loads(founding)
@@ -127,7 +127,7 @@ def delete_initial_class(directory: str) -> None:
     (Path(directory) / CLASS_FILE).unlink(missing_ok=True)
 
 
-def mark_upgraded(directory: str) -> None:
+def record_upgrade_on_disk(directory: str) -> None:
     """Record on disk that the group's class may now differ from its initial class. Raises DiskFailed."""
     path = Path(directory) / CLASS_FILE
     try:
@@ -161,14 +161,14 @@ def founding_machine(directory: str) -> bytes | None:
     return None
 
 
-def substitute_class(stored: bytes, given: bytes) -> tuple[bytes, str]:
+def substitute_initial_class(stored: bytes, given: bytes) -> tuple[bytes, str]:
     """Substitute the class passed to `start` for an initial class compiled for a different Python version.
 
     Also return the reason why the substitute must not be used. The reason is empty if both classes have the same
     source, or if there is no source to compare, as in a notebook.
     """
     cls, *_ = cloudpickle.loads(given)
-    old, new = read_attached_sources(stored), read_attached_sources(with_sources(given))
+    old, new = read_attached_sources(stored), read_attached_sources(attach_module_sources(given))
     assert old is not None
     assert new is not None
     sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN_MODULE)
@@ -186,7 +186,7 @@ def guess_initial_class(given: bytes, identity: Identity) -> tuple[bytes, bool]:
     The result is ``given``, the class passed to `start`, with that version's `rayraft.KeyValue`. Also return whether it
     is known to be the initial class.
     """
-    given = with_sources(given)
+    given = attach_module_sources(given)
     attached = read_attached_sources(given)
     assert attached is not None
     given = with_attached_sources(given, unpack_sources(attached.sources) | legacy_keyvalue_sources())

@@ -21,15 +21,26 @@ _WORKING_DIR_PARTS = (
     "runtime_resources",
     "working_dir_files",
 )  # where Ray unpacks `working_dir` in its session directory
-SESSION = re.compile(r"session_\d{4}-\d\d-\d\d_.*")
+RAY_SESSION_NAME_PATTERN = re.compile(r"session_\d{4}-\d\d-\d\d_.*")
 MOUNTS, MOUNT_SOURCES = Path("/proc/self/mounts"), Path("/proc/self/mountinfo")
-_IN_MEMORY = {"tmpfs", "ramfs"}
+_IN_MEMORY_FILE_SYSTEMS = {"tmpfs", "ramfs"}
 # File systems that only one kernel mounts at a time. Any other type may be shared with other hosts.
-_LOCAL = {"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay", *_IN_MEMORY}
-IN_CONTAINER = "it is in the container's own layer, which ends with the container: mount a volume"
+_LOCAL_FILE_SYSTEMS = {
+    "ext2",
+    "ext3",
+    "ext4",
+    "xfs",
+    "btrfs",
+    "zfs",
+    "f2fs",
+    "bcachefs",
+    "overlay",
+    *_IN_MEMORY_FILE_SYSTEMS,
+}
+CONTAINER_LAYER_REASON = "it is in the container's own layer, which ends with the container: mount a volume"
 # These match the command line of a raylet, the parent process of a Ray node's workers.
-_CLUSTER = re.compile(r"--gcs-address=(\S+)")
-_CLUSTER_SESSION = re.compile(r"--session-name=(\S+)")
+_GCS_ADDRESS_PATTERN = re.compile(r"--gcs-address=(\S+)")
+_SESSION_ARGUMENT_PATTERN = re.compile(r"--session-name=(\S+)")
 
 
 @between_versions
@@ -57,7 +68,7 @@ class DirectoryUser(msgspec.Struct, frozen=True):
 def check_storage(data_dir: str, nodes: Iterable[str]) -> Ground:
     """Check the existing directories in ``nodes``, and ``data_dir``, where new ones would be created."""
     there = list(nodes)
-    volatile = (reason for path in there or [data_dir] if (reason := volatility_reason(path)))
+    volatile = (reason for path in there or [data_dir] if (reason := non_durable_storage_reason(path)))
     writable = (path for path in [data_dir, *there] if is_writable_by_others(path))
     instance_disk = "KUBERNETES_SERVICE_HOST" not in os.environ and any(map(is_local_disk, there or [data_dir]))
     return Ground(next(volatile, ""), next(writable, ""), instance_disk)
@@ -69,22 +80,22 @@ def is_in_working_dir(path: str | Path) -> bool:
     return _WORKING_DIR_PARTS in itertools.pairwise(parts)
 
 
-def volatility_reason(path: str | Path) -> str:
+def non_durable_storage_reason(path: str | Path) -> str:
     """Return why storage at ``path`` is not durable, or an empty string if no reason is known."""
     real = Path(path).resolve()
     if is_in_working_dir(real):
         return "Ray unpacks a job's working_dir there, into a new directory for every version of the code"
-    if any(SESSION.fullmatch(part) for part in real.parts):
+    if any(RAY_SESSION_NAME_PATTERN.fullmatch(part) for part in real.parts):
         return "it is in the temporary directory of a Ray session"
     kind, mount = file_system(real)
     if kind == "overlay":
-        return IN_CONTAINER
-    if _is_empty_dir(mount):
+        return CONTAINER_LAYER_REASON
+    if _is_emptydir_volume(mount):
         return f"{mount} is an emptyDir volume, which is deleted with its pod. Mount a persistent volume"
-    return f"{mount} is a {kind}, kept in memory until the machine restarts" if kind in _IN_MEMORY else ""
+    return f"{mount} is a {kind}, kept in memory until the machine restarts" if kind in _IN_MEMORY_FILE_SYSTEMS else ""
 
 
-def _is_empty_dir(mount: str) -> bool:
+def _is_emptydir_volume(mount: str) -> bool:
     """Return whether ``mount`` is a Kubernetes emptyDir volume, judging by its source in the kubelet directory."""
     with contextlib.suppress(OSError, IndexError):
         mounts = [line.split(" ") for line in MOUNT_SOURCES.read_text().splitlines()]
@@ -107,7 +118,7 @@ def file_system(path: Path) -> tuple[str, str]:
 
 def is_local_disk(path: str | Path) -> bool:
     """Return whether ``path`` is on a file system that no other host can have mounted."""
-    return file_system(Path(path).resolve())[0] in _LOCAL
+    return file_system(Path(path).resolve())[0] in _LOCAL_FILE_SYSTEMS
 
 
 def is_writable_by_others(path: str | Path) -> bool:
@@ -119,19 +130,19 @@ def is_writable_by_others(path: str | Path) -> bool:
     return False
 
 
-def directory_user(directory: str | Path) -> DirectoryUser | None:
+def ray_cluster_using_directory(directory: str | Path) -> DirectoryUser | None:
     """Return the Ray cluster whose process has the log in ``directory`` open, or None if unknown."""
     lock = Path(directory) / "log" / "rocksdb" / "LOCK"
     with contextlib.suppress(OSError, ValueError, IndexError):
         inode = str(lock.stat().st_ino)
         for line in Path("/proc/locks").read_text().splitlines():
             fields = line.split()
-            if fields[1] == "POSIX" and fields[5].split(":")[-1] == inode and _has_open(fields[4], lock):
+            if fields[1] == "POSIX" and fields[5].split(":")[-1] == inode and _process_has_file_open(fields[4], lock):
                 return ray_cluster_of(fields[4])
     return None
 
 
-def _has_open(process: str, file: Path) -> bool:
+def _process_has_file_open(process: str, file: Path) -> bool:
     """Return whether ``process`` has ``file`` open. An inode number alone may match a file on another device."""
     real = str(file.resolve())
     with contextlib.suppress(OSError):
@@ -145,7 +156,7 @@ def ray_cluster_of(process: str) -> DirectoryUser | None:
         while int(process) > 1:
             process = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1]
             command = Path(f"/proc/{process}/cmdline").read_text().replace("\0", " ")
-            address, session = _CLUSTER.search(command), _CLUSTER_SESSION.search(command)
+            address, session = _GCS_ADDRESS_PATTERN.search(command), _SESSION_ARGUMENT_PATTERN.search(command)
             if address and session:
                 return DirectoryUser(address[1], session[1])
     return None

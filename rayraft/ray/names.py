@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from rayraft.ray.spec import Vitals
 
 NodeKey: TypeAlias = tuple[str, NodeId]  # a group name and a node ID
-Hosted: TypeAlias = "tuple[ActorHandle, Vitals | None]"  # a node's host, and the vitals it reports
+HostAndVitals: TypeAlias = "tuple[ActorHandle, Vitals | None]"  # a node's host, and the vitals it reports
 NAMESPACE = "rayraft"
-SHARD_DIRECTORY = "shard-"  # followed by the shard number, in a sharded object's data_dir
-_SHARD = re.compile(r"(.+)#(\d+)")
-_NAME = re.compile(r"[A-Za-z0-9_.-]{1,100}")
+SHARD_DIRECTORY_PREFIX = "shard-"  # followed by the shard number, in a sharded object's data_dir
+_SHARD_NAME_PATTERN = re.compile(r"(.+)#(\d+)")
+_GROUP_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 _HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name
 HOST_TIMEOUT_SECONDS = 1.0  # timeout for a host to list its nodes
 _RNG: Final = random.Random()  # private, because the application may seed the global generator
@@ -37,7 +37,7 @@ def check_group_name(name: str, *, of_shard: bool = False) -> None:
     With ``of_shard``, also accept a shard name: the object's name, ``#`` and a number.
     """
     whole = object_name_of(name) if isinstance(name, str) and of_shard else name
-    if not isinstance(whole, str) or not _NAME.fullmatch(whole):
+    if not isinstance(whole, str) or not _GROUP_NAME_PATTERN.fullmatch(whole):
         raise BadConfiguration(f"a group name must be 1 to 100 letters, digits, '_', '.' or '-', not {name!r}")
 
 
@@ -46,9 +46,9 @@ def shard_name(name: str, number: int) -> str:
     return f"{name}#{number}"
 
 
-def shards_in(groups: Mapping[str, Any], name: str) -> list[int]:
+def shard_numbers_in(groups: Mapping[str, Any], name: str) -> list[int]:
     """Return the numbers of the shards of the object ``name`` that are among ``groups``."""
-    matches = (_SHARD.fullmatch(group) for group in groups)
+    matches = (_SHARD_NAME_PATTERN.fullmatch(group) for group in groups)
     return sorted(int(match[2]) for match in matches if match is not None and match[1] == name)
 
 
@@ -79,7 +79,7 @@ def host_name(nodes: Iterable[NodeKey]) -> str:
     )
 
 
-def hosted_by(name: str) -> list[NodeKey]:
+def nodes_in_host_name(name: str) -> list[NodeKey]:
     """Return the nodes listed in a host actor's name, or an empty list for any other kind of actor."""
     whole, _, nodes = name.rpartition(f":{_HOST_PREFIX}")
     pairs = [pair.partition(".") for pair in nodes.split("+")] if whole else []
@@ -119,7 +119,9 @@ def node_handle(group: str, node: NodeId) -> ActorHandle | HostedNode:
         return ray.get_actor(actor_name(group, node), namespace=NAMESPACE)
     except ValueError:
         names = actor_names() if is_shard(group) else []
-        hosted = _find_hosted(name for name in names if (group, node) in hosted_by(name)).get((group, node))
+        hosted = _find_hosted_nodes(name for name in names if (group, node) in nodes_in_host_name(name)).get(
+            (group, node)
+        )
         if hosted is None:
             raise
         return HostedNode(hosted[0], group, node)
@@ -141,7 +143,7 @@ def find_supervisor(group: str) -> ActorHandle | None:
 def has_other_actor(nodes: Collection[NodeKey], ours: Collection[str]) -> bool:
     """Return whether any of ``nodes`` has an actor whose name is not in ``ours``."""
     names = [name for name in actor_names() if name not in ours]
-    hosted = _find_hosted(name for name in names if not {*hosted_by(name)}.isdisjoint(nodes))
+    hosted = _find_hosted_nodes(name for name in names if not {*nodes_in_host_name(name)}.isdisjoint(nodes))
     return any(key in hosted or actor_name(*key) in names for key in nodes)
 
 
@@ -154,26 +156,28 @@ def actor_names() -> list[str]:
 class Groups(dict[str, list[NodeId]]):
     """The groups in a Ray cluster, each with its node IDs."""
 
-    def __init__(self, nodes: Iterable[NodeKey], hosted: Mapping[NodeKey, Hosted], actors: Iterable[str] = ()) -> None:
+    def __init__(
+        self, nodes: Iterable[NodeKey], hosted: Mapping[NodeKey, HostAndVitals], actors: Iterable[str] = ()
+    ) -> None:
         """``nodes`` lists the nodes that have their own actors, and ``hosted`` those that share a host actor."""
         self.actors = frozenset(actors)  # all actor names
-        self._hosted = {key: entry for key, entry in hosted.items() if key not in nodes}
-        for group, node in sorted([*nodes, *self._hosted]):
+        self._hosted_nodes = {key: entry for key, entry in hosted.items() if key not in nodes}
+        for group, node in sorted([*nodes, *self._hosted_nodes]):
             self.setdefault(group, []).append(node)
 
     def host(self, group: str, node: NodeId) -> ActorHandle | None:
         """Return the host actor that runs this node alongside others, or None if the node has its own actor."""
-        return self._hosted.get((group, node), (None,))[0]
+        return self._hosted_nodes.get((group, node), (None,))[0]
 
     def nodes_on_same_host(self, group: str, node: NodeId) -> list[NodeKey]:
         """Return the other nodes that share this node's host."""
         host = self.host(group, node)
-        return [key for key, (other, _) in self._hosted.items() if other == host and key != (group, node)]
+        return [key for key, (other, _) in self._hosted_nodes.items() if other == host and key != (group, node)]
 
     def is_healthy(self, group: str) -> bool:
         """Return whether the hosts report all nodes as healthy and in agreement. Always False without hosts."""
         nodes = self.get(group, ())
-        vitals = {self._hosted.get((group, node), (None, None))[1] for node in nodes}
+        vitals = {self._hosted_nodes.get((group, node), (None, None))[1] for node in nodes}
         agreed = vitals.pop() if len(vitals) == 1 else None
         return agreed is not None and agreed.well and agreed.leader in nodes and {*agreed.members} == {*nodes}
 
@@ -182,19 +186,21 @@ def list_groups() -> Groups:
     """Return the groups in this Ray cluster, with their node IDs."""
     names = actor_names()
     parts = [name.rpartition(":") for name in names]
-    return Groups({(group, int(node)) for group, _, node in parts if node.isdecimal()}, _find_hosted(names), names)
+    return Groups(
+        {(group, int(node)) for group, _, node in parts if node.isdecimal()}, _find_hosted_nodes(names), names
+    )
 
 
-def _find_hosted(names: Iterable[str]) -> dict[NodeKey, Hosted]:
+def _find_hosted_nodes(names: Iterable[str]) -> dict[NodeKey, HostAndVitals]:
     """Return the hosted nodes with their hosts. Each host is queried, because its name also lists stopped nodes."""
     hosts: dict[Any, tuple[ActorHandle, list[NodeKey]]] = {}
     for name in names:
-        if nodes := hosted_by(name):
+        if nodes := nodes_in_host_name(name):
             with contextlib.suppress(ValueError):  # it exited after the names were listed
                 host = ray.get_actor(name, namespace=NAMESPACE)
                 hosts[host.nodes.remote().future()] = host, nodes  # `ray.get` would warn in an async actor
     answered = wait(hosts, HOST_TIMEOUT_SECONDS).done
-    hosted: dict[NodeKey, Hosted] = {}
+    hosted: dict[NodeKey, HostAndVitals] = {}
     for answer, (host, nodes) in sorted(hosts.items(), key=lambda item: item[0] in answered):  # responding hosts win
         known: dict[NodeKey, Vitals | None] = dict.fromkeys(nodes)
         with contextlib.suppress(RayError):  # its process has exited, and Ray is restarting it

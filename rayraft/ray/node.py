@@ -24,7 +24,7 @@ from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NodeId
 from rayraft.ray.ends import which_ended
 from rayraft.ray.founding import (
-    mark_upgraded,
+    record_upgrade_on_disk,
     store_initial_class,
 )
 from rayraft.ray.offers import Offer
@@ -42,10 +42,10 @@ from rayraft.storage.event_log import read_events
 
 Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
-WATCH_SECONDS = 30.0
-PRESENCE_SECONDS = 60.0
+LEADER_WATCH_TIMEOUT_SECONDS = 30.0
+LIVENESS_LONG_POLL_SECONDS = 60.0
 SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
-DIGEST_SECONDS = 120.0  # a forked child may queue for up to `forked.MAX_LOCK_WAIT_SECONDS`
+DIGEST_TIMEOUT_SECONDS = 120.0  # a forked child may queue for up to `forked.MAX_LOCK_WAIT_SECONDS`
 
 
 def concurrency_groups(links: bool) -> dict[str, int]:
@@ -103,7 +103,7 @@ class Node(Lifecycle):
     def presence(self) -> None:
         """Block as a long poll. Followers keep this call pending, so it fails as soon as this process dies."""
         if self._loop is not None:
-            self._loop.stopped.wait(PRESENCE_SECONDS)
+            self._loop.stopped.wait(LIVENESS_LONG_POLL_SECONDS)
             if self._state is NodeState.FAILED and self._error is not None:
                 raise self._error  # the process is about to exit
 
@@ -145,7 +145,7 @@ class Node(Lifecycle):
         with self._room_to_wait() as has_slot:
             if not has_slot:
                 return self._loop.view.encode()
-            return self._loop.wait_for_view(term, leader, WATCH_SECONDS).encode()
+            return self._loop.wait_for_view(term, leader, LEADER_WATCH_TIMEOUT_SECONDS).encode()
 
     @in_concurrency_group("watch")
     def poll(self, data: bytes) -> bytes:
@@ -200,13 +200,13 @@ class Node(Lifecycle):
             return machine.pickled_state(), machine.version
 
         if stores:
-            _check_upgrade_fits(self, 0)
-        state, version = _when_not_paused(self, between_turns)
+            _check_memory_for_upgrade(self, 0)
+        state, version = _run_when_state_is_idle(self, between_turns)
         if stores:
-            _check_upgrade_fits(self, len(state))
+            _check_memory_for_upgrade(self, len(state))
             machine.dry_run_upgrade(state, packed)
         store_initial_class(self._spec.directory, self._spec.machine)
-        mark_upgraded(self._spec.directory)
+        record_upgrade_on_disk(self._spec.directory)
         self._spec = replace(self._spec, keep_class=True)
         return int(version)
 
@@ -216,20 +216,20 @@ class Node(Lifecycle):
         Raises ClassNotLoadable or UpgradeFailed.
         """
         machine = self._state_machine()
-        _check_upgrade_fits(self, 0)
+        _check_memory_for_upgrade(self, 0)
 
         def between_turns(_: Replica) -> NewAttributes:
             return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._spec.machine)
 
-        return _when_not_paused(self, between_turns)
+        return _run_when_state_is_idle(self, between_turns)
 
     def left_behind(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects that the code in ``packed`` does not define."""
         machine = self._machine
         if machine is None:
             return []
-        _check_upgrade_fits(self, 0)
-        return _when_not_paused(self, lambda _: machine.classes_lost_by_upgrade(packed))
+        _check_memory_for_upgrade(self, 0)
+        return _run_when_state_is_idle(self, lambda _: machine.classes_lost_by_upgrade(packed))
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""
@@ -308,7 +308,7 @@ class Node(Lifecycle):
         return self._backups
 
 
-def _check_upgrade_fits(node: Node, pickled: int) -> None:
+def _check_memory_for_upgrade(node: Node, pickled: int) -> None:
     """Raise UpgradeFailed if memory is too low for an upgrade, which once logged would get every node killed.
 
     A migration holds the old object, the new object, and a pickle and a memo of each. Colocated nodes migrate at the
@@ -329,7 +329,7 @@ def _check_upgrade_fits(node: Node, pickled: int) -> None:
         )
 
 
-def _when_not_paused(node: Node, function: Callable[[Replica], Result]) -> Result:
+def _run_when_state_is_idle(node: Node, function: Callable[[Replica], Result]) -> Result:
     """Run ``function`` between event-loop iterations, once no other thread is reading the object's state.
 
     Loading a class would interfere with such a reader.
@@ -343,7 +343,7 @@ def _when_not_paused(node: Node, function: Callable[[Replica], Result]) -> Resul
 
 def _digest(node: Node, *, may_fork: bool) -> tuple[int, bytes]:
     index, worker = node._running().run(lambda replica: _begin_digest(replica, may_fork=may_fork))
-    return index, b"" if worker is None else worker.wait(DIGEST_SECONDS)
+    return index, b"" if worker is None else worker.wait(DIGEST_TIMEOUT_SECONDS)
 
 
 def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, ForkedChild | StateReaderThread | None]:

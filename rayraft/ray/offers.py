@@ -14,7 +14,7 @@ from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.versions import between_versions
 
 log = logging.getLogger("rayraft")
-CONNECT_SECONDS = 2.0
+LINK_CONNECT_TIMEOUT_SECONDS = 2.0
 
 
 @between_versions
@@ -27,20 +27,20 @@ class Offer:
     key: bytes
 
     def connect(
-        self, node: NodeId = NO_NODE, timeout_s: float = CONNECT_SECONDS, *, is_peer: bool = False
+        self, node: NodeId = NO_NODE, timeout_s: float = LINK_CONNECT_TIMEOUT_SECONDS, *, is_peer: bool = False
     ) -> tuple[socket.socket, int]:
         """Connect to this endpoint, as ``node`` or as a client. Return the socket and the protocol version.
 
         ``is_peer`` exempts a connection without ``node`` from the client limit. Raises OSError.
         """
-        return connect((self.host, self.port), self.key, replace(speaker(node), is_peer=is_peer), timeout_s)
+        return connect((self.host, self.port), self.key, replace(local_link_party(node), is_peer=is_peer), timeout_s)
 
 
-def speaker(node: NodeId = NO_NODE) -> LinkParty:
+def local_link_party(node: NodeId = NO_NODE) -> LinkParty:
     return LinkParty(OLDEST_PROTOCOL, PROTOCOL_VERSION, node)
 
 
-def make_offer(host: str, ports: tuple[int, int] | None) -> tuple[Offer, socket.socket] | None:
+def listen_for_links(host: str, ports: tuple[int, int] | None) -> tuple[Offer, socket.socket] | None:
     """Listen for links on ``host``, this machine's address. Return None if only remote calls can be used.
 
     Links are disabled when Ray uses TLS, because they are unencrypted and would expose the same data.

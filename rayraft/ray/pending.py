@@ -20,38 +20,38 @@ from rayraft.ray.context import is_ray_client
 OnReply: TypeAlias = Callable[[Any], None]  # receives the reply or the error
 
 # After this long, a Ray thread takes over, because a thread that is blocked in Ray cannot react to anything else.
-WAIT_SECONDS = 0.02
+MAX_BLOCKING_WAIT_SECONDS = 0.02
 
 
 class PendingCall:
     """One remote call. ``on_end`` receives the reply exactly once, after `wait` or `detach` is called."""
 
-    __slots__ = ("_on_end", "_reference")
+    __slots__ = ("_object_ref", "_on_end")
 
     def __init__(self, reference: Any, on_end: OnReply) -> None:
-        self._reference = reference
+        self._object_ref = reference
         self._on_end = on_end
 
     def detach(self) -> None:
         """Handle the reply on a Ray thread when it arrives."""
         on_end = self._on_end
         try:
-            future = self._reference.future()
+            future = self._object_ref.future()
         except Exception as error:  # Ray is shutting down
             on_end(error)
             return
         if is_ray_client():  # keep its thread free, because ``on_end`` may wait for another reply
             future.add_done_callback(lambda ended: _reply_queue().put((on_end, ended)))
         else:
-            future.add_done_callback(lambda ended: on_end(_outcome(ended)))
+            future.add_done_callback(lambda ended: on_end(_result_or_exception(ended)))
 
-    def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
+    def wait(self, timeout_s: float = MAX_BLOCKING_WAIT_SECONDS) -> None:
         """Handle the reply on this thread if it arrives within ``timeout_s`` and `WAIT_SECONDS`, or else `detach`."""
         if not ray.is_initialized():  # waiting would silently start a new Ray cluster
             self._on_end(ConnectionError("Ray was shut down in this process"))
             return
         try:
-            answer = ray.get(self._reference, timeout=min(timeout_s, WAIT_SECONDS))
+            answer = ray.get(self._object_ref, timeout=min(timeout_s, MAX_BLOCKING_WAIT_SECONDS))
         except GetTimeoutError:
             self.detach()
             return
@@ -74,11 +74,11 @@ def _reply_queue() -> SimpleQueue[tuple[OnReply, Any]]:
     def run() -> None:
         while True:
             on_end, ended = queue.get()
-            on_end(_outcome(ended))
+            on_end(_result_or_exception(ended))
 
     threading.Thread(target=run, name="rayraft-answers", daemon=True).start()
     return queue
 
 
-def _outcome(future: Any) -> Any:
+def _result_or_exception(future: Any) -> Any:
     return future.exception() or future.result()

@@ -26,7 +26,7 @@ from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions
 
 MACHINE_LABEL = "rayraft.io/machine"  # ray start --labels rayraft.io/machine=NAME
-MACHINE_FIELD = "{machine}"  # placeholder for the machine's name in a data directory
+MACHINE_NAME_PLACEHOLDER = "{machine}"  # placeholder for the machine's name in a data directory
 NODE_ID_LABEL, NODE_GROUP_LABEL = "ray.io/node-id", "ray.io/node-group"
 ZONE_LABEL, MARKET_LABEL, ACCELERATOR_LABEL = (
     "ray.io/availability-zone",
@@ -34,8 +34,8 @@ ZONE_LABEL, MARKET_LABEL, ACCELERATOR_LABEL = (
     "ray.io/accelerator-type",
 )
 HEAD_RESOURCE = "node:__internal_head__"
-_SELECTOR = re.compile(r"(!?)(?:in\((.*)\)|(.*))")
-_LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")  # a name or value that Ray accepts
+_SELECTOR_PATTERN = re.compile(r"(!?)(?:in\((.*)\)|(.*))")
+_LABEL_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")  # a name or value that Ray accepts
 
 
 @between_versions
@@ -56,7 +56,7 @@ class Place(msgspec.Struct, frozen=True):
         return self.value
 
 
-NOWHERE = Place("", "")
+UNKNOWN_LOCATION = Place("", "")
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +72,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     allow_colocated: bool = False
 
 
-ANYWHERE = Placement()
+UNCONSTRAINED_PLACEMENT = Placement()
 PlacementLike: TypeAlias = Placement | Mapping[str, str] | Sequence[str] | None
 
 
@@ -94,7 +94,7 @@ class Machine:
         return self.labels.get(ZONE_LABEL, "")
 
     @property
-    def cost(self) -> tuple[bool, bool, bool]:
+    def placement_cost(self) -> tuple[bool, bool, bool]:
         """A sort key for placement, lowest first. A node keeps its machine from being scaled down."""
         return self.has_gpu, self.labels.get(MARKET_LABEL, "").lower() in ("spot", "preemptible"), self.is_head
 
@@ -198,35 +198,35 @@ def preferred_machines(machines: Iterable[Machine], rules: Placement, size: int)
     candidates = eligible_machines(machines, rules)
     if rules.machines or len(candidates) <= size:
         return candidates
-    limit = sorted(machine.cost for machine in candidates)[size - 1]
-    limits = {machine.zone: limit for machine in candidates if machine.cost <= limit}
-    for machine in sorted(candidates, key=lambda machine: machine.cost):
+    limit = sorted(machine.placement_cost for machine in candidates)[size - 1]
+    limits = {machine.zone: limit for machine in candidates if machine.placement_cost <= limit}
+    for machine in sorted(candidates, key=lambda machine: machine.placement_cost):
         if machine.zone and len(limits.keys() - {""}) < size:
-            limits.setdefault(machine.zone, machine.cost)
-    return [machine for machine in candidates if machine.cost <= limits.get(machine.zone, limit)]
+            limits.setdefault(machine.zone, machine.placement_cost)
+    return [machine for machine in candidates if machine.placement_cost <= limits.get(machine.zone, limit)]
 
 
 def label_selector(rules: Placement, machines: Iterable[Machine]) -> dict[str, str]:
     """Return as much of ``rules`` as Ray's label selectors can express. Addresses and hostnames are not labels."""
-    terms = {key: _parse(selector) for key, selector in rules.where.items()}
+    terms = {key: _parse_selector(selector) for key, selector in rules.where.items()}
     named = [machine for machine in machines if not machine.names.isdisjoint(rules.machines)]
     if rules.machines and all(machine.place.key and machine.name in rules.machines for machine in named):
         terms[rules.label] = False, set(rules.machines)
     return {
         key: f"{'!' * negated}in({','.join(sorted(values))})"
         for key, (negated, values) in terms.items()
-        if all(_LABEL.fullmatch(text) for text in (key.rpartition("/")[2], *values))
+        if all(_LABEL_PATTERN.fullmatch(text) for text in (key.rpartition("/")[2], *values))
     }
 
 
 def _selector_matches(selector: str, value: str | None) -> bool:
-    negated, values = _parse(selector)
+    negated, values = _parse_selector(selector)
     return (value in values) is not negated
 
 
-def _parse(selector: str) -> tuple[bool, set[str]]:
+def _parse_selector(selector: str) -> tuple[bool, set[str]]:
     """Return whether a selector is negated, and its values."""
-    parts = _SELECTOR.fullmatch(selector)
+    parts = _SELECTOR_PATTERN.fullmatch(selector)
     assert parts is not None  # the pattern matches any string
     negated, several, single = parts.groups()
     return bool(negated), {item.strip() for item in several.split(",")} if several is not None else {single}
@@ -245,7 +245,7 @@ def plan(
 ) -> dict[NodeId, Place]:
     """Choose locations for new ``nodes``, given existing nodes at ``homes``. Raises NotEnoughMachines.
 
-    Nodes are spread over machines, then over zones, and then prefer the lowest `Machine.cost`. An explicit list of
+    Nodes are spread over machines, then over zones, and then prefer the lowest `Machine.placement_cost`. An explicit list of
     machines is used in order. Each group starts at a different machine, so groups do not crowd the first few. Each
     shard continues where the previous shard left off, so node counts per machine differ by at most one. ``others``
     lists machines that cannot be chosen but provide the zones of ``homes``.
@@ -269,7 +269,7 @@ def plan(
             return (load[machine.place],)
         # A machine in an unknown zone may be in the most crowded one.
         crowd = zones[machine.zone] if machine.zone else max(zones.values(), default=0)
-        return load[machine.place], crowd, () if machine in pool else machine.cost
+        return load[machine.place], crowd, () if machine in pool else machine.placement_cost
 
     placed: dict[NodeId, Place] = {}
     for node in nodes:

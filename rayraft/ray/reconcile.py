@@ -22,12 +22,21 @@ from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines
 from rayraft.ray.registry import GroupRecord, make_record, save_record
 from rayraft.ray.spec import NodeSpec, NodeState
-from rayraft.ray.supervision import Action, GroupView, Health, Member, NonMember, Operation, Rules, Silence
+from rayraft.ray.supervision import (
+    Action,
+    GroupView,
+    Health,
+    Member,
+    NonMember,
+    RepairOperation,
+    Rules,
+    UnresponsivePeriod,
+)
 from rayraft.ray.survey import Disk, alive_machines
-from rayraft.ray.survey_tasks import BackgroundSurvey, mark_removed
+from rayraft.ray.survey_tasks import BackgroundSurvey, retire_disk_remotely
 
 REPLY_TIMEOUT_SECONDS = 5.0  # a node that takes longer to report counts as down
-JOIN_SECONDS = 120.0
+OPERATION_TIMEOUT_SECONDS = 120.0
 REPLACEMENT_TIMEOUT_SECONDS = 600.0  # a snapshot may have to be sent first
 MOVE_TO_HEAD_DELAY_SECONDS = (
     60.0  # how long to wait for a worker machine before a node of a serving group moves to the head
@@ -39,28 +48,32 @@ _DISK_DAMAGE_ERRORS = (LostDisk, DamagedLog, DamagedSnapshot)
 class SupervisorCache:
     """State that a supervisor caches between passes. All of it can be rediscovered."""
 
-    conditions: dict[NodeId, tuple[str, float]] = field(default_factory=dict)
+    node_conditions: dict[NodeId, tuple[str, float]] = field(default_factory=dict)
     specs: dict[NodeId, NodeSpec] = field(default_factory=dict)
     configuration: Configuration | None = None
-    surveyed: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of surveyed machines
-    unusable: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of machines without rayraft
-    volumes: dict[Place, bool] = field(default_factory=dict)  # whether the data there outlives the machine
-    survey: BackgroundSurvey = field(default_factory=BackgroundSurvey)
-    finder: DiskFinder = field(default_factory=DiskFinder)
-    unmarked_disks: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes
-    silent: dict[NodeId, Silence] = field(default_factory=dict)
+    surveyed_machines: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of surveyed machines
+    machines_without_rayraft: set[tuple[str, ...]] = field(
+        default_factory=set
+    )  # the Ray nodes of machines without rayraft
+    disk_outlives_machine: dict[Place, bool] = field(
+        default_factory=dict
+    )  # whether the data there outlives the machine
+    disk_survey: BackgroundSurvey = field(default_factory=BackgroundSurvey)
+    disk_finder: DiskFinder = field(default_factory=DiskFinder)
+    disks_to_retire: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes
+    unresponsive_periods: dict[NodeId, UnresponsivePeriod] = field(default_factory=dict)
 
     def condition_since(self, node: NodeId, condition: str, now: float) -> float:
         """Return the time since which ``node`` has been in ``condition``."""
-        if self.conditions.get(node, ("", 0.0))[0] != condition:
-            self.conditions[node] = (condition, now)
-        return self.conditions[node][1]
+        if self.node_conditions.get(node, ("", 0.0))[0] != condition:
+            self.node_conditions[node] = (condition, now)
+        return self.node_conditions[node][1]
 
-    def track_silence(self, node: NodeId, is_silent: bool, now: float) -> Silence | None:
+    def track_unresponsiveness(self, node: NodeId, is_silent: bool, now: float) -> UnresponsivePeriod | None:
         if not is_silent:
-            self.silent.pop(node, None)
+            self.unresponsive_periods.pop(node, None)
             return None
-        return self.silent.setdefault(node, Silence(now))
+        return self.unresponsive_periods.setdefault(node, UnresponsivePeriod(now))
 
 
 class ReconcilePass:
@@ -83,17 +96,22 @@ class ReconcilePass:
         template = next(iter(cache.specs.values()), stored.template if stored is not None else None)
         if configuration is None or template is None:
             raise NoQuorum(f"no node of {cluster.name!r} reports the group's membership")
-        self.configuration, self._template = configuration, template
+        self.configuration, self._spec_template = configuration, template
         self._machines = alive_machines(template.placement.label)
         self._leader = leader.leader if leader is not None else NO_NODE
-        self._record = self._make_record(stored)
+        self._group_record = self._make_record(stored)
         now = time.monotonic()
-        self._moves = self._find_moves()
-        if not self._moves:  # moves are urgent
+        self._node_moves = self._find_moves()
+        if not self._node_moves:  # moves are urgent
             self._survey_new_machines()
-        self.view = self._view(now)
-        if leader is not None and self._record is not None and self._record != stored and self._all_members_respond():
-            save_record(self._record)
+        self.view = self._build_group_view(now)
+        if (
+            leader is not None
+            and self._group_record is not None
+            and self._group_record != stored
+            and self._all_members_respond()
+        ):
+            save_record(self._group_record)
         if leader is not None and any(
             r.replica and self._locations.items() - r.places.items() for r in self._reports.values()
         ):
@@ -113,7 +131,7 @@ class ReconcilePass:
         identities = (report.identity.cluster_id for report in self._reports.values() if report.identity is not None)
         cluster_id = next(identities, stored.cluster_id if stored is not None else "")
         homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
-        template = stored.template if stored is not None else self._template
+        template = stored.template if stored is not None else self._spec_template
         return make_record(template, cluster_id, homes, self._machines) if cluster_id else None
 
     def _all_members_respond(self) -> bool:
@@ -125,14 +143,14 @@ class ReconcilePass:
 
     def _find_moves(self) -> dict[NodeId, NodeSpec]:
         """Return new specs for the members whose disks have appeared on other machines."""
-        if self._record is None:
+        if self._group_record is None:
             return {}
-        record = replace(self._record, template=self._template)
+        record = replace(self._group_record, template=self._spec_template)
         stranded = stranded_nodes(record.places, self._reports, self._cluster.nodes, self._machines)
-        return self._cache.finder.find_moves(record, stranded, self._machines)
+        return self._cache.disk_finder.find_moves(record, stranded, self._machines)
 
     def _may_move(self, node: NodeId, waited: float) -> bool:
-        spec = self._moves.get(node)
+        spec = self._node_moves.get(node)
         if spec is None:
             return False
         to_head = any(machine.is_head and machine.is_at(spec.home) for machine in self._machines)
@@ -141,26 +159,35 @@ class ReconcilePass:
     def _survey_new_machines(self) -> None:
         """Scan new machines for removed nodes' disks that are not yet flagged, and detect machines without rayraft."""
         cache, homes = self._cache, self._locations.values()
-        allowed = eligible_machines(self._machines, self._template.placement)
-        cache.surveyed &= {machine.ray_nodes for machine in self._machines}
+        allowed = eligible_machines(self._machines, self._spec_template.placement)
+        cache.surveyed_machines &= {machine.ray_nodes for machine in self._machines}
         new = [
             machine
             for machine in self._machines
-            if machine.ray_nodes not in cache.surveyed and (machine in allowed or any(map(machine.is_at, homes)))
+            if machine.ray_nodes not in cache.surveyed_machines
+            and (machine in allowed or any(map(machine.is_at, homes)))
         ]
-        if self._record is None or self._leader == NO_NODE:
+        if self._group_record is None or self._leader == NO_NODE:
             return
-        result = cache.survey.poll(
-            self._template.data_dir, [machine for machine in new if machine.drain_deadline is None]
+        result = cache.disk_survey.poll(
+            self._spec_template.data_dir, [machine for machine in new if machine.drain_deadline is None]
         )
-        cache.volumes |= {place: answer.ground.is_volume for place, answer in result.answers.items()}
-        cache.surveyed |= {each.ray_nodes for each in new if each.place in (*result.answers, *result.unusable)}
-        cache.unusable |= {machine.ray_nodes for machine in new if machine.place in result.unusable}
-        cache.unmarked_disks |= {
+        cache.disk_outlives_machine |= {
+            place: answer.ground.is_volume for place, answer in result.results_by_machine.items()
+        }
+        cache.surveyed_machines |= {
+            each.ray_nodes
+            for each in new
+            if each.place in (*result.results_by_machine, *result.machines_without_rayraft)
+        }
+        cache.machines_without_rayraft |= {
+            machine.ray_nodes for machine in new if machine.place in result.machines_without_rayraft
+        }
+        cache.disks_to_retire |= {
             disk.node: disk
             for disk in result.disks
             if disk.identity is not None
-            and disk.identity.cluster_id == self._record.cluster_id
+            and disk.identity.cluster_id == self._group_record.cluster_id
             and not disk.identity.removed
             and not self.configuration.has_member(disk.node)
             and disk.node <= self.configuration.highest_id
@@ -168,31 +195,33 @@ class ReconcilePass:
 
     def request_machines(self, request: SharedMachineRequest, rules: Rules) -> None:
         """Request a machine from the autoscaler for each member that has lost its machine."""
-        homeless = [member.node for member in self.view.members if not member.machine_up and not member.can_move]
+        homeless = [
+            member.node for member in self.view.members if not member.machine_up and not member.disk_is_on_other_machine
+        ]
         if self.view.has_leader and rules.replace_after is None:  # the machine might never be used
             homeless = []
         homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
-        placement, lost = self._template.placement, {str(homes.get(node)) for node in homeless}
+        placement, lost = self._spec_template.placement, {str(homes.get(node)) for node in homeless}
         lack = Shortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, homes.values())
         request.update(self._cluster.name, lost, lack.selectors(placement))
 
     def _usable_machines(self) -> list[Machine]:
-        return [machine for machine in self._machines if machine.ray_nodes not in self._cache.unusable]
+        return [machine for machine in self._machines if machine.ray_nodes not in self._cache.machines_without_rayraft]
 
     # --- the view -----------------------------------------------------------------------------------------------------
 
-    def _view(self, now: float) -> GroupView:
+    def _build_group_view(self, now: float) -> GroupView:
         nodes = self.configuration.members()
         return GroupView(
-            members=tuple(self._member(node, now) for node in nodes),
-            non_members=tuple(self._non_member(node, now) for node in self._cluster.nodes if node not in nodes),
-            unmarked_disks=self._cache.unmarked_disks.keys() - {*nodes, *self._cluster.nodes},
+            members=tuple(self._build_member(node, now) for node in nodes),
+            non_members=tuple(self._build_non_member(node, now) for node in self._cluster.nodes if node not in nodes),
+            disks_to_retire=self._cache.disks_to_retire.keys() - {*nodes, *self._cluster.nodes},
             has_leader=self._leader != NO_NODE,
             is_reconfiguring=self.configuration.is_joint,
-            stuck=any(status.stuck for status in running_replicas(self._reports).values()),
+            is_stuck_on_poison_command=any(status.stuck for status in running_replicas(self._reports).values()),
         )
 
-    def _member(self, node: NodeId, now: float) -> Member:
+    def _build_member(self, node: NodeId, now: float) -> Member:
         spec = self._cache.specs.get(node)
         home = self._location_of(node)
         machine = next((each for each in self._machines if home is not None and each.is_at(home)), None)
@@ -206,18 +235,20 @@ class ReconcilePass:
             node=node,
             is_voter=node in self.configuration.voters,
             health=health,
-            since=since,
+            health_since=since,
             machine_up=machine_up,
             has_spare_machine=self._has_spare_machine(node),
-            replaces=spec.replaces if spec is not None else NO_NODE,
+            replaces_node=spec.replaces if spec is not None else NO_NODE,
             operator_requested=spec is not None and spec.ordered,
-            silence=self._cache.track_silence(node, machine_up and self._is_silent(node), now),
+            unresponsive_period=self._cache.track_unresponsiveness(
+                node, machine_up and self._is_unresponsive(node), now
+            ),
             is_leader=node == self._leader,
-            can_move=self._may_move(node, now - since),
-            may_move_soon=node in self._moves or self._cache.finder.is_searching(node),
-            on_volume=home is not None and self._cache.volumes.get(home, False),
-            may_lead=node not in self.configuration.witnesses,
-            retired=node in self._reports and self._reports[node].state is NodeState.REMOVED,
+            disk_is_on_other_machine=self._may_move(node, now - since),
+            may_relocate_soon=node in self._node_moves or self._cache.disk_finder.is_searching(node),
+            disk_outlives_machine=home is not None and self._cache.disk_outlives_machine.get(home, False),
+            can_be_leader=node not in self.configuration.witnesses,
+            disk_is_retired=node in self._reports and self._reports[node].state is NodeState.REMOVED,
             problem="is on a draining machine" if leaves else self._describe_problem(node, health, machine_up),
         )
 
@@ -228,7 +259,7 @@ class ReconcilePass:
             return "is on a machine that is down"
         return "is not responding" if node not in self._reports else "cannot serve"
 
-    def _is_silent(self, node: NodeId) -> bool:
+    def _is_unresponsive(self, node: NodeId) -> bool:
         """Return whether the node has an actor but responds to neither the supervisor nor any peer.
 
         If a peer can reach the node, only the supervisor may be partitioned from it.
@@ -250,13 +281,13 @@ class ReconcilePass:
             return Health.DAMAGED
         return Health.HEALTHY if report.replica is not None else Health.DOWN
 
-    def _non_member(self, node: NodeId, now: float) -> NonMember:
+    def _build_non_member(self, node: NodeId, now: float) -> NonMember:
         spec = self._cache.specs.get(node)
         return NonMember(
             node=node,
             was_member=node <= self.configuration.highest_id,
-            since=self._cache.condition_since(node, "stranger", now),
-            replaces=spec.replaces if spec is not None else NO_NODE,
+            first_seen_at=self._cache.condition_since(node, "stranger", now),
+            replaces_node=spec.replaces if spec is not None else NO_NODE,
         )
 
     def _location_to_avoid(self, node: NodeId) -> Place | None:
@@ -268,48 +299,50 @@ class ReconcilePass:
         others.pop(node, None)
         avoided = self._location_to_avoid(node)
         machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
-        return bool(free_machines(machines, self._template.placement, others.values()))
+        return bool(free_machines(machines, self._spec_template.placement, others.values()))
 
     # --- operations ---------------------------------------------------------------------------------------------------
 
-    def execute(self, operation: Operation) -> None:
+    def execute(self, operation: RepairOperation) -> None:
         """Execute the operation. After a failure, the next pass decides again."""
         cluster, node = self._cluster, operation.node
         match operation.action:
             case Action.RECREATE_ACTOR:
                 self._recreate_actor(node)
-            case Action.MOVE:
-                assert self._record is not None
-                self._move(self._record, node)
-            case Action.RESTART:
-                self._cache.silent[node] = Silence(time.monotonic(), self._cache.silent[node].kill_count + 1)
+            case Action.MOVE_NODE:
+                assert self._group_record is not None
+                self._move_node(self._group_record, node)
+            case Action.RESTART_PROCESS:
+                self._cache.unresponsive_periods[node] = UnresponsivePeriod(
+                    time.monotonic(), self._cache.unresponsive_periods[node].kill_count + 1
+                )
                 restart_process(cluster.actor(node))
-            case Action.TRANSFER:
+            case Action.TRANSFER_LEADERSHIP:
                 if self.configuration.preferred[:1] == (node,):  # it would regain leadership
-                    cluster.prefer_leader(operation.successor, timeout_s=REPLY_TIMEOUT_SECONDS)
-                cluster.transfer_leadership(operation.successor, timeout_s=JOIN_SECONDS)
+                    cluster.prefer_leader(operation.successor_node, timeout_s=REPLY_TIMEOUT_SECONDS)
+                cluster.transfer_leadership(operation.successor_node, timeout_s=OPERATION_TIMEOUT_SECONDS)
             case Action.BEGIN_REPLACEMENT:
                 new = members.NewNode(replaces=node, avoid=self._location_to_avoid(node))
-                with deadline(JOIN_SECONDS):
+                with deadline(OPERATION_TIMEOUT_SECONDS):
                     members.begin_replacement(cluster, new)
             case Action.FINISH_REPLACEMENT:
                 with deadline(REPLACEMENT_TIMEOUT_SECONDS):
-                    members.finish_replacement(cluster, node, operation.successor)
+                    members.finish_replacement(cluster, node, operation.successor_node)
             case Action.WITHDRAW_REPLACEMENT | Action.REMOVE_LEARNER:
-                members.remove_member(cluster, node, JOIN_SECONDS)
+                members.remove_member(cluster, node, OPERATION_TIMEOUT_SECONDS)
             case Action.STOP_NON_MEMBER:
                 members.retire(cluster, node, graceful=node in self._reports)
-            case Action.MARK_DISK:
-                disk = self._cache.unmarked_disks.pop(node)
+            case Action.RETIRE_DISK:
+                disk = self._cache.disks_to_retire.pop(node)
                 if disk.identity is not None:
-                    mark_removed(disk.place, disk.directory, node, disk.identity.cluster_id, 30.0)
+                    retire_disk_remotely(disk.place, disk.directory, node, disk.identity.cluster_id, 30.0)
 
-    def _move(self, record: GroupRecord, node: NodeId) -> None:
-        spec, known = self._moves[node], self._cache.specs.get(node)
+    def _move_node(self, record: GroupRecord, node: NodeId) -> None:
+        spec, known = self._node_moves[node], self._cache.specs.get(node)
         if known is not None:  # it may be in the middle of a replacement
             spec = replace(spec, replaces=known.replaces, ordered=known.ordered)
-        self._cache.silent.pop(node, None)  # its new process gets the full time to start
-        with deadline(JOIN_SECONDS):
+        self._cache.unresponsive_periods.pop(node, None)  # its new process gets the full time to start
+        with deadline(OPERATION_TIMEOUT_SECONDS):
             relocate(self._cluster, record, spec)
 
     def _recreate_actor(self, node: NodeId) -> None:
@@ -318,7 +351,7 @@ class ReconcilePass:
             home = self._location_of(node)
             if home is None:
                 raise NoQuorum(f"no node knows the machine of node {node}")
-            spec = spec_from_template(self._template, node, home)
+            spec = spec_from_template(self._spec_template, node, home)
         if node not in list_groups().get(self._cluster.name, ()):  # otherwise its actor was just being replaced
             with contextlib.suppress(NameTaken):
                 self._cluster.admit(node, in_group_environment(self._cluster, create_actor, spec))

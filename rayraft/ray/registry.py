@@ -45,12 +45,12 @@ def make_record(
 
 def save_record(record: GroupRecord) -> None:
     for data_dir in ("", record.template.data_dir):
-        _store("put", _key(record.template.group, data_dir), pickle.dumps(record))
+        _call_kv_store("put", _key(record.template.group, data_dir), pickle.dumps(record))
 
 
 def find_record(group: str, data_dir: str = "") -> GroupRecord | None:
     """Return the record of the group that used ``data_dir``, or by default of the latest group with this name."""
-    data = _store("get", _key(group, data_dir))
+    data = _call_kv_store("get", _key(group, data_dir))
     record: GroupRecord | None = pickle.loads(data) if data else None
     return record
 
@@ -58,10 +58,12 @@ def find_record(group: str, data_dir: str = "") -> GroupRecord | None:
 def forget_records(name: str) -> int:
     """Delete the records of the object ``name`` and its shards, and return how many were deleted."""
     keys = [
-        key for key in _store("list", name.encode()) or () if object_name_of(key.decode().partition(":")[0]) == name
+        key
+        for key in _call_kv_store("list", name.encode()) or ()
+        if object_name_of(key.decode().partition(":")[0]) == name
     ]
     for key in keys:
-        _store("del", key)
+        _call_kv_store("del", key)
     return len(keys)
 
 
@@ -69,7 +71,7 @@ def _key(group: str, data_dir: str) -> bytes:
     return f"{group}:{data_dir}".encode(errors="backslashreplace")
 
 
-def _store(operation: str, *arguments: bytes) -> Any:
+def _call_kv_store(operation: str, *arguments: bytes) -> Any:
     try:
         from ray.experimental import internal_kv
 

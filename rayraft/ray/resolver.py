@@ -24,7 +24,7 @@ class ActorResolver:
         self.handle = handle
         self._find, self._on_change = find, on_change
         self._lock = threading.Lock()
-        self._running = self._requested = False
+        self._lookup_running = self._lookup_requested = False
         self._next_lookup, self._backoff = 0.0, INITIAL_BACKOFF
 
     def update(self, handle: Any) -> None:
@@ -41,31 +41,31 @@ class ActorResolver:
         if now > self._next_lookup + MAX_BACKOFF:  # a new series of failures
             self._backoff = INITIAL_BACKOFF
         self._next_lookup, self._backoff = now + self._backoff, min(2 * self._backoff, MAX_BACKOFF)
-        self._request()
+        self._request_lookup()
 
     def refresh(self) -> None:
         """Look up the actor immediately, because it is known to have a new process."""
         self._next_lookup, self._backoff = 0.0, INITIAL_BACKOFF
-        self._request()
+        self._request_lookup()
 
-    def _request(self) -> None:
+    def _request_lookup(self) -> None:
         with self._lock:
-            self._requested = True
-            if not self._running:
+            self._lookup_requested = True
+            if not self._lookup_running:
                 try:
                     threading.Thread(target=self._run, name="rayraft-resolve", daemon=True).start()
                 except RuntimeError:  # cannot start a thread, as at exit; the next failure retries
                     return
-                self._running = True
+                self._lookup_running = True
 
     def _run(self) -> None:
-        while self._take_request():
+        while self._take_lookup_request():
             try:
                 self.update(self._find())
             except Exception as error:  # the next failed call retries
                 log.debug("could not look up an actor: %s", error)
 
-    def _take_request(self) -> bool:
+    def _take_lookup_request(self) -> bool:
         with self._lock:
-            self._running, self._requested = self._requested, False
-            return self._running
+            self._lookup_running, self._lookup_requested = self._lookup_requested, False
+            return self._lookup_running

@@ -91,13 +91,13 @@ def restore(
     handle = start_object(options, len(files) if sharded else None)
     if not sharded and is_shard(header.group):
         with deadline(start_timeout_s):
-            _require_all_keys(handle.cluster, path, header)
+            _reject_partial_shard_backup(handle.cluster, path, header)
     if shards not in (None, len(files)):
         handle.cluster.reshard(shards)
     return handle
 
 
-def _require_all_keys(cluster: Cluster, path: Path, header: BackupHeader) -> None:
+def _reject_partial_shard_backup(cluster: Cluster, path: Path, header: BackupHeader) -> None:
     """Shut down the restored group and raise DamagedBackup if the backup was only one shard of several.
 
     If the file of the first shard was renamed, only the restored state reveals this.

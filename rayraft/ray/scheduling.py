@@ -16,7 +16,14 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from rayraft.errors import NoSuchGroup
 from rayraft.ray.names import find_nodes
 from rayraft.ray.operate.actors import gather
-from rayraft.ray.placement import ANYWHERE, HEAD_RESOURCE, Place, Placement, eligible_machines, label_selector
+from rayraft.ray.placement import (
+    HEAD_RESOURCE,
+    UNCONSTRAINED_PLACEMENT,
+    Place,
+    Placement,
+    eligible_machines,
+    label_selector,
+)
 from rayraft.ray.registry import find_record
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import alive_machines
@@ -52,7 +59,9 @@ def supervisor_options(group: str) -> dict[str, Any]:
     rules, _ = placement_of_group(group)
     if not rules.where and not rules.machines:
         heads = [machine for machine in alive_machines(rules.label) if machine.is_head]
-        if survey(os.devnull, heads, REPLY_TIMEOUT_SECONDS, strict=False).answers:  # rayraft is installed there
+        if survey(
+            os.devnull, heads, REPLY_TIMEOUT_SECONDS, strict=False
+        ).results_by_machine:  # rayraft is installed there
             return {"resources": {HEAD_RESOURCE: 0.0001}, "scheduling_strategy": "DEFAULT"}
     return colocation_options(group)
 
@@ -80,4 +89,4 @@ def placement_of_group(group: str) -> tuple[Placement, Collection[Place]]:
         )
         if specs := [spec for spec in answers.values() if isinstance(spec, NodeSpec)]:
             return specs[0].placement, [spec.home for spec in specs]
-    return ANYWHERE, ()
+    return UNCONSTRAINED_PLACEMENT, ()

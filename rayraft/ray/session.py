@@ -14,12 +14,12 @@ import ray
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError
 from rayraft.ray.context import check_not_forked, check_reachable, is_ray_client, was_connected
 from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
-from rayraft.ray.ground import SESSION
+from rayraft.ray.ground import RAY_SESSION_NAME_PATTERN
 from rayraft.ray.operate.actors import FAIL_FAST_ENV
 
 log = logging.getLogger("rayraft")
 OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
-_parents_address = ""
+_parent_ray_address = ""
 
 
 class NoRayCluster(RayraftError):
@@ -81,15 +81,15 @@ def connect_to_ray(group: str) -> None:
 
 def _connect_to_running(group: str) -> None:
     try:
-        if (address := _parents_address or os.environ.get("RAY_ADDRESS", "")) == "local":
+        if (address := _parent_ray_address or os.environ.get("RAY_ADDRESS", "")) == "local":
             raise ConnectionError("RAY_ADDRESS=local requests a new cluster")
         try:
             check_reachable(address)
         except OSError as error:
             raise ConnectionError(
-                f"nothing is listening at {'' if _parents_address else 'RAY_ADDRESS='}{address}: {error}"
+                f"nothing is listening at {'' if _parent_ray_address else 'RAY_ADDRESS='}{address}: {error}"
             ) from None
-        init_ray(address=_parents_address or "auto", log_to_driver=True)
+        init_ray(address=_parent_ray_address or "auto", log_to_driver=True)
     except (OSError, ValueError, RuntimeError) as error:  # OSError covers ConnectionError
         reason, *_ = " ".join(str(error).split()).split(". ")
         raise NoSuchGroup(
@@ -99,10 +99,10 @@ def _connect_to_running(group: str) -> None:
         ) from None
 
 
-def use_parents_cluster(address: str) -> None:
+def remember_parent_ray_address(address: str) -> None:
     """Record the Ray address of the process that passed a handle to this one."""
-    global _parents_address
-    _parents_address = address
+    global _parent_ray_address
+    _parent_ray_address = address
 
 
 def connect_to_ray_for_handle(group: str) -> None:
@@ -130,7 +130,7 @@ def owns_ray_cluster() -> bool:
 def session_name() -> str:
     """Return the Ray session's name, taken from its socket path, or "" if the sockets are stored elsewhere."""
     folders = Path(ray.nodes()[0].get("RayletSocketName", "")).parts
-    return next((name for name in reversed(folders) if SESSION.fullmatch(name)), "")
+    return next((name for name in reversed(folders) if RAY_SESSION_NAME_PATTERN.fullmatch(name)), "")
 
 
 def ensure_ray() -> None:

@@ -14,11 +14,11 @@ from rayraft.replica import ReplicaConfig
 from rayraft.versions import stored_with
 
 MAX_NODES = 9
-IDLE_TIMEOUTS = 5  # a group counts as idle after this many election timeouts without work
+ELECTION_TIMEOUTS_UNTIL_IDLE = 5  # a group counts as idle after this many election timeouts without work
 GROUP_SIZES = range(1, MAX_NODES + 1, 2)  # the valid numbers of voters
 
 
-def bad_size_error(nodes: object) -> BadConfiguration:
+def invalid_group_size_error(nodes: object) -> BadConfiguration:
     even = ": an even number adds no fault tolerance" if isinstance(nodes, int) and nodes % 2 == 0 else ""
     return BadConfiguration(f"nodes must be 1, 3, 5, 7 or 9, not {nodes!r}{even}")
 
@@ -104,7 +104,9 @@ class Settings:
             node_id=node,
             election_timeout=self.election_timeout,
             heartbeat_interval=self.heartbeat_interval,
-            idle_after=None if self.idle_heartbeat_interval is None else IDLE_TIMEOUTS * self.election_timeout,
+            idle_after=None
+            if self.idle_heartbeat_interval is None
+            else ELECTION_TIMEOUTS_UNTIL_IDLE * self.election_timeout,
             idle_heartbeat_interval=self.idle_heartbeat_interval or self.heartbeat_interval,
             max_clock_drift=self.max_clock_drift,
             standby_delay=min(self.standby_delay, self.heartbeat_interval / 2),

@@ -12,7 +12,7 @@ from ray.exceptions import RayError
 from rayraft.errors import RayraftError
 from rayraft.machine.arguments import SealedArguments
 from rayraft.raft.types import NO_NODE, NodeId
-from rayraft.ray.placement import ANYWHERE, NOWHERE, Place, Placement
+from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT, UNKNOWN_LOCATION, Place, Placement
 from rayraft.ray.process.priority import NICENESS
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.replica import ReplicaConfig, ReplicaStatus
@@ -63,8 +63,8 @@ class NodeSpec:
     links: bool = True
     link_ports: tuple[int, int] | None = None
     protocol: int = PROTOCOL_VERSION
-    home: Place = NOWHERE  # the machine that it is pinned to
-    placement: Placement = ANYWHERE  # constrains the machines of nodes that join later
+    home: Place = UNKNOWN_LOCATION  # the machine that it is pinned to
+    placement: Placement = UNCONSTRAINED_PLACEMENT  # constrains the machines of nodes that join later
     data_dir: str = ""  # the parent of the node directories, as passed to `rayraft.start`
     replaces: NodeId = NO_NODE  # the node that it was started to replace
     ordered: bool = False  # True if an operator requested the replacement, possibly of a healthy node
@@ -89,7 +89,7 @@ class NodeReport:
     disk_bytes: int
     replica: ReplicaStatus | None  # None unless the node is running
     protocol: int = PROTOCOL_VERSION
-    home: Place = NOWHERE
+    home: Place = UNKNOWN_LOCATION
     places: Mapping[NodeId, Place] = field(default_factory=dict)  # the node locations known to this node
     replaces: NodeId = NO_NODE
     machine: str = ""  # the name of the object's class

@@ -18,7 +18,7 @@ from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.ray.cluster import Origin, stop_supervisor
 from rayraft.ray.flows import resume_workers
-from rayraft.ray.names import list_groups, shards_in
+from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import deadline, expired, independent_deadline, seconds_left
 from rayraft.ray.operate.notices import warn_once
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
-GRACE_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
+MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
 
 
 def start(
@@ -119,7 +119,7 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
     if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
     running = list_groups()
-    existing = 1 + max(shards_in(running, options.name), default=-1)
+    existing = 1 + max(shard_numbers_in(running, options.name), default=-1)
     if options.name in running:
         if shards is not None:
             raise not_sharded_error(options.name)
@@ -127,11 +127,11 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
     if shards is None and not existing:
         with deadline(options.start_timeout_s):
             disks = survey_when_ready(options)
-            if not disks.shards:
+            if not disks.shard_count:
                 return _start_group(options, launch([options], [disks]).get(options.name))
         if options.plant is not None:
             raise directory_in_use_error(options.data_dir)
-        existing = disks.shards
+        existing = disks.shard_count
     return _start_sharded(options, shards, existing)
 
 
@@ -145,7 +145,7 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
                     f"{options.name!r} did not start within {options.start_timeout_s:g} s because other clients keep "
                     "starting and stopping it. Check `rayraft list` and try again"
                 )
-        remaining = max(seconds_left(), GRACE_SECONDS)
+        remaining = max(seconds_left(), MIN_POST_START_SECONDS)
     with independent_deadline(remaining):
         if options.supervise:
             ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
@@ -215,7 +215,7 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
         for handle in started.values():
             if handle.cluster.found.origin is not Origin.RUNNING:
                 handle.cluster.shutdown()
-        if not shards_in(list_groups(), name):
+        if not shard_numbers_in(list_groups(), name):
             stop_supervisor(name)
         raise
     finally:

@@ -22,8 +22,8 @@ import ray
 from rayraft.errors import NoQuorum, NoSuchGroup
 from rayraft.ray.autoscaler import SharedMachineRequest
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.draining import leaving
-from rayraft.ray.flows import WorkerKeeper
+from rayraft.ray.draining import draining_ray_nodes
+from rayraft.ray.flows import WorkflowActorReconciler
 from rayraft.ray.names import (
     Groups,
     find_nodes,
@@ -46,7 +46,7 @@ from rayraft.ray.supervision import Decision, Rules, Supervision, decide, operat
 POLL_SECONDS = 2.0  # between passes
 # While the hosts report full health: the check interval, and the longest time without a full pass.
 IDLE_POLL_SECONDS, MAX_IDLE_SECONDS = 10.0, 900.0
-FULL_RATE_GROUP_LIMIT = 32  # beyond this, passes slow down to keep a supervisor under a tenth of a core
+MAX_GROUPS_AT_FULL_POLL_RATE = 32  # beyond this, passes slow down to keep a supervisor under a tenth of a core
 MISSING_GROUP_TIMEOUT_SECONDS = 180.0  # a supervisor exits after its group has been missing this long
 RELOCATE_CHECK_SECONDS = 20.0  # between checks for whether only the supervisor keeps its machine alive
 OPERATION_HISTORY_SIZE = 100
@@ -61,18 +61,18 @@ class GroupListCache:
         self._fetched_at = 0.0
         self.machines: frozenset[str] = frozenset()  # live Ray nodes that are not draining
         self.supervised_count = 1
-        self.request = SharedMachineRequest()
+        self.machine_request = SharedMachineRequest()
 
     @property
     def poll_interval(self) -> float:
         """The seconds between passes, which grow with the number of supervised groups."""
-        return POLL_SECONDS * max(1.0, self.supervised_count / FULL_RATE_GROUP_LIMIT)
+        return POLL_SECONDS * max(1.0, self.supervised_count / MAX_GROUPS_AT_FULL_POLL_RATE)
 
     def groups(self, newer_than_s: float = POLL_SECONDS / 2) -> Groups:
         with self._lock:
             if time.monotonic() - self._fetched_at > newer_than_s:
                 up = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
-                self.machines = frozenset(up - leaving().keys())
+                self.machines = frozenset(up - draining_ray_nodes().keys())
                 self._groups, self._fetched_at = list_groups(), time.monotonic()
             return self._groups
 
@@ -81,24 +81,29 @@ class GroupSupervisor:
     """Supervises one group on its own thread."""
 
     def __init__(self, group: str, rules: Rules, listing: GroupListCache) -> None:
-        self._group, self._rules, self._listing = group, rules, listing
+        self._group, self._rules, self._group_list_cache = group, rules, listing
         self._cache = SupervisorCache()
-        self._passes = 0
-        self._workers = WorkerKeeper(group)
+        self._reconcile_pass_count = 0
+        self._workers = WorkflowActorReconciler(group)
         self._decision = Decision()
-        self._skip_until = 0.0
+        self._skip_passes_until = 0.0
         self._machines: frozenset[str] = frozenset()  # the live Ray nodes at the last pass
         self._error: str | None = None
         self._operations: deque[str] = deque(maxlen=OPERATION_HISTORY_SIZE)
         self._stopped = threading.Event()
-        self.missing_since = float("inf")
+        self.group_missing_since = float("inf")
         self._thread = threading.Thread(target=self._main, name="rayraft-supervisor", daemon=True)
         self._thread.start()
 
     def status(self) -> Supervision:
         decision = self._decision
         return Supervision(
-            self._rules, self._passes, decision.notes, list(self._operations), self._error, decision.about
+            self._rules,
+            self._reconcile_pass_count,
+            decision.notes,
+            list(self._operations),
+            self._error,
+            decision.note_node_ids,
         )
 
     def stop(self) -> None:
@@ -112,43 +117,43 @@ class GroupSupervisor:
                 self._stopped.wait(IDLE_POLL_SECONDS)
                 continue
             try:
-                groups = self._listing.groups()
+                groups = self._group_list_cache.groups()
                 inspection = ReconcilePass(Cluster(self._group, find_nodes(self._group, groups)), self._cache)
                 if not self._stopped.is_set():
                     self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
-                inspection.request_machines(self._listing.request, self._rules)
+                inspection.request_machines(self._group_list_cache.machine_request, self._rules)
                 for operation in () if self._stopped.is_set() else operations_of(inspection.view, self._decision):
                     self._operations.append(f"{time.strftime('%H:%M:%S')} {operation}")
                     inspection.execute(operation)
                 self._error = None
-                self.missing_since = float("inf")
+                self.group_missing_since = float("inf")
                 if self._decision == Decision():  # jitter keeps the groups out of step
-                    self._skip_until = time.monotonic() + random.uniform(MAX_IDLE_SECONDS / 2, MAX_IDLE_SECONDS)
-                    self._machines = self._listing.machines
+                    self._skip_passes_until = time.monotonic() + random.uniform(MAX_IDLE_SECONDS / 2, MAX_IDLE_SECONDS)
+                    self._machines = self._group_list_cache.machines
             except NoSuchGroup as error:  # the group is shutting down, or all its actors are lost
                 self._error = str(error)
-                self.missing_since = min(self.missing_since, time.monotonic())
+                self.group_missing_since = min(self.group_missing_since, time.monotonic())
             except Exception as error:  # the Ray head is down, or a machine failed mid-operation; retry
                 self._error = f"{type(error).__name__}: {error}"
-            self._passes += 1
-            self._stopped.wait(self._listing.poll_interval)
-        self._listing.request.update(self._group)
+            self._reconcile_pass_count += 1
+            self._stopped.wait(self._group_list_cache.poll_interval)
+        self._group_list_cache.machine_request.update(self._group)
 
     @property
     def is_idle(self) -> bool:
         """Whether the last pass found nothing to do or to wait for."""
-        return bool(self._passes) and self._decision == Decision() and self._error is None
+        return bool(self._reconcile_pass_count) and self._decision == Decision() and self._error is None
 
     def _can_skip_pass(self) -> bool:
         """Return whether this pass can be skipped: the group was healthy recently, and its hosts report no change."""
-        if time.monotonic() >= self._skip_until:
+        if time.monotonic() >= self._skip_passes_until:
             return False
         with contextlib.suppress(Exception):  # the Ray head is down
-            groups = self._listing.groups(IDLE_POLL_SECONDS / 2)
-            if groups.is_healthy(self._group) and self._listing.machines == self._machines:
+            groups = self._group_list_cache.groups(IDLE_POLL_SECONDS / 2)
+            if groups.is_healthy(self._group) and self._group_list_cache.machines == self._machines:
                 return True
-        self._skip_until = 0.0
+        self._skip_passes_until = 0.0
         return False
 
 
@@ -219,7 +224,7 @@ class Supervisor:
                     with self._lock:
                         for group in shards:
                             self._watch(group)
-            gone = [each.missing_since for each in list(self._supervised.values())]
+            gone = [each.group_missing_since for each in list(self._supervised.values())]
             if gone and time.monotonic() - max(gone) >= MISSING_GROUP_TIMEOUT_SECONDS:
                 self._end()
             self._stopped.wait(POLL_SECONDS)

@@ -18,18 +18,18 @@ from msgspec.structs import astuple, replace
 
 from rayraft.errors import StorageError
 from rayraft.raft.types import NodeId
-from rayraft.ray.draining import leaving
+from rayraft.ray.draining import draining_ray_nodes
 from rayraft.ray.founding import INITIAL_CLASS_FILE
-from rayraft.ray.ground import DirectoryUser, Ground, check_storage, directory_user
-from rayraft.ray.names import SHARD_DIRECTORY, object_name_of
-from rayraft.ray.placement import MACHINE_FIELD, Machine, Place, machines_of
+from rayraft.ray.ground import DirectoryUser, Ground, check_storage, ray_cluster_using_directory
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, object_name_of
+from rayraft.ray.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place, machines_of
 from rayraft.storage.files import make_directory, sync_directory, write_file
 from rayraft.storage.identity import IDENTITY_FILE, Identity, read_identity, retire
 from rayraft.storage.lease import read_lease
 from rayraft.versions import between_versions, pickled_as
 
-_NODE = re.compile(r"node-[1-9][0-9]*")
-_SHARD = re.compile(rf"{SHARD_DIRECTORY}(\d+)")
+_NODE_DIRECTORY_PATTERN = re.compile(r"node-[1-9][0-9]*")
+_SHARD_DIRECTORY_PATTERN = re.compile(rf"{SHARD_DIRECTORY_PREFIX}(\d+)")
 LOCATIONS_FILE = "places"  # next to the identity file; the node locations known to this node
 
 
@@ -106,7 +106,7 @@ class Disk(NodeDirectory, frozen=True, kw_only=True):
     kind: DiskKind
 
 
-class Survey:
+class DiskSurvey:
     """A group's directories on all responding machines, each classified once by `DiskKind`."""
 
     def __init__(
@@ -116,33 +116,39 @@ class Survey:
         unusable: Mapping[Place, bool] = MappingProxyType({}),
     ) -> None:
         """``unusable`` maps each machine without rayraft to whether it holds data."""
-        self.answers, self.unusable = answers, unusable
+        self.results_by_machine, self.machines_without_rayraft = answers, unusable
         self.machines = [machine for machine in machines if machine.place in answers]
-        self.shards = max((answer.shards for answer in answers.values()), default=0)
-        self.in_whole = any(answer.in_whole for answer in answers.values())
+        self.shard_count = max((answer.shards for answer in answers.values()), default=0)
+        self.has_unsharded_data = any(answer.in_whole for answer in answers.values())
         self.nonstandard_directories = {
             node: directory for answer in answers.values() for node, directory in answer.aside.items()
         }
         located = [(place, entry) for place, answer in answers.items() for entry in answer.directories]
-        siblings = _missing_siblings(answers, [entry for _, entry in located])
+        siblings = _disks_under_other_machine_names(answers, [entry for _, entry in located])
         located += [(place, entry) for place, entry in siblings if not entry.copied]
-        self.copies = sorted({entry.directory for _, entry in siblings if entry.copied})  # no node starts on these
+        self.copied_directories = sorted(
+            {entry.directory for _, entry in siblings if entry.copied}
+        )  # no node starts on these
         own = [entry.identity for _, entry in located if entry.identity is not None and not entry.strange]
         removed = {identity.disk_id for identity in own if identity.removed}
         self.disks = [Disk(*astuple(entry), place=place, kind=DiskKind.of(entry, removed)) for place, entry in located]
         highest = {disk.node: disk.kind for disk in sorted(self.disks, key=lambda disk: disk.kind)}
         # The highest kind per node.
-        self.best = [disk for disk in self.disks if disk.kind is highest[disk.node] > DiskKind.COPY]
+        self.preferred_disks = [disk for disk in self.disks if disk.kind is highest[disk.node] > DiskKind.COPY]
 
-    def __or__(self, other: Survey) -> Survey:
+    def __or__(self, other: DiskSurvey) -> DiskSurvey:
         machines = {machine.place: machine for machine in (*self.machines, *other.machines)}
-        return Survey({**self.answers, **other.answers}, machines.values(), {**self.unusable, **other.unusable})
+        return DiskSurvey(
+            {**self.results_by_machine, **other.results_by_machine},
+            machines.values(),
+            {**self.machines_without_rayraft, **other.machines_without_rayraft},
+        )
 
-    def all_of(self, *kinds: DiskKind) -> list[Disk]:
+    def disks_of_kind(self, *kinds: DiskKind) -> list[Disk]:
         return [disk for disk in self.disks if disk.kind in kinds]
 
-    def best_of(self, *kinds: DiskKind) -> list[Disk]:
-        return [disk for disk in self.best if disk.kind in kinds]
+    def preferred_disks_of_kind(self, *kinds: DiskKind) -> list[Disk]:
+        return [disk for disk in self.preferred_disks if disk.kind in kinds]
 
     def used_node_ids(self) -> set[NodeId]:
         """Return every node ID that was ever used, in an identity or in a directory name.
@@ -160,7 +166,7 @@ class Survey:
         return dict(pair for pair, _ in reversed(votes.most_common()))
 
 
-def _missing_siblings(
+def _disks_under_other_machine_names(
     answers: Mapping[Place, Answer], own: Iterable[NodeDirectory]
 ) -> list[tuple[Place, NodeDirectory]]:
     """Return directories stored under other machines' names, for nodes that have none in ``own``."""
@@ -178,17 +184,17 @@ def _missing_siblings(
 
 def alive_machines(label: str) -> list[Machine]:
     """Return the live machines in the Ray cluster, named by their ``label`` or else by their address."""
-    return machines_of(ray.nodes(), label, leaving())
+    return machines_of(ray.nodes(), label, draining_ray_nodes())
 
 
 def directory_of(data_dir: str, place: Place, node: NodeId) -> str:
     """Return the data directory of a node located at ``place``."""
-    return str(Path(data_dir.replace(MACHINE_FIELD, place.value)) / f"node-{node}")
+    return str(Path(data_dir.replace(MACHINE_NAME_PLACEHOLDER, place.value)) / f"node-{node}")
 
 
 def machine_name_in(data_dir: str, path: str | Path) -> str | None:
     """Return the machine name that expands ``data_dir`` to ``path``: "" for a plain path, None for no match."""
-    first, *rest = map(re.escape, data_dir.split(MACHINE_FIELD))
+    first, *rest = map(re.escape, data_dir.split(MACHINE_NAME_PLACEHOLDER))
     match = re.fullmatch(f"{first}(?P<name>[^/]+){'(?P=name)'.join(rest)}" if rest else first, str(path))
     return match.groupdict().get("name", "") if match else None
 
@@ -201,10 +207,10 @@ def examine_machine(data_dir: str, machine: str, group: str = "", *, insist: boo
 
     Raises the same errors as `examine`.
     """
-    answer = examine(data_dir.replace(MACHINE_FIELD, machine), insist=insist)
+    answer = examine(data_dir.replace(MACHINE_NAME_PLACEHOLDER, machine), insist=insist)
     siblings: list[NodeDirectory] = []
     for name in _other_machines(data_dir, machine) if group else ():
-        path = data_dir.replace(MACHINE_FIELD, name)
+        path = data_dir.replace(MACHINE_NAME_PLACEHOLDER, name)
         if not _holds_object(path, object_name_of(group)):
             continue
         other = examine(path)
@@ -227,18 +233,21 @@ def _is_symlink(directory: NodeDirectory) -> bool:
 
 def _other_machines(data_dir: str, machine: str) -> Iterator[str]:
     """Yield the names other than ``machine`` that the template ``data_dir`` may have been used with."""
-    before, field, after = data_dir.partition(MACHINE_FIELD)
+    before, field, after = data_dir.partition(MACHINE_NAME_PLACEHOLDER)
     template = Path(before + field + after.partition("/")[0])
-    for entry in sorted(_names_in(template.parent)) if field else ():
+    for entry in sorted(_list_directory(template.parent)) if field else ():
         if (name := machine_name_in(template.name, entry)) and name != machine:
             yield name
 
 
 def _holds_object(data_dir: str, name: str) -> bool:
     """Return whether ``data_dir``, which may be a shard directory, holds data of the object ``name``."""
-    root = Path(data_dir).parent if _SHARD.fullmatch(Path(data_dir).name) else Path(data_dir)
-    for directory in [root, *(root / shard for shard in _names_in(root) if _SHARD.fullmatch(shard))]:
-        for node in filter(_NODE.fullmatch, _names_in(directory)):
+    root = Path(data_dir).parent if _SHARD_DIRECTORY_PATTERN.fullmatch(Path(data_dir).name) else Path(data_dir)
+    for directory in [
+        root,
+        *(root / shard for shard in _list_directory(root) if _SHARD_DIRECTORY_PATTERN.fullmatch(shard)),
+    ]:
+        for node in filter(_NODE_DIRECTORY_PATTERN.fullmatch, _list_directory(directory)):
             with contextlib.suppress(StorageError):
                 if (identity := read_identity(directory / node)) is not None and object_name_of(identity.group) == name:
                     return True
@@ -252,19 +261,21 @@ def examine(data_dir: str, *, insist: bool = False) -> Answer:
     """
     directories = read_directories(data_dir, insist=insist)
     used = [directory.directory for directory in directories if directory.identity is not None]
-    beside = _names_in(Path(data_dir).parent) if _SHARD.fullmatch(Path(data_dir).name) else []
-    shards = [int(match[1]) + 1 for name in _names_in(data_dir) if (match := _SHARD.fullmatch(name))]
-    in_whole = any(map(_NODE.fullmatch, beside))
+    beside = _list_directory(Path(data_dir).parent) if _SHARD_DIRECTORY_PATTERN.fullmatch(Path(data_dir).name) else []
+    shards = [
+        int(match[1]) + 1 for name in _list_directory(data_dir) if (match := _SHARD_DIRECTORY_PATTERN.fullmatch(name))
+    ]
+    in_whole = any(map(_NODE_DIRECTORY_PATTERN.fullmatch, beside))
     ground, later = (
         check_storage(data_dir, used),
-        any(_SHARD.fullmatch(name) and name != Path(data_dir).name for name in beside),
+        any(_SHARD_DIRECTORY_PATTERN.fullmatch(name) and name != Path(data_dir).name for name in beside),
     )
     return Answer(
         directories, ground, _nonstandard_directories(data_dir), max(shards, default=0), in_whole, other_shards=later
     )
 
 
-def _names_in(directory: str | Path, *, insist: bool = False) -> list[str]:
+def _list_directory(directory: str | Path, *, insist: bool = False) -> list[str]:
     try:
         return os.listdir(directory)
     except OSError as error:
@@ -280,13 +291,19 @@ def read_directories(data_dir: str, *, insist: bool = False) -> list[NodeDirecto
     of an old one. Directories with other names are ignored. They are usually copies, and a copy may lack votes and
     entries that its node has acknowledged since.
     """
-    numbers = sorted(int(name[5:]) for name in _names_in(data_dir, insist=insist) if _NODE.fullmatch(name))
+    numbers = sorted(
+        int(name[5:]) for name in _list_directory(data_dir, insist=insist) if _NODE_DIRECTORY_PATTERN.fullmatch(name)
+    )
     return _deduplicate([_read_directory(Path(data_dir) / f"node-{number}", number, insist) for number in numbers])
 
 
 def _nonstandard_directories(data_dir: str) -> dict[NodeId, str]:
     directories = {}
-    for path in (Path(data_dir) / name for name in sorted(_names_in(data_dir)) if not _NODE.fullmatch(name)):
+    for path in (
+        Path(data_dir) / name
+        for name in sorted(_list_directory(data_dir))
+        if not _NODE_DIRECTORY_PATTERN.fullmatch(name)
+    ):
         with contextlib.suppress(StorageError, OSError):
             if (path / IDENTITY_FILE).exists() and (item := read_identity(path)):
                 directories[item.node_id] = str(path)
@@ -313,7 +330,7 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
         places=read_locations(path),
         keeps_class=(path / INITIAL_CLASS_FILE).exists(),
         file=file,
-        holder=directory_user(path) if took_part else None,
+        holder=ray_cluster_using_directory(path) if took_part else None,
         strange=node != number and path.is_symlink(),
         copied=lease.is_copy if lease is not None else None,
     )

@@ -15,11 +15,11 @@ from ray.exceptions import RayError
 from rayraft.errors import NoQuorum
 from rayraft.raft.types import NodeId
 from rayraft.ray.context import is_ray_client
-from rayraft.ray.placement import MACHINE_FIELD, Machine, Place
-from rayraft.ray.survey import Answer, Survey, _retire, examine_machine
+from rayraft.ray.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place
+from rayraft.ray.survey import Answer, DiskSurvey, _retire, examine_machine
 
-LIVENESS_SECONDS = 1.0  # between checks for which machines are up
-RETRY_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
+MACHINE_LIVENESS_CHECK_SECONDS = 1.0  # between checks for which machines are up
+SCAN_RETRY_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
 POLL_SECONDS = 3.0  # how long one `BackgroundSurvey.poll` waits
 CHECK_SECONDS, HANG_SECONDS = 0.1, 60.0  # its check interval, and the delay before it tries another worker
 MAX_TASKS_PER_MACHINE = 4  # concurrent tasks per machine
@@ -27,7 +27,7 @@ MAX_TASKS_PER_MACHINE = 4  # concurrent tasks per machine
 
 def survey(
     data_dir: str, machines: Sequence[Machine], timeout_s: float, *, strict: bool = True, group: str = ""
-) -> Survey:
+) -> DiskSurvey:
     """Scan ``data_dir`` on every machine, skipping machines that are down, are draining or lack rayraft.
 
     With ``group``, also search for its directories under other machine names. Ray takes up to a minute to detect a lost
@@ -53,7 +53,7 @@ def survey(
             continue
         if answer is not None:
             answers[machine.place] = answer
-    return _collect(answers, machines)
+    return _build_survey(answers, machines)
 
 
 class BackgroundSurvey:
@@ -71,7 +71,7 @@ class BackgroundSurvey:
         self._tasks: dict[tuple[str, ...], list[Any]] = {}  # keyed by each machine's Ray nodes
         self._failed: dict[tuple[str, ...], float] = {}
 
-    def poll(self, data_dir: str, machines: Sequence[Machine], group: str = "") -> Survey:
+    def poll(self, data_dir: str, machines: Sequence[Machine], group: str = "") -> DiskSurvey:
         """Return the results that have arrived from ``machines``, and cancel the tasks on all other machines."""
         for ray_nodes in self._tasks.keys() - {machine.ray_nodes for machine in machines}:
             self._cancel(ray_nodes)
@@ -79,13 +79,16 @@ class BackgroundSurvey:
         end = time.monotonic() + POLL_SECONDS
         while True:
             for machine in machines:
-                if machine.place not in answers and (answer := self._advance(machine, data_dir, group)) is not None:
+                if (
+                    machine.place not in answers
+                    and (answer := self._poll_machine(machine, data_dir, group)) is not None
+                ):
                     answers[machine.place] = answer
             if len(answers) == len(machines) or time.monotonic() >= end:
-                return _collect(answers, machines)
+                return _build_survey(answers, machines)
             time.sleep(CHECK_SECONDS)
 
-    def _advance(self, machine: Machine, data_dir: str, group: str) -> Answer | bool | None:
+    def _poll_machine(self, machine: Machine, data_dir: str, group: str) -> Answer | bool | None:
         """Return the machine's result if it has arrived. Otherwise, submit a task if one is due."""
         key, now = machine.ray_nodes, time.monotonic()
         tasks = self._tasks.setdefault(key, [])
@@ -98,7 +101,7 @@ class BackgroundSurvey:
             else:
                 self._cancel(key)
                 return answer
-        if len(tasks) < MAX_TASKS_PER_MACHINE and now - self._failed.get(key, -math.inf) >= RETRY_SECONDS:
+        if len(tasks) < MAX_TASKS_PER_MACHINE and now - self._failed.get(key, -math.inf) >= SCAN_RETRY_SECONDS:
             with self._lock:
                 for other in [other for other, (_, since) in self._latest_tasks.items() if now - since >= HANG_SECONDS]:
                     del self._latest_tasks[other]
@@ -117,9 +120,9 @@ def _is_done(task: Any) -> bool:
     return bool(ray.wait([task], timeout=0)[0])
 
 
-def _collect(answers: Mapping[Place, Answer | bool], machines: Sequence[Machine]) -> Survey:
+def _build_survey(answers: Mapping[Place, Answer | bool], machines: Sequence[Machine]) -> DiskSurvey:
     unusable = {place: answer for place, answer in answers.items() if isinstance(answer, bool)}
-    return Survey(
+    return DiskSurvey(
         {place: answer for place, answer in answers.items() if not isinstance(answer, bool)}, machines, unusable
     )
 
@@ -131,10 +134,10 @@ def _wait_for_result(
 
     A worker may hang during or after startup, so another task is submitted after a while. Raises NoQuorum.
     """
-    tasks, workers, again, reason = [task], 1, begun + RETRY_SECONDS, "none responded"
+    tasks, workers, again, reason = [task], 1, begun + SCAN_RETRY_SECONDS, "none responded"
     try:
         while True:
-            soon = max(0.0, min(LIVENESS_SECONDS, begun + timeout_s - time.monotonic()))
+            soon = max(0.0, min(MACHINE_LIVENESS_CHECK_SECONDS, begun + timeout_s - time.monotonic()))
             done, tasks = ray.wait(tasks, num_returns=1, timeout=soon)
             try:
                 if done:
@@ -142,28 +145,28 @@ def _wait_for_result(
                     return result
             except RayError as error:
                 reason = " ".join(str(error).split())
-                time.sleep(LIVENESS_SECONDS)
+                time.sleep(MACHINE_LIVENESS_CHECK_SECONDS)
             if not any(node["Alive"] and node["NodeID"] in machine.ray_nodes for node in ray.nodes()):
                 return None
             now = time.monotonic()
             if now > begun + timeout_s:
                 raise NoQuorum(
                     f"machine {machine.name} is up but did not report the contents of "
-                    f"{data_dir.replace(MACHINE_FIELD, machine.name)} within {timeout_s:.0f} s, after trying "
+                    f"{data_dir.replace(MACHINE_NAME_PLACEHOLDER, machine.name)} within {timeout_s:.0f} s, after trying "
                     f"{workers} Ray worker(s): {reason}. Check whether it is overloaded, or exclude it with "
                     "placement=, and try again"
                 )
             if not tasks or (now > again and len(tasks) < MAX_TASKS_PER_MACHINE):
                 tasks.append(_submit_scan(machine, data_dir, group))
-                workers, again = workers + 1, now + RETRY_SECONDS
+                workers, again = workers + 1, now + SCAN_RETRY_SECONDS
     finally:
         for each in tasks:
             ray.cancel(each, force=True)
 
 
 def _submit_scan(machine: Machine, data_dir: str, group: str) -> Any:
-    path = data_dir.replace(MACHINE_FIELD, machine.name)
-    return _task(_examine_if_installed, machine.place).remote(path, data_dir, machine.name, group)
+    path = data_dir.replace(MACHINE_NAME_PLACEHOLDER, machine.name)
+    return _task_on_machine(_examine_if_installed, machine.place).remote(path, data_dir, machine.name, group)
 
 
 def _examine_if_installed(path: str, data_dir: str, machine: str, group: str) -> Answer | bool:
@@ -182,10 +185,10 @@ def _examine_if_installed(path: str, data_dir: str, machine: str, group: str) ->
 _examine_if_installed.__module__ = "__main__"  # so that it is pickled by value
 
 
-def mark_removed(place: Place, directory: str, node: NodeId, cluster_id: str, timeout_s: float) -> None:
+def retire_disk_remotely(place: Place, directory: str, node: NodeId, cluster_id: str, timeout_s: float) -> None:
     """Mark the disk of a removed node whose process cannot do so. Another node's disk is left unchanged."""
-    ray.get(_task(_retire, place).remote(directory, node, cluster_id), timeout=timeout_s)
+    ray.get(_task_on_machine(_retire, place).remote(directory, node, cluster_id), timeout=timeout_s)
 
 
-def _task(function: object, place: Place) -> ray.remote_function.RemoteFunction:
+def _task_on_machine(function: object, place: Place) -> ray.remote_function.RemoteFunction:
     return ray.remote(num_cpus=0, max_retries=0)(function).options(**place.options())

@@ -17,7 +17,7 @@ import rayraft
 from rayraft import KeyValue, RayraftError
 from rayraft.lab.history import Kind, Recording, Verdict, check
 from rayraft.lab.history.models import KeyValueEntry
-from rayraft.ray.names import find_nodes, list_groups, shard_name, shards_in
+from rayraft.ray.names import find_nodes, list_groups, shard_name, shard_numbers_in
 from rayraft.ray.spec import NodeReport
 from tests.spread.support import side_by_side
 
@@ -61,7 +61,7 @@ def kill_nodes(over: threading.Event, rng: random.Random) -> int:
     """Kill one node of some group after another, and now and then its host with all nodes. They are started again."""
     killed = 0
     while not over.wait(rng.uniform(0.5, 2.0)):
-        number = rng.choice(shards_in(list_groups(), NAME))
+        number = rng.choice(shard_numbers_in(list_groups(), NAME))
         try:
             cluster = rayraft.connect(f"{NAME}#{number}").cluster
         except RayraftError:  # it has just ended
@@ -114,7 +114,7 @@ def run(data_dir: Path, seconds: float, seed: int) -> None:
         assert found.verdict is Verdict.LINEARIZABLE, f"{found}\n{found.explain()}"
         assert killed[0] >= 2
         assert sum(client.done for client in clients) > 100 * CLIENTS
-        assert all(find_nodes(shard_name(NAME, number)) for number in shards_in(list_groups(), NAME))
+        assert all(find_nodes(shard_name(NAME, number)) for number in shard_numbers_in(list_groups(), NAME))
     finally:
         kv.cluster.shutdown()
 

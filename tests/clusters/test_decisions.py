@@ -34,7 +34,7 @@ from rayraft.ray.registry import GroupRecord, make_record
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup import earlier_data as evidence
-from rayraft.ray.survey import Answer, NodeDirectory, Survey, examine_machine, write_locations
+from rayraft.ray.survey import Answer, DiskSurvey, NodeDirectory, examine_machine, write_locations
 from rayraft.storage.identity import Identity
 from tests.ray.test_survey import at, decided, founded
 
@@ -79,7 +79,7 @@ def test_ray_s_own_resources_and_labels_say_what_a_machine_is() -> None:
     (tpu,) = machines_of(
         [node | {"Labels": {"ray.io/accelerator-type": "TPU-V4", MARKET_LABEL: "spot"}}], MACHINE_LABEL
     )
-    assert (head.cost, tpu.cost) == ((True, False, True), (True, True, False))
+    assert (head.placement_cost, tpu.placement_cost) == ((True, False, True), (True, True, False))
 
 
 def test_rebalancing_keeps_each_shard_in_three_zones() -> None:
@@ -128,7 +128,7 @@ situations = st.tuples(st.dictionaries(st.sampled_from("abcxyz"), disks), st.set
 def breaks_an_invariant(situation: tuple[dict[str, list[NodeDirectory]], set[int]]) -> bool:
     seen, stranded = situation
     group, up = record({1: "a", 2: "b", 3: "c"}, machines=tuple("abcxy")), [machine(name) for name in seen]
-    found = Survey({at(name): Answer(there, Ground()) for name, there in seen.items()}, up)
+    found = DiskSurvey({at(name): Answer(there, Ground()) for name, there in seen.items()}, up)
     try:
         check_moves(group, stranded, found, plan_moves(group, stranded, found, up))
     except AssertionError:
@@ -142,7 +142,7 @@ def test_every_move_keeps_the_invariants(situation: tuple[dict[str, list[NodeDir
 
 
 def test_a_move_to_any_directory_with_the_node_s_number_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    def careless(_: object, node: int, found: Survey) -> dict[object, object]:
+    def careless(_: object, node: int, found: DiskSurvey) -> dict[object, object]:
         return {each.place: each for each in found.disks if each.node == node}
 
     monkeypatch.setattr(relocation, "_disks_of", careless)
@@ -152,7 +152,7 @@ def test_a_move_to_any_directory_with_the_node_s_number_is_caught(monkeypatch: p
 def test_machines_that_have_exchanged_their_volumes_exchange_their_nodes() -> None:
     up = [machine(name) for name in "abc"]
     seen = {"a": disk(2, "c", False), "b": disk(1, "c", False)}
-    found = Survey({at(name): Answer([there], Ground()) for name, there in seen.items()}, up)
+    found = DiskSurvey({at(name): Answer([there], Ground()) for name, there in seen.items()}, up)
     moves = plan_moves(record({1: "a", 2: "b", 3: "c"}), [1, 2], found, up)
     assert {node: spec.home for node, spec in moves.items()} == {1: at("b"), 2: at("a")}
 
@@ -161,7 +161,7 @@ def test_a_disk_that_has_missed_a_move_is_outvoted(tmp_path: Path) -> None:
     for node, home in ((1, "old"), (2, "new"), (3, "new")):
         founded(tmp_path / f"node-{node}", node)
         write_locations(tmp_path / f"node-{node}", {2: at(home)})
-    assert Survey({at("a"): examine_machine(str(tmp_path), "a")}).recorded_locations() == {2: at("new")}
+    assert DiskSurvey({at("a"): examine_machine(str(tmp_path), "a")}).recorded_locations() == {2: at("new")}
 
 
 # --- never empty ------------------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ def test_a_record_forbids_an_empty_start_unless_the_data_was_deleted_on_purpose(
 ) -> None:
     records = {("g", "/data"): record({1: "a", 2: "b"})}
     monkeypatch.setattr(evidence, "find_record", lambda *key: records.get(key))
-    found = Survey({at(name): Answer([], Ground()) for name in up}, map(machine, up))
+    found = DiskSurvey({at(name): Answer([], Ground()) for name in up}, map(machine, up))
     for group, data_dir in (("g", "/data"), ("g#0", "/data/shard-0")):
         assert (
             "/data/node-1 on a, /data/node-2 on b" in evidence.describe_earlier_data(group, data_dir, found)
@@ -223,9 +223,9 @@ def test_a_record_forbids_an_empty_start_unless_the_data_was_deleted_on_purpose(
 
 def test_data_on_a_machine_without_rayraft_forbids_an_empty_start() -> None:
     assert "on gpu, where rayraft cannot" in evidence.describe_earlier_data(
-        "g", "/data", Survey({}, (), {at("gpu"): True})
+        "g", "/data", DiskSurvey({}, (), {at("gpu"): True})
     )
-    assert not evidence.describe_earlier_data("g", "/data", Survey({}, (), {at("gpu"): False}))
+    assert not evidence.describe_earlier_data("g", "/data", DiskSurvey({}, (), {at("gpu"): False}))
 
 
 def test_an_empty_dir_volume_is_not_permanent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

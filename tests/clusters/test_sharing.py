@@ -26,16 +26,16 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
 
 def test_a_slow_machine_starts_one_worker_for_all_shards_and_is_not_asked_anew(workers: Workers) -> None:
     shards = [BackgroundSurvey() for _ in range(20)]
-    assert not any(shard.poll("/data", [M1]).answers for shard in shards * 3)
+    assert not any(shard.poll("/data", [M1]).results_by_machine for shard in shards * 3)
     assert (len(workers.tasks), workers.cancelled) == (1, [])
     workers.tasks[0], workers.answers = NOTHING, [NOTHING] * 19
-    assert sum(bool(shard.poll("/data", [M1]).answers) for shard in [*shards, *shards[1:]]) == 20
+    assert sum(bool(shard.poll("/data", [M1]).results_by_machine) for shard in [*shards, *shards[1:]]) == 20
 
 
 def test_a_worker_that_hangs_does_not_keep_a_machine_s_turn(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(survey_tasks, "HANG_SECONDS", 0.0)
     workers.answers, survey = [None, NOTHING], BackgroundSurvey()
-    assert [bool(survey.poll("/data", [M1]).answers) for _ in range(3)] == [False, False, True]
+    assert [bool(survey.poll("/data", [M1]).results_by_machine) for _ in range(3)] == [False, False, True]
     assert workers.cancelled == [0]
 
 

@@ -20,15 +20,15 @@ from rayraft.machine.code.modules import Source
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.ray.founding import (
     CLASS_FILE,
+    attach_module_sources,
     check_initial_class,
     delete_initial_class,
     describe_class,
     founding_machine,
     make_initial_machine,
-    mark_upgraded,
+    record_upgrade_on_disk,
     store_initial_class,
-    substitute_class,
-    with_sources,
+    substitute_initial_class,
 )
 from rayraft.ray.survey import read_directories
 from rayraft.storage.identity import FoundingClass, create_identity, seal
@@ -135,7 +135,7 @@ def script(text: str, monkeypatch: pytest.MonkeyPatch) -> bytes:
     scope: dict[str, Any] = {"__name__": "__main__"}
     exec(text, scope)
     monkeypatch.setattr(classes, "main_source", lambda: Source(text, "script.py", package=False))
-    return with_sources(cloudpickle.dumps((scope["Tally"], (), {})))
+    return attach_module_sources(cloudpickle.dumps((scope["Tally"], (), {})))
 
 
 SCRIPT = """
@@ -161,8 +161,8 @@ def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
     assert is_python_compatible(kept)
     monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
     assert not is_python_compatible(kept)
-    assert is_python_compatible(with_sources(cloudpickle.dumps((Purse, (), {}))))
-    machine, reason = substitute_class(kept, given)
+    assert is_python_compatible(attach_module_sources(cloudpickle.dumps((Purse, (), {}))))
+    machine, reason = substitute_initial_class(kept, given)
     assert is_python_compatible(machine)
     founded = make_initial_machine(machine)
     if runs:
@@ -244,6 +244,6 @@ def test_what_lies_on_a_disk_tells_which_class_was_founded_and_whether_that_is_k
     assert (found.identity.founding, found.keeps_class) == (FOUNDED, False)
     store_initial_class(directory, cloudpickle.dumps((Purse, (), {})))
     assert not read_directories(str(tmp_path))[0].keeps_class, "`start` may not be given another one yet"
-    mark_upgraded(directory)
+    record_upgrade_on_disk(directory)
     assert read_directories(str(tmp_path))[0].keeps_class
     assert founding_machine(directory) is not None

@@ -14,10 +14,10 @@ from rayraft.ray import ground
 from rayraft.ray.ground import (
     DirectoryUser,
     check_storage,
-    directory_user,
     is_in_working_dir,
     is_writable_by_others,
-    volatility_reason,
+    non_durable_storage_reason,
+    ray_cluster_using_directory,
 )
 
 SESSION = "tmp/ray/session_2026-01-02_03-04-05_678901_23"
@@ -38,7 +38,7 @@ def test_what_ray_will_delete_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, reason: str
 ) -> None:
     monkeypatch.setattr(ground, "file_system", lambda path: ("ext4", "/"))
-    found = volatility_reason(tmp_path / place)
+    found = non_durable_storage_reason(tmp_path / place)
     assert reason in found
     assert bool(reason) is bool(found)
     assert is_in_working_dir(tmp_path / place) is (place.startswith(JOB))
@@ -47,7 +47,7 @@ def test_what_ray_will_delete_is_named(
 def test_a_link_into_a_passing_folder_is_seen_through(tmp_path: Path) -> None:
     (tmp_path / SESSION).mkdir(parents=True)
     (tmp_path / "data").symlink_to(tmp_path / SESSION)
-    assert "directory of a Ray session" in volatility_reason(tmp_path / "data" / "kv")
+    assert "directory of a Ray session" in non_durable_storage_reason(tmp_path / "data" / "kv")
 
 
 MOUNTS = """\
@@ -74,14 +74,14 @@ def test_what_ends_with_the_machine_or_its_container_is_named(
 ) -> None:
     (tmp_path / "mounts").write_text(MOUNTS)
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "mounts")
-    assert volatility_reason(path).startswith(words)
-    assert bool(words) is bool(volatility_reason(path))
+    assert non_durable_storage_reason(path).startswith(words)
+    assert bool(words) is bool(non_durable_storage_reason(path))
 
 
 def test_what_a_system_without_these_files_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "nothing")
-    assert volatility_reason(tmp_path) == ""
-    assert directory_user(tmp_path) is None
+    assert non_durable_storage_reason(tmp_path) == ""
+    assert ray_cluster_using_directory(tmp_path) is None
     assert not is_writable_by_others(tmp_path / "nothing")
 
 
@@ -104,7 +104,7 @@ def test_where_there_are_disks_they_count_and_not_the_folder_above(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of them may be mounted separately."""
-    monkeypatch.setattr(ground, "volatility_reason", lambda path: f"{path} passes")
+    monkeypatch.setattr(ground, "non_durable_storage_reason", lambda path: f"{path} passes")
     tmp_path.chmod(0o700)
     (tmp_path / "node-1").mkdir(0o700)
     disk = str(tmp_path / "node-1")
@@ -142,11 +142,11 @@ def held(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_the_cluster_that_holds_a_log_is_found(held: Path) -> None:
-    assert directory_user(held) == DirectoryUser("10.0.0.1:6379", "session_7")
+    assert ray_cluster_using_directory(held) == DirectoryUser("10.0.0.1:6379", "session_7")
 
 
 def test_a_lock_that_nobody_holds_has_no_holder(tmp_path: Path) -> None:
     lock = tmp_path / "log" / "rocksdb" / "LOCK"
     lock.parent.mkdir(parents=True)
     lock.touch()
-    assert directory_user(tmp_path) is None
+    assert ray_cluster_using_directory(tmp_path) is None

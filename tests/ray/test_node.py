@@ -80,6 +80,6 @@ def test_a_digest_that_takes_too_long_is_an_error(node: Node, monkeypatch: pytes
         return b"never"
 
     monkeypatch.setattr(ObjectMachine, "digest", hang)
-    monkeypatch.setattr("rayraft.ray.node.DIGEST_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.ray.node.DIGEST_TIMEOUT_SECONDS", 0.0)
     with pytest.raises(StorageError, match="not done within"):
         node.digest()

@@ -11,7 +11,7 @@ import pytest
 from ray.exceptions import GetTimeoutError
 
 from rayraft.ray import pending
-from rayraft.ray.pending import WAIT_SECONDS, PendingCall
+from rayraft.ray.pending import MAX_BLOCKING_WAIT_SECONDS, PendingCall
 
 
 class Reference:
@@ -74,7 +74,7 @@ def test_who_waits_takes_the_answer(ray: Ray) -> None:
     calls("a", reference).wait(0.5)
     assert calls.taken == [("a", b"yes")]
     assert not reference.futures, "Ray has nobody to tell"
-    assert ray.timeouts == [WAIT_SECONDS]
+    assert ray.timeouts == [MAX_BLOCKING_WAIT_SECONDS]
 
 
 def test_a_ray_that_was_shut_down_is_not_asked(ray: Ray) -> None:

@@ -27,7 +27,7 @@ from rayraft.ray.placement import (
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup import plan as start_plan
-from rayraft.ray.survey import Answer, NodeDirectory, Survey, read_directories, read_locations, write_locations
+from rayraft.ray.survey import Answer, DiskSurvey, NodeDirectory, read_directories, read_locations, write_locations
 from rayraft.storage.identity import Identity, create_identity
 
 
@@ -220,7 +220,7 @@ def settle(
 ) -> dict[int, Place]:
     answers = {up.place: Answer([found for place, found in disks if place == up.place], Ground()) for up in machines}
     template = NodeSpec("g", 1, "", b"", Settings().replica_config(1))
-    return start_plan.assign_machines(template, nodes, Survey(answers, machines), recorded)
+    return start_plan.assign_machines(template, nodes, DiskSurvey(answers, machines), recorded)
 
 
 def test_each_node_comes_up_where_its_disk_is() -> None:

@@ -25,7 +25,7 @@ def test_lookups_back_off_while_calls_keep_failing(monkeypatch: pytest.MonkeyPat
     clock, lookups = [0.0], list[float]()
     monkeypatch.setattr(resolver, "time", SimpleNamespace(monotonic=lambda: clock[0]))
     actor = ActorResolver(lambda: "old", lambda: None, "old")
-    monkeypatch.setattr(actor, "_request", lambda: lookups.append(clock[0]))
+    monkeypatch.setattr(actor, "_request_lookup", lambda: lookups.append(clock[0]))
     for tick in range(6000):
         clock[0] = tick / 10
         actor.on_call_failed()

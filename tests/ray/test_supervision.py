@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from rayraft.ray import supervision
 from rayraft.ray.supervision import (
     JOIN_GRACE_SECONDS,
-    REMOVED_GRACE_SECONDS,
+    REMOVED_NODE_GRACE_SECONDS,
     REPLACEMENT_GRACE_SECONDS,
     Action,
     Decision,
@@ -21,9 +21,9 @@ from rayraft.ray.supervision import (
     Health,
     Member,
     NonMember,
-    Operation,
+    RepairOperation,
     Rules,
-    Silence,
+    UnresponsivePeriod,
     check_invariants,
     decide,
 )
@@ -33,7 +33,7 @@ NOW = 1000.0
 
 
 def member(node: int, health: Health = Health.HEALTHY, ill_for: float = 0.0, **rest: object) -> Member:
-    return replace(Member(node=node, is_voter=True, health=health, since=NOW - ill_for), **rest)
+    return replace(Member(node=node, is_voter=True, health=health, health_since=NOW - ill_for), **rest)
 
 
 def view(*others: Member, **rest: object) -> GroupView:
@@ -59,23 +59,25 @@ def test_nothing_is_done_while_everybody_is_well() -> None:
 
 def test_a_node_that_stays_away_is_replaced_when_its_time_is_over() -> None:
     assert "replaced in 1 s" in notes(view(member(3, Health.DOWN, 99)))
-    assert step(view(member(3, Health.DOWN, 100))) == Operation(Action.BEGIN_REPLACEMENT, 3)
+    assert step(view(member(3, Health.DOWN, 100))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
 
 
 @pytest.mark.parametrize("health", [Health.DOWN, Health.NO_ACTOR, Health.DAMAGED])
 def test_a_node_follows_its_disk_at_once_also_without_a_leader(health: Health) -> None:
     for ill_for in (0, 500):
-        assert step(view(member(3, health, ill_for, can_move=True), has_leader=False)) == Operation(Action.MOVE, 3)
+        assert step(view(member(3, health, ill_for, can_move=True), has_leader=False)) == RepairOperation(
+            Action.MOVE_NODE, 3
+        )
 
 
 def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
     leaving = member(3, Health.DRAINING, can_move=True)
-    assert step(view(leaving)) == Operation(Action.MOVE, 3)
+    assert step(view(leaving)) == RepairOperation(Action.MOVE_NODE, 3)
     assert step(GroupView((member(1), member(2, Health.DOWN), leaving))) is None
 
 
 def test_a_drained_node_on_a_volume_is_not_rebuilt_before_its_successor_can_mount_it() -> None:
-    assert step(view(member(3, Health.DRAINING))) == Operation(Action.BEGIN_REPLACEMENT, 3)
+    assert step(view(member(3, Health.DRAINING))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
     assert "replaced in 100 s" in notes(view(member(3, Health.DRAINING, on_volume=True)))
 
 
@@ -86,18 +88,18 @@ def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None
 def test_nodes_that_are_down_move_together() -> None:
     seen = GroupView((member(1), *(member(node, Health.DOWN, can_move=True) for node in (2, 3))), has_leader=False)
     assert supervision.operations_of(seen, decide(seen, RULES, NOW)) == [
-        Operation(Action.MOVE, 2),
-        Operation(Action.MOVE, 3),
+        RepairOperation(Action.MOVE_NODE, 2),
+        RepairOperation(Action.MOVE_NODE, 3),
     ]
 
 
 def test_a_step_says_what_is_done() -> None:
-    assert str(Operation(Action.BEGIN_REPLACEMENT, 3)) == "starting a new node to replace node 3"
-    assert str(Operation(Action.FINISH_REPLACEMENT, 3, 4)) == "replacing node 3 with node 4"
+    assert str(RepairOperation(Action.BEGIN_REPLACEMENT, 3)) == "starting a new node to replace node 3"
+    assert str(RepairOperation(Action.FINISH_REPLACEMENT, 3, 4)) == "replacing node 3 with node 4"
 
 
 def test_a_damaged_disk_has_a_shorter_time() -> None:
-    assert step(view(member(3, Health.DAMAGED, 10))) == Operation(Action.BEGIN_REPLACEMENT, 3)
+    assert step(view(member(3, Health.DAMAGED, 10))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
     assert "replaced in" in notes(view(member(3, Health.DAMAGED, 9)))
 
 
@@ -108,7 +110,7 @@ def test_never_is_an_answer() -> None:
 
 def test_who_was_ill_first_comes_first() -> None:
     five = view(member(3), member(4, Health.DOWN, 150), member(5, Health.DAMAGED, 200))
-    assert step(five) == Operation(Action.BEGIN_REPLACEMENT, 5)
+    assert step(five) == RepairOperation(Action.BEGIN_REPLACEMENT, 5)
 
 
 def test_without_a_majority_that_is_well_nobody_is_replaced() -> None:
@@ -127,43 +129,47 @@ def test_a_change_of_somebody_else_is_waited_for() -> None:
 
 def test_a_replacement_is_finished_by_whoever_sees_it() -> None:
     learner = member(4, is_voter=False, replaces=3)
-    assert step(view(member(3, Health.DOWN, 500), learner)) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
+    assert step(view(member(3, Health.DOWN, 500), learner)) == RepairOperation(Action.FINISH_REPLACEMENT, 3, 4)
 
 
 def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_took_the_place() -> None:
-    assert step(view(member(3), member(4, is_voter=False, replaces=3))) == Operation(Action.WITHDRAW_REPLACEMENT, 4)
-    assert step(view(member(4, replaces=3), member(5, is_voter=False, replaces=3))) == Operation(
+    assert step(view(member(3), member(4, is_voter=False, replaces=3))) == RepairOperation(
+        Action.WITHDRAW_REPLACEMENT, 4
+    )
+    assert step(view(member(4, replaces=3), member(5, is_voter=False, replaces=3))) == RepairOperation(
         Action.WITHDRAW_REPLACEMENT, 5
     )
-    two = view(member(3, Health.DOWN, 500), member(4, is_voter=False, replaces=3), member(5, is_voter=False, replaces=3))
-    assert step(two) == Operation(Action.WITHDRAW_REPLACEMENT, 5)
+    two = view(
+        member(3, Health.DOWN, 500), member(4, is_voter=False, replaces=3), member(5, is_voter=False, replaces=3)
+    )
+    assert step(two) == RepairOperation(Action.WITHDRAW_REPLACEMENT, 5)
 
 
 def test_a_replacement_that_does_not_come_up_is_given_up() -> None:
     old = member(3, Health.DOWN, 500)
     assert "is not responding" in notes(view(old, member(4, Health.DOWN, 5, is_voter=False, replaces=3)))
     slow = member(4, Health.DOWN, REPLACEMENT_GRACE_SECONDS, is_voter=False, replaces=3)
-    assert step(view(old, slow)) == Operation(Action.WITHDRAW_REPLACEMENT, 4)
+    assert step(view(old, slow)) == RepairOperation(Action.WITHDRAW_REPLACEMENT, 4)
 
 
 def test_a_node_that_took_a_place_is_a_member_like_any_other() -> None:
     assert step(view(member(4, replaces=3))) is None
-    assert step(view(member(4, Health.DOWN, 500, replaces=3))) == Operation(Action.BEGIN_REPLACEMENT, 4)
+    assert step(view(member(4, Health.DOWN, 500, replaces=3))) == RepairOperation(Action.BEGIN_REPLACEMENT, 4)
 
 
 def test_an_actor_that_ray_gave_up_is_created_again_where_its_machine_is_up_also_without_a_leader() -> None:
-    assert step(view(member(3, Health.NO_ACTOR))) == Operation(Action.RECREATE_ACTOR, 3)
-    assert step(view(member(3, Health.NO_ACTOR), has_leader=False)) == Operation(Action.RECREATE_ACTOR, 3)
-    assert step(view(member(3, Health.NO_ACTOR, 500, machine_up=False))) == Operation(Action.BEGIN_REPLACEMENT, 3)
+    assert step(view(member(3, Health.NO_ACTOR))) == RepairOperation(Action.RECREATE_ACTOR, 3)
+    assert step(view(member(3, Health.NO_ACTOR), has_leader=False)) == RepairOperation(Action.RECREATE_ACTOR, 3)
+    assert step(view(member(3, Health.NO_ACTOR, 500, machine_up=False))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
 
 
 def silent(node: int, seconds: float, ended: int = 0, **rest: object) -> Member:
-    return member(node, Health.DOWN, seconds, silence=Silence(NOW - seconds, ended), **rest)
+    return member(node, Health.DOWN, seconds, silence=UnresponsivePeriod(NOW - seconds, ended), **rest)
 
 
 def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
-    assert step(view(silent(3, 20))) == Operation(Action.RESTART, 3)
-    assert step(view(silent(3, 20), has_leader=False)) == Operation(Action.RESTART, 3)
+    assert step(view(silent(3, 20))) == RepairOperation(Action.RESTART_PROCESS, 3)
+    assert step(view(silent(3, 20), has_leader=False)) == RepairOperation(Action.RESTART_PROCESS, 3)
     assert step(view(silent(3, 19))) is None
     assert step(view(silent(3, 20, machine_up=False))) is None
     assert step(view(silent(3, 20)), Rules(restart_after=None)) is None
@@ -171,56 +177,62 @@ def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
 
 def test_a_process_that_was_ended_gets_twice_the_time() -> None:
     assert step(view(silent(3, 39, ended=1))) is None
-    assert step(view(silent(3, 40, ended=1))) == Operation(Action.RESTART, 3)
+    assert step(view(silent(3, 40, ended=1))) == RepairOperation(Action.RESTART_PROCESS, 3)
     assert step(view(silent(3, 99, ended=1000))) is None
 
 
 def test_a_node_that_hangs_again_and_again_is_replaced() -> None:
-    assert step(view(replace(silent(3, 5, ended=3), since=NOW - 100))) == Operation(Action.BEGIN_REPLACEMENT, 3)
+    assert step(view(replace(silent(3, 5, ended=3), health_since=NOW - 100))) == RepairOperation(
+        Action.BEGIN_REPLACEMENT, 3
+    )
 
 
 def test_a_learner_that_was_given_up_is_removed_and_not_replaced() -> None:
     for ill_for in (0, 500):
         learner = member(4, Health.DOWN, ill_for, is_voter=False, retired=True)
-        assert step(view(member(3), learner)) == Operation(Action.REMOVE_LEARNER, 4)
+        assert step(view(member(3), learner)) == RepairOperation(Action.REMOVE_LEARNER, 4)
     assert step(view(member(3), learner, has_leader=False)) is None
     assert step(view(member(3), learner, is_reconfiguring=True)) is None
     assert step(view(member(3, Health.DOWN, retired=True))) is None
 
 
 def test_a_removed_node_that_came_back_is_told() -> None:
-    back = NonMember(3, was_member=True, since=NOW - REMOVED_GRACE_SECONDS)
-    assert step(view(member(4), non_members=(back,))) == Operation(Action.STOP_NON_MEMBER, 3)
-    assert step(view(member(4), non_members=(replace(back, since=NOW),))) is None
-    assert step(view(member(4), unmarked_disks=frozenset({3}))) == Operation(Action.MARK_DISK, 3)
+    back = NonMember(3, was_member=True, first_seen_at=NOW - REMOVED_NODE_GRACE_SECONDS)
+    assert step(view(member(4), non_members=(back,))) == RepairOperation(Action.STOP_NON_MEMBER, 3)
+    assert step(view(member(4), non_members=(replace(back, first_seen_at=NOW),))) is None
+    assert step(view(member(4), unmarked_disks=frozenset({3}))) == RepairOperation(Action.RETIRE_DISK, 3)
 
 
 def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:
     new = member(4, is_voter=False, replaces=3, operator_requested=True)
     assert "an operator is replacing node 3" in notes(view(member(3), new))
     assert "an operator is replacing node 3" in notes(view(member(3, Health.DOWN, 500), new))
-    old_order = replace(new, since=NOW - REPLACEMENT_GRACE_SECONDS)
-    assert step(view(member(3), old_order)) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
-    assert step(view(member(3), member(5, Health.DOWN, 500), member(6), old_order)) == Operation(
+    old_order = replace(new, health_since=NOW - REPLACEMENT_GRACE_SECONDS)
+    assert step(view(member(3), old_order)) == RepairOperation(Action.FINISH_REPLACEMENT, 3, 4)
+    assert step(view(member(3), member(5, Health.DOWN, 500), member(6), old_order)) == RepairOperation(
         Action.FINISH_REPLACEMENT, 3, 4
     ), "then the next"
     assert step(view(member(4, replaces=3, operator_requested=True))) is None, "it is done"
 
 
 def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
-    joining = NonMember(4, was_member=False, since=NOW - REPLACEMENT_GRACE_SECONDS)
+    joining = NonMember(4, was_member=False, first_seen_at=NOW - REPLACEMENT_GRACE_SECONDS)
     assert step(view(member(3), non_members=(joining,))) is None
-    assert step(view(member(3), non_members=(replace(joining, since=NOW - JOIN_GRACE_SECONDS),))) == Operation(
+    assert step(
+        view(member(3), non_members=(replace(joining, first_seen_at=NOW - JOIN_GRACE_SECONDS),))
+    ) == RepairOperation(Action.STOP_NON_MEMBER, 4)
+    assert step(view(member(3), non_members=(replace(joining, replaces_node=3),))) == RepairOperation(
         Action.STOP_NON_MEMBER, 4
     )
-    assert step(view(member(3), non_members=(replace(joining, replaces=3),))) == Operation(Action.STOP_NON_MEMBER, 4)
 
 
 def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
     leaving = member(3, Health.DRAINING, machine_up=False)
-    assert step(view(leaving)) == Operation(Action.BEGIN_REPLACEMENT, 3), "at once"
-    assert step(view(leaving, member(4, is_voter=False, replaces=3))) == Operation(Action.FINISH_REPLACEMENT, 3, 4)
-    assert step(view(member(3, Health.DRAINING), member(4, Health.DRAINING), member(5))) == Operation(
+    assert step(view(leaving)) == RepairOperation(Action.BEGIN_REPLACEMENT, 3), "at once"
+    assert step(view(leaving, member(4, is_voter=False, replaces=3))) == RepairOperation(
+        Action.FINISH_REPLACEMENT, 3, 4
+    )
+    assert step(view(member(3, Health.DRAINING), member(4, Health.DRAINING), member(5))) == RepairOperation(
         Action.BEGIN_REPLACEMENT, 3
     ), "they serve"
     assert "no machine is free" in notes(view(replace(leaving, has_spare_machine=False)))
@@ -229,9 +241,11 @@ def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
 
 def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> None:
     leader = member(3, Health.DRAINING, is_leader=True)
-    assert step(view(leader)) == Operation(Action.TRANSFER, 3, 1)
-    assert step(GroupView((member(1, may_lead=False), member(2), leader))) == Operation(Action.TRANSFER, 3, 2)
-    assert step(GroupView((member(1, Health.DRAINING), member(2, Health.DRAINING), leader))) == Operation(
+    assert step(view(leader)) == RepairOperation(Action.TRANSFER_LEADERSHIP, 3, 1)
+    assert step(GroupView((member(1, may_lead=False), member(2), leader))) == RepairOperation(
+        Action.TRANSFER_LEADERSHIP, 3, 2
+    )
+    assert step(GroupView((member(1, Health.DRAINING), member(2, Health.DRAINING), leader))) == RepairOperation(
         Action.BEGIN_REPLACEMENT, 1
     )
 
@@ -239,7 +253,7 @@ def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> 
 # --- for every group --------------------------------------------------------------------------------------------------
 
 ages = st.sampled_from([0.0, 5.0, 50.0, 500.0])
-silences = st.builds(lambda age, ended: Silence(NOW - age, ended), ages, st.integers(0, 3))
+silences = st.builds(lambda age, ended: UnresponsivePeriod(NOW - age, ended), ages, st.integers(0, 3))
 members = st.lists(
     st.builds(
         lambda node, votes, health, age, up, room, replaces, ordered, silence, can_move: member(
@@ -308,7 +322,7 @@ def one_after_the_other_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def restless(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Silence, "restart_delay", lambda *_: 0.0)
+    monkeypatch.setattr(UnresponsivePeriod, "restart_delay", lambda *_: 0.0)
 
 
 @pytest.mark.parametrize(

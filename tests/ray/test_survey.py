@@ -25,8 +25,8 @@ from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, plan_start, survey_disks
 from rayraft.ray.survey import (
     Answer,
+    DiskSurvey,
     NodeDirectory,
-    Survey,
     _retire,
     create_symlink,
     examine,
@@ -82,7 +82,7 @@ def decided(
     monkeypatch.setattr(
         plan,
         "survey",
-        lambda _, asked, *__, **___: Survey({each.place: answers[each.place] for each in asked}, asked),
+        lambda _, asked, *__, **___: DiskSurvey({each.place: answers[each.place] for each in asked}, asked),
     )
     monkeypatch.setattr(plan, "session_name", lambda: "session")
     monkeypatch.setattr(start_warnings, "owns_ray_cluster", lambda: True)
@@ -141,7 +141,11 @@ def test_two_disks_that_both_took_part_are_refused_with_what_tells_them_apart(mo
 def test_the_ids_of_all_leftovers_are_used() -> None:
     empty = NodeDirectory(9, "/m1/node-9", None, False, {})
     directories = {at("m1"): [found(1, "m1"), empty], at("m5"): [removed(4, "m5"), unfinished(5, "m5")]}
-    assert Survey({place: Answer(there, Ground()) for place, there in directories.items()}).used_node_ids() == {1, 4, 5}
+    assert DiskSurvey({place: Answer(there, Ground()) for place, there in directories.items()}).used_node_ids() == {
+        1,
+        4,
+        5,
+    }
 
 
 def test_a_link_leads_to_a_disk_elsewhere(tmp_path: Path) -> None:
@@ -191,7 +195,7 @@ def test_the_machines_know_whether_an_object_is_spread_over_groups(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     founded(tmp_path / "spread/shard-2/node-1", 1, "g#2")
-    assert Survey({at("m1"): examine(str(tmp_path / "spread"))}).shards == 3
+    assert DiskSurvey({at("m1"): examine(str(tmp_path / "spread"))}).shard_count == 3
     founded(tmp_path / "whole/node-1", 1)
     with pytest.raises(BadConfiguration, match="'g' is not sharded: start it without shards="):
         resumed(monkeypatch, tmp_path / "whole/shard-0", group="g#0")
@@ -283,7 +287,7 @@ def test_the_directory_of_another_group_says_whose_it_is_and_how_to_copy_it(
 
 def test_a_number_in_the_name_of_a_folder_is_not_given_to_a_new_node(tmp_path: Path) -> None:
     founded(tmp_path / "node-5", 4)
-    assert Survey({at("m1"): examine(str(tmp_path))}).used_node_ids() == {4, 5}
+    assert DiskSurvey({at("m1"): examine(str(tmp_path))}).used_node_ids() == {4, 5}
 
 
 def test_a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one(
@@ -363,7 +367,9 @@ class Workers:
         self.cancelled: list[int] = []
         self.up = True
         monkeypatch.setattr(survey_module, "ray", self)
-        monkeypatch.setattr(survey_module, "_task", lambda function, place: SimpleNamespace(remote=self._start))
+        monkeypatch.setattr(
+            survey_module, "_task_on_machine", lambda function, place: SimpleNamespace(remote=self._start)
+        )
         monkeypatch.setattr(survey_module, "is_ray_client", lambda: True)
 
     def _start(self, *_: str) -> int:
@@ -392,23 +398,23 @@ NOTHING = Answer([], Ground())
 
 def test_a_machine_one_of_whose_workers_hangs_is_asked_by_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a worker that hangs at its start would cost the group the nodes of this machine."""
-    monkeypatch.setattr(survey_module, "RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(survey_module, "SCAN_RETRY_SECONDS", 0.0)
     workers = Workers(monkeypatch, None, None, NOTHING)
-    assert survey("/data", [M1], 60.0).answers == {at("m1"): NOTHING}
+    assert survey("/data", [M1], 60.0).results_by_machine == {at("m1"): NOTHING}
     assert workers.cancelled == [0, 1]
 
 
 def test_a_machine_whose_worker_fails_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(survey_module, "LIVENESS_SECONDS", 0.0)
+    monkeypatch.setattr(survey_module, "MACHINE_LIVENESS_CHECK_SECONDS", 0.0)
     Workers(monkeypatch, WorkerCrashedError(), NOTHING)
-    assert survey("/data", [M1], 60.0).answers == {at("m1"): NOTHING}
+    assert survey("/data", [M1], 60.0).results_by_machine == {at("m1"): NOTHING}
 
 
 def test_a_machine_that_does_not_answer_is_named_unless_it_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(survey_module, "LIVENESS_SECONDS", 0.0)
+    monkeypatch.setattr(survey_module, "MACHINE_LIVENESS_CHECK_SECONDS", 0.0)
     workers = Workers(monkeypatch)
     with pytest.raises(NoQuorum, match=r"machine m1 is up but did not report the contents of /data within 0 s"):
         survey("/data", [M1], 0.0)
-    assert survey("/data", [M1], 0.0, strict=False).answers == {}
+    assert survey("/data", [M1], 0.0, strict=False).results_by_machine == {}
     workers.up = False
-    assert survey("/data", [M1], 60.0).answers == {}
+    assert survey("/data", [M1], 60.0).results_by_machine == {}

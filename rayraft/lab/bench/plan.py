@@ -20,7 +20,7 @@ from rayraft.lab.bench.session import DataDirSettings, temporary_group
 from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.ray.settings import GROUP_SIZES, Settings, bad_size_error
+from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
 
 DEFAULT_PUT_VALUE_BYTES: Final = 256
 MAX_STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
@@ -246,7 +246,7 @@ PLAN_FIELDS_BY_OPTION: Final = {
 def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     """Validate and convert an option's value. A list may be a comma-separated string, as in the CLI."""
     if name == "nodes" and given not in GROUP_SIZES:
-        raise bad_size_error(given)
+        raise invalid_group_size_error(given)
     if not isinstance(option.default, tuple):
         least, kinds = option.metadata["least"], (int, float) if name == "seconds" else int
         if given is not None and not (isinstance(given, kinds) and (least is None or given >= least)):

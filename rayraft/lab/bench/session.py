@@ -24,7 +24,7 @@ from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.operate.actors import gather
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.provisioning import Shortfall, wait_for_machines
-from rayraft.ray.placement import ANYWHERE, Place
+from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT, Place
 from rayraft.ray.session import ray_session
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.starting import start
@@ -60,13 +60,13 @@ def reserve_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator
     """On an autoscaled Ray cluster, request one machine per node, up to its limit, and keep them reserved."""
 
     def check() -> Shortfall:
-        lack = Shortfall.for_new_nodes(nodes, alive_machines(ANYWHERE.label), ANYWHERE)
+        lack = Shortfall.for_new_nodes(nodes, alive_machines(UNCONSTRAINED_PLACEMENT.label), UNCONSTRAINED_PLACEMENT)
         return lack._replace(needed=min(1, lack.needed))  # nodes share machines if the cluster cannot grow
 
     with MachineRequest() as request:
         if ray.is_initialized():
             with deadline(AUTOSCALE_TIMEOUT_SECONDS):
-                wait_for_machines("bench", ANYWHERE, check, on_progress, request)
+                wait_for_machines("bench", UNCONSTRAINED_PLACEMENT, check, on_progress, request)
         yield
 
 

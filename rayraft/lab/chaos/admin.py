@@ -16,7 +16,7 @@ from rayraft.errors import CommandTimeout, RayraftError, StateDiverged
 from rayraft.lab.chaos.machines import wait_for
 from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS
 from rayraft.ray.cluster import Cluster, find_cluster
-from rayraft.ray.names import list_groups, shard_number_of, shards_in
+from rayraft.ray.names import list_groups, shard_number_of, shard_numbers_in
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
@@ -27,7 +27,7 @@ RESHARD_TIMEOUT_SECONDS: Final = 200.0
 
 
 def _find_cluster() -> Cluster | ShardedCluster:
-    return ShardedCluster(OBJECT_NAME) if shards_in(list_groups(), OBJECT_NAME) else find_cluster(OBJECT_NAME)
+    return ShardedCluster(OBJECT_NAME) if shard_numbers_in(list_groups(), OBJECT_NAME) else find_cluster(OBJECT_NAME)
 
 
 def _groups() -> list[Cluster]:

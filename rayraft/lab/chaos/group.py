@@ -25,7 +25,7 @@ from rayraft.lab.chaos.work import find_worker_violations, finish_work, start_wo
 from rayraft.lab.history import Kind, Limits, Operation, Report, check
 from rayraft.lab.history import Verdict as Judgement
 from rayraft.lab.history.models import KeyValueEntry
-from rayraft.ray.names import SHARD_DIRECTORY, shard_name
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, shard_name
 from rayraft.ray.settings import Settings
 
 NODES: Final = 3  # per shard of a sharded object
@@ -206,7 +206,7 @@ class Group:
     def disk_of(self, seen: NodeObservation) -> Path:
         """Return a node's data directory, as seen from this process."""
         disk = self.machines.machines[seen.machine].disk
-        return (disk if self.shards is None else disk / f"{SHARD_DIRECTORY}{seen.group}") / f"node-{seen.node}"
+        return (disk if self.shards is None else disk / f"{SHARD_DIRECTORY_PREFIX}{seen.group}") / f"node-{seen.node}"
 
     def wait_for_commands(self, count: int) -> None:
         """Wait until ``count`` more commands are acknowledged."""

@@ -20,7 +20,7 @@ from rayraft.lab.chaos.group import FRESH_SECONDS, Group
 from rayraft.lab.chaos.machines import HEAD, BedError, Direction, paused
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import Fault, FaultKind
-from rayraft.ray.names import SHARD_DIRECTORY
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX
 from rayraft.storage.identity import read_identity
 
 T = TypeVar("T")
@@ -143,7 +143,7 @@ class Nemesis:
         for i, machine in self._machines.machines.items():
             if not machine.up:
                 self._machines.start_machine(i)
-            for disk in (*machine.disk.glob("node-*"), *machine.disk.glob(f"{SHARD_DIRECTORY}*/node-*")):
+            for disk in (*machine.disk.glob("node-*"), *machine.disk.glob(f"{SHARD_DIRECTORY_PREFIX}*/node-*")):
                 if _belongs_to_removed_node(disk):  # as an operator would, because a small disk cannot hold many
                     shutil.rmtree(disk, ignore_errors=True)
 

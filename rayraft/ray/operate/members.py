@@ -29,7 +29,7 @@ from rayraft.ray.operate.provisioning import Shortfall, explain_unusable_machine
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines, plan
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.survey import alive_machines
-from rayraft.ray.survey_tasks import mark_removed, survey
+from rayraft.ray.survey_tasks import retire_disk_remotely, survey
 from rayraft.replica.administration import AdminRequest, ChangeMembers, TransferLeadership, encode_admin_request
 
 log = logging.getLogger("rayraft")
@@ -293,10 +293,10 @@ def _choose_machine(
             place = plan(cluster.name, [0], machines, rules, beside)[0]
         chosen = [machine for machine in machines if machine.is_at(place)]
         there = survey(template.data_dir, chosen, seconds_left(SURVEY_SECONDS))
-        if place not in there.unusable:
+        if place not in there.machines_without_rayraft:
             break
         unusable.append(place)
-    if place not in there.answers:
+    if place not in there.results_by_machine:
         raise NoQuorum(f"machine {place}, chosen for a new node of {cluster.name!r}, became unreachable: try again")
     others = [machine for machine in eligible_machines(usable(), template.placement) if machine not in chosen]
     elsewhere = survey(template.data_dir, others, USED_IDS_SURVEY_SECONDS, strict=False)
@@ -361,7 +361,7 @@ def _withdraw(cluster: GroupActors, spec: NodeSpec, cluster_id: str) -> None:
     terminate_node(cluster, node, graceful=not silent)
     if silent:  # the process has exited, so it can no longer write an identity
         with contextlib.suppress(Exception):  # if the machine is down, a cold start detects the leftover directory
-            mark_removed(spec.home, spec.directory, node, cluster_id, WITHDRAW_SECONDS)
+            retire_disk_remotely(spec.home, spec.directory, node, cluster_id, WITHDRAW_SECONDS)
 
 
 def _terminate_removed(cluster: GroupActors, node: NodeId) -> None:

@@ -36,7 +36,7 @@ from rayraft.ray.placement import Machine, Place, eligible_machines, free_machin
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines, machine_name_in
+from rayraft.ray.survey import Answer, Disk, DiskKind, DiskSurvey, alive_machines, machine_name_in
 from rayraft.ray.survey_tasks import BackgroundSurvey, survey
 
 SURVEY_SECONDS = 30.0  # timeout for a machine that has responded before
@@ -64,7 +64,7 @@ def stranded_nodes(
 
 
 def plan_moves(
-    group: GroupRecord, stranded: Collection[NodeId], disk_survey: Survey, up: Sequence[Machine]
+    group: GroupRecord, stranded: Collection[NodeId], disk_survey: DiskSurvey, up: Sequence[Machine]
 ) -> dict[NodeId, NodeSpec]:
     """Return a new spec for each stranded node whose disk is on another machine. ``up`` lists all live machines."""
     template, homes, moves = group.template, dict(group.places), {}
@@ -94,16 +94,16 @@ def _is_in_machine_directory(template: NodeSpec, home: Place, disk: Disk) -> boo
     return disk.place != home and machine_name_in(template.data_dir, Path(disk.directory).parent) == home.value
 
 
-def _disks_of(group: GroupRecord, node: NodeId, disk_survey: Survey) -> dict[Place, Disk]:
+def _disks_of(group: GroupRecord, node: NodeId, disk_survey: DiskSurvey) -> dict[Place, Disk]:
     return {
         disk.place: disk
-        for disk in disk_survey.best_of(DiskKind.MEMBER)
+        for disk in disk_survey.preferred_disks_of_kind(DiskKind.MEMBER)
         if disk.node == node and disk.identity and disk.identity.cluster_id == group.cluster_id and not disk.copied
     }
 
 
 def check_moves(
-    group: GroupRecord, stranded: Collection[NodeId], disk_survey: Survey, moves: Mapping[NodeId, NodeSpec]
+    group: GroupRecord, stranded: Collection[NodeId], disk_survey: DiskSurvey, moves: Mapping[NodeId, NodeSpec]
 ) -> None:
     """Verify the invariants above independently of `plan_moves`."""
     rules, staying = group.template.placement, [home for node, home in group.places.items() if node not in stranded]
@@ -160,16 +160,22 @@ class DiskFinder:
         ]
         new = [machine for machine in candidates if machine.ray_nodes not in self._answers]
         disk_survey = self._survey.poll(template.data_dir, new, template.group)
-        silent = [machine for machine in new if machine.place not in (*disk_survey.answers, *disk_survey.unusable)]
+        silent = [
+            machine
+            for machine in new
+            if machine.place not in (*disk_survey.results_by_machine, *disk_survey.machines_without_rayraft)
+        ]
         self._responded |= {machine.ray_nodes for machine in new if machine not in silent}
         self._unresponsive_since = {
             key: self._unresponsive_since.get(key, now) for key in {each.ray_nodes for each in silent} - self._responded
         }
-        self._answers |= {each.ray_nodes: disk_survey.answers.get(each.place) for each in new if each not in silent}
+        self._answers |= {
+            each.ray_nodes: disk_survey.results_by_machine.get(each.place) for each in new if each not in silent
+        }
         answers = {each.place: answer for each in candidates if (answer := self._answers.get(each.ray_nodes))}
         # A node whose own machine has not responded waits, because that machine may still have its disk.
         sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in silent)]
-        return plan_moves(group, sure, Survey(answers, candidates), up)
+        return plan_moves(group, sure, DiskSurvey(answers, candidates), up)
 
 
 def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:

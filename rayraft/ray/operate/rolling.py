@@ -23,7 +23,7 @@ from rayraft.ray.operate.environments import NewEnvironment, in_group_environmen
 from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors, Reports, received_reports, running_replicas
 from rayraft.ray.placement import MACHINE_LABEL, zones_of
 from rayraft.ray.process.hosting.handle import HostedNode
-from rayraft.ray.settings import GROUP_SIZES, bad_size_error
+from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.supervision import Rules, Supervision
 from rayraft.ray.survey import alive_machines
@@ -62,7 +62,7 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
        those learners to voters.
     """
     if nodes not in GROUP_SIZES:
-        raise bad_size_error(nodes)
+        raise invalid_group_size_error(nodes)
     configuration, reports = cluster.configuration(), cluster.reports()
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")

@@ -41,10 +41,10 @@ from rayraft.ray.founding import (
     founding_machine,
     guess_initial_class,
     make_initial_machine,
-    mark_upgraded,
     open_initial_class,
+    record_upgrade_on_disk,
     store_initial_class,
-    substitute_class,
+    substitute_initial_class,
 )
 from rayraft.ray.leases import acquire_lease
 from rayraft.ray.placement import Place
@@ -155,7 +155,7 @@ class Lifecycle:
         directory = self._spec.directory
         founding = founding_machine(directory)
         if founding is not None and not is_python_compatible(founding):
-            founding, self._unloadable_reason = substitute_class(founding, self._spec.machine)
+            founding, self._unloadable_reason = substitute_initial_class(founding, self._spec.machine)
         elif founding is None:
             founding, same = guess_initial_class(self._spec.machine, identity)
             if same and identity.founding is not None:
@@ -340,7 +340,7 @@ class Lifecycle:
             self.format(cluster_id, ())
             report = self.seal()
             if self._spec.keep_class:
-                mark_upgraded(self._spec.directory)
+                record_upgrade_on_disk(self._spec.directory)
             return report
 
     # --- status -------------------------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
-from rayraft.ray.offers import Offer, make_offer, speaker
+from rayraft.ray.offers import Offer, listen_for_links, local_link_party
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
 from rayraft.ray.process.leader_watch import LeaderWatchers
@@ -154,11 +154,11 @@ class RaftLoop:
         self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
 
     def _listen(self, spec: NodeSpec) -> Offer | None:
-        made = make_offer(self._runtime.address(), spec.link_ports) if spec.links else None
+        made = listen_for_links(self._runtime.address(), spec.link_ports) if spec.links else None
         if made is None:
             return None
         offer, listener = made
-        self._hub.accept_at(listener, offer.key, speaker(spec.node_id))
+        self._hub.accept_at(listener, offer.key, local_link_party(spec.node_id))
         return offer
 
     def start(self) -> None:

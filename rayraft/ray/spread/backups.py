@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rayraft.errors import DamagedBackup
-from rayraft.ray.names import SHARD_DIRECTORY, is_shard, object_name_of, shard_name, shard_number_of
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.storage.backup import BackupHeader, verify_backup
 from rayraft.storage.files import TEMPORARY_SUFFIX, sync_directory
 from rayraft.storage.space import disk_errors
 
-_BACKUP_NAME = re.compile(rf"{SHARD_DIRECTORY}\d+-of-(\d{{1,4}})\.backup")
+_BACKUP_NAME = re.compile(rf"{SHARD_DIRECTORY_PREFIX}\d+-of-(\d{{1,4}})\.backup")
 
 
 def backup_files(directory: Path, groups: int = 0) -> list[Path]:
@@ -23,7 +23,7 @@ def backup_files(directory: Path, groups: int = 0) -> list[Path]:
     Raises DamagedBackup if a file is missing.
     """
     if groups:
-        return [directory / f"{SHARD_DIRECTORY}{number}-of-{groups}.backup" for number in range(groups)]
+        return [directory / f"{SHARD_DIRECTORY_PREFIX}{number}-of-{groups}.backup" for number in range(groups)]
     counts = {match[1] for file in directory.iterdir() if (match := _BACKUP_NAME.fullmatch(file.name))}
     if len(counts) != 1:
         contents = f"backups of {' and '.join(sorted(counts))} shards" if counts else "no backup"

@@ -21,7 +21,7 @@ from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, find_cluster, stop_supervisor
-from rayraft.ray.names import find_nodes, list_groups, shard_name, shard_number_of, shards_in
+from rayraft.ray.names import find_nodes, list_groups, shard_name, shard_number_of, shard_numbers_in
 from rayraft.ray.operate.actors import gather, map_concurrently
 from rayraft.ray.operate.deadlines import deadline, seconds_left, sets_deadline
 from rayraft.ray.operate.environments import NewEnvironment
@@ -50,7 +50,7 @@ def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
     ``running`` is a recent result of `list_groups`.
     """
     running = list_groups() if running is None else running
-    return [shard_name(name, number) for number in shards_in(running, name)] or [name]
+    return [shard_name(name, number) for number in shard_numbers_in(running, name)] or [name]
 
 
 def find_only_group(name: str) -> Cluster:
@@ -69,7 +69,7 @@ def shut_down_empty_shards(name: str) -> None:
 
     A connected client may have a command in flight. Its next call tells it that the keys have moved.
     """
-    cluster, numbers = ShardedCluster(name), shards_in(list_groups(), name)
+    cluster, numbers = ShardedCluster(name), shard_numbers_in(list_groups(), name)
     if all(number < cluster.table().groups for number in numbers):
         return
     table = cluster._newest_table()  # a stale table could shut down a shard that holds keys
@@ -158,7 +158,7 @@ class ShardedCluster:
     @cached_property
     def _parts(self) -> tuple[Table, int, bytes]:
         """The routing table, the initial number of shards, and the pickled method routes."""
-        running = shards_in(list_groups(), self.name)
+        running = shard_numbers_in(list_groups(), self.name)
         if not running:
             raise NoSuchGroup(f"no object {self.name!r} is running in this Ray cluster")
         for number in running:
@@ -357,5 +357,5 @@ class ShardedCluster:
         """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it."""
         stop_supervisor(self.name)
         groups = list_groups()
-        names = [shard_name(self.name, number) for number in shards_in(groups, self.name)]
+        names = [shard_name(self.name, number) for number in shard_numbers_in(groups, self.name)]
         map_concurrently(lambda name: Cluster(name, find_nodes(name, groups)).shutdown(timeout_s), names)

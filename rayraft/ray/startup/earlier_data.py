@@ -5,30 +5,30 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from rayraft.ray.names import SHARD_DIRECTORY, is_shard, object_name_of, shard_name, shard_number_of
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.ray.registry import GroupRecord, find_record
-from rayraft.ray.survey import DiskKind, Survey, directory_of
+from rayraft.ray.survey import DiskKind, DiskSurvey, directory_of
 
 
-def describe_earlier_data(group: str, data_dir: str, survey: Survey) -> str:
+def describe_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> str:
     """Describe where the group's data was and how to proceed. Return an empty string if there is no evidence of
     data.
     """
     return next(_evidence(group, data_dir, survey), "")
 
 
-def _evidence(group: str, data_dir: str, survey: Survey) -> Iterator[str]:
-    if survey.copies:
+def _evidence(group: str, data_dir: str, survey: DiskSurvey) -> Iterator[str]:
+    if survey.copied_directories:
         yield (
-            f"its data is in {', '.join(survey.copies)}, which was copied or renamed and may be stale. To use it, "
+            f"its data is in {', '.join(survey.copied_directories)}, which was copied or renamed and may be stale. To use it, "
             f"move it to {data_dir} under the name of a machine that is up; to start fresh, move it elsewhere"
         )
-    if names := sorted(str(place) for place, has_data in survey.unusable.items() if has_data):
+    if names := sorted(str(place) for place, has_data in survey.machines_without_rayraft.items() if has_data):
         yield f"there is data in {data_dir} on {', '.join(names)}, where rayraft cannot be imported: install it there"
     is_first_shard = (
         is_shard(group) and shard_number_of(group) == 0
     )  # the first shard is bootstrapped before the others
-    if is_first_shard and any(answer.other_shards for answer in survey.answers.values()):
+    if is_first_shard and any(answer.other_shards for answer in survey.results_by_machine.values()):
         yield f"other shards have data next to {data_dir}. Bring back this shard's machines or volumes"
     for record in _records(group, data_dir):
         if not _was_deleted(record, survey):
@@ -42,7 +42,7 @@ def _evidence(group: str, data_dir: str, survey: Survey) -> Iterator[str]:
                 f"{object_name_of(group)}` "
                 "first"
             )
-    for disk in survey.all_of(DiskKind.REMOVED):
+    for disk in survey.disks_of_kind(DiskKind.REMOVED):
         down = {str(place) for place in disk.places.values() if not any(each.is_at(place) for each in survey.machines)}
         if down:
             yield (
@@ -54,7 +54,7 @@ def _evidence(group: str, data_dir: str, survey: Survey) -> Iterator[str]:
 def _records(group: str, data_dir: str) -> list[GroupRecord]:
     """Return the records of the object that used this directory, whether or not it was sharded."""
     if not is_shard(group):
-        keys = [(group, data_dir), (shard_name(group, 0), f"{data_dir}/{SHARD_DIRECTORY}0")]
+        keys = [(group, data_dir), (shard_name(group, 0), f"{data_dir}/{SHARD_DIRECTORY_PREFIX}0")]
     elif shard_number_of(group) == 0:
         keys = [(group, data_dir), (object_name_of(group), str(Path(data_dir).parent))]
     else:
@@ -62,7 +62,7 @@ def _records(group: str, data_dir: str) -> list[GroupRecord]:
     return [record for key in keys if (record := find_record(*key)) is not None]
 
 
-def _was_deleted(record: GroupRecord, survey: Survey) -> bool:
+def _was_deleted(record: GroupRecord, survey: DiskSurvey) -> bool:
     """Return whether the data was deleted deliberately: all its machines stayed up, yet none has the data."""
     up = {ray_node for machine in survey.machines for ray_node in machine.ray_nodes}
     return all(not up.isdisjoint(ray_nodes) for ray_nodes in record.ray_nodes.values())

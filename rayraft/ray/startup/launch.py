@@ -39,7 +39,7 @@ from rayraft.ray.registry import make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
-from rayraft.ray.survey import Survey
+from rayraft.ray.survey import DiskSurvey
 from rayraft.storage.identity import new_cluster_id
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
@@ -56,7 +56,7 @@ class Launch:
 
 def launch(
     groups: Sequence[StartOptions],
-    disks: Sequence[Survey] = (),
+    disks: Sequence[DiskSurvey] = (),
     create: Callable[[Sequence[NodeSpec]], dict[NodeKey, Any]] = create_nodes,
 ) -> dict[str, Launch]:
     """Create the node actors for groups that are not running. Return {} if another driver is starting one of them.

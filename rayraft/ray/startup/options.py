@@ -19,9 +19,9 @@ from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import describe_class
-from rayraft.ray.names import SHARD_DIRECTORY, check_group_name, shard_name
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, check_group_name, shard_name
 from rayraft.ray.placement import Placement
-from rayraft.ray.settings import MAX_NODES, Settings, bad_size_error
+from rayraft.ray.settings import MAX_NODES, Settings, invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.storage.identity import IDENTITY_FILE, FoundingClass
 
@@ -56,7 +56,7 @@ class StartOptions:
 
     def for_shard(self, number: int) -> StartOptions:
         """Return the options for one shard of this object."""
-        data_dir = f"{self.data_dir}/{SHARD_DIRECTORY}{number}"
+        data_dir = f"{self.data_dir}/{SHARD_DIRECTORY_PREFIX}{number}"
         return self.with_template(group=shard_name(self.name, number), data_dir=data_dir)
 
 
@@ -80,7 +80,7 @@ def check_arguments(
     check_group_name(name)
     directory = _resolve_data_dir(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
-        raise bad_size_error(nodes)
+        raise invalid_group_size_error(nodes)
     check_timeout(timeout_s)
     if os.path.exists(directory / IDENTITY_FILE):  # also False if only Ray's user can read the directory
         raise BadConfiguration(

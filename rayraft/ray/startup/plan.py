@@ -31,12 +31,12 @@ from rayraft.ray.operate.provisioning import Shortfall, explain_unusable_machine
 from rayraft.ray.placement import Machine, Place, eligible_machines, plan
 from rayraft.ray.registry import find_record
 from rayraft.ray.session import session_name
-from rayraft.ray.settings import bad_size_error
+from rayraft.ray.settings import invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.earlier_data import describe_earlier_data
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.start_warnings import warn_about_machines
-from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
+from rayraft.ray.survey import Disk, DiskKind, DiskSurvey, alive_machines
 from rayraft.ray.survey_tasks import survey
 from rayraft.storage.identity import Identity, created_at
 
@@ -61,9 +61,9 @@ class StartPlan:
         return {spec.node_id: spec.home for spec in self.specs}
 
 
-def survey_when_ready(options: StartOptions) -> Survey:
+def survey_when_ready(options: StartOptions) -> DiskSurvey:
     """Call `survey_disks`, first waiting for any missing machines that may still join."""
-    surveys: list[Survey] = []
+    surveys: list[DiskSurvey] = []
 
     def check() -> Shortfall:
         surveys[:] = [survey_disks(options)]
@@ -73,7 +73,7 @@ def survey_when_ready(options: StartOptions) -> Survey:
     return surveys[0]
 
 
-def survey_disks(options: StartOptions) -> Survey:
+def survey_disks(options: StartOptions) -> DiskSurvey:
     """Survey the machines for the group's data. Machines outside the placement are included if a disk is missing.
 
     Raises DirectoryInUse if the group is running in another Ray cluster, and NoQuorum.
@@ -89,7 +89,9 @@ def survey_disks(options: StartOptions) -> Survey:
             disk_survey |= survey(
                 options.data_dir, outside, min(OUTSIDE_SURVEY_SECONDS, seconds_left() / 2), strict=False, group=name
             )
-        own = [disk for disk in disk_survey.all_of(DiskKind.MEMBER) if disk.identity and disk.identity.group == name]
+        own = [
+            disk for disk in disk_survey.disks_of_kind(DiskKind.MEMBER) if disk.identity and disk.identity.group == name
+        ]
         held = [(disk.directory, disk.holder.address) for disk in own if disk.holder and disk.holder.session != session]
         if not session or not held:
             return disk_survey
@@ -101,23 +103,23 @@ def survey_disks(options: StartOptions) -> Survey:
     )
 
 
-def _is_complete(options: StartOptions, disk_survey: Survey) -> bool:
+def _is_complete(options: StartOptions, disk_survey: DiskSurvey) -> bool:
     """Return whether every node listed on the disks has been found and has a machine."""
-    if not disk_survey.best_of(DiskKind.MEMBER):
+    if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
         return False
     nodes = _nodes_to_resume(disk_survey)
     places = assign_machines(options.template, nodes, disk_survey, disk_survey.recorded_locations())
-    return {*nodes} <= {disk.node for disk in disk_survey.best} & places.keys() and not _down_machines(
+    return {*nodes} <= {disk.node for disk in disk_survey.preferred_disks} & places.keys() and not _down_machines(
         places.values(), disk_survey
     )
 
 
-def _shortfall(options: StartOptions, disk_survey: Survey) -> Shortfall:
+def _shortfall(options: StartOptions, disk_survey: DiskSurvey) -> Shortfall:
     """Return the machines that the group still needs in order to bootstrap, or to resume with a majority."""
     rules, record = options.template.placement, find_record(options.name, options.data_dir)
-    if disk_survey.shards and not is_shard(options.name):
+    if disk_survey.shard_count and not is_shard(options.name):
         return Shortfall()  # each shard waits for its own machines
-    if not disk_survey.best_of(DiskKind.MEMBER):
+    if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
         lack = Shortfall.for_new_nodes(options.nodes, disk_survey.machines, rules)
         if _earlier_data(options, disk_survey) or not options.create:
             return lack._replace(
@@ -133,20 +135,22 @@ def _shortfall(options: StartOptions, disk_survey: Survey) -> Shortfall:
     return Shortfall(min(wanted, max(0, majority(size) - present)), wanted, options.data_dir, down[::-1])
 
 
-def _down_machines(places: Iterable[Place], disk_survey: Survey) -> list[Place]:
+def _down_machines(places: Iterable[Place], disk_survey: DiskSurvey) -> list[Place]:
     return [place for place in places if not any(machine.is_at(place) for machine in disk_survey.machines)]
 
 
-def plan_start(options: StartOptions, disk_survey: Survey) -> StartPlan:
+def plan_start(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     """Decide from the disks whether to bootstrap or resume the group, and where its nodes start.
 
     Raises WrongDirectory, BadConfiguration, NotEnoughMachines, LostDisk, NoSuchGroup or NoQuorum.
     """
-    if is_shard(options.name) and disk_survey.in_whole:
+    if is_shard(options.name) and disk_survey.has_unsharded_data:
         raise not_sharded_error(object_name_of(options.name))
     _check_owner(options, disk_survey)
-    with explain_unusable_machines(disk_survey.unusable):
-        planned = (_plan_resume if disk_survey.best_of(DiskKind.MEMBER) else _plan_bootstrap)(options, disk_survey)
+    with explain_unusable_machines(disk_survey.machines_without_rayraft):
+        planned = (_plan_resume if disk_survey.preferred_disks_of_kind(DiskKind.MEMBER) else _plan_bootstrap)(
+            options, disk_survey
+        )
     warn_about_machines(options, disk_survey, planned.places.values())
     return planned
 
@@ -165,9 +169,9 @@ def directory_in_use_error(directories: str) -> WrongDirectory:
     )
 
 
-def _check_owner(options: StartOptions, disk_survey: Survey) -> None:
+def _check_owner(options: StartOptions, disk_survey: DiskSurvey) -> None:
     """Raise WrongDirectory if a directory belongs to a group with a different name."""
-    for disk in disk_survey.all_of(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
+    for disk in disk_survey.disks_of_kind(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
         identity = disk.identity
         if identity is not None and identity.group != options.name:
             owner, name = object_name_of(identity.group), object_name_of(options.name)
@@ -180,15 +184,15 @@ def _check_owner(options: StartOptions, disk_survey: Survey) -> None:
             )
 
 
-def _initial_class(options: StartOptions, disk_survey: Survey) -> bytes:
+def _initial_class(options: StartOptions, disk_survey: DiskSurvey) -> bytes:
     """Return the pickled initial class, after validating the class passed to `start`.
 
     Validation is skipped if the group may have been upgraded. If the initial class differs and only some nodes have
     stored it, return the stored class. Raises BadConfiguration.
     """
-    disks = disk_survey.all_of(DiskKind.MEMBER)
+    disks = disk_survey.disks_of_kind(DiskKind.MEMBER)
     founded = [disk.identity.founding for disk in disks if disk.identity and disk.identity.founding]
-    is_upgraded = any(disk.keeps_class for disk in disk_survey.all_of(DiskKind.MEMBER, DiskKind.REMOVED))
+    is_upgraded = any(disk.keeps_class for disk in disk_survey.disks_of_kind(DiskKind.MEMBER, DiskKind.REMOVED))
     if is_upgraded or check_initial_class(options.name, options.founding, founded):
         return options.template.machine
     for disk in disks:
@@ -202,12 +206,12 @@ def _initial_class(options: StartOptions, disk_survey: Survey) -> bytes:
     )
 
 
-def _earlier_data(options: StartOptions, disk_survey: Survey) -> str:
+def _earlier_data(options: StartOptions, disk_survey: DiskSurvey) -> str:
     """Return evidence that the group existed although none of its disks was found, or an empty string."""
     return "" if options.plant is not None else describe_earlier_data(options.name, options.data_dir, disk_survey)
 
 
-def _plan_bootstrap(options: StartOptions, disk_survey: Survey) -> StartPlan:
+def _plan_bootstrap(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     """Place the nodes of a group to be bootstrapped. An earlier attempt may have been interrupted."""
     if evidence := _earlier_data(options, disk_survey):
         raise LostDisk(f"{options.name!r} existed before, so it will not be started empty: {evidence}")
@@ -224,7 +228,7 @@ def _plan_bootstrap(options: StartOptions, disk_survey: Survey) -> StartPlan:
             f'permanent directory, such as data_dir="/var/lib/rayraft/{options.name}"'
         )
     if options.nodes % 2 == 0:
-        raise bad_size_error(options.nodes)
+        raise invalid_group_size_error(options.nodes)
     begun = _identities(disk_survey)
     for identity in begun.values():
         if len(identity.voters) != options.nodes:
@@ -236,7 +240,7 @@ def _plan_bootstrap(options: StartOptions, disk_survey: Survey) -> StartPlan:
     founders = range(1, options.nodes + 1)
     leftovers = {
         disk.node: f"its directory {disk.directory} is a leftover, so move it out of data_dir"
-        for disk in disk_survey.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)
+        for disk in disk_survey.preferred_disks_of_kind(DiskKind.UNFINISHED, DiskKind.REMOVED)
         if disk.node in founders
     }
     if leftovers:
@@ -250,7 +254,7 @@ def _plan_bootstrap(options: StartOptions, disk_survey: Survey) -> StartPlan:
     return StartPlan(options, True, specs, {}, _unfinished_joins(disk_survey, founders), {})
 
 
-def _plan_resume(options: StartOptions, disk_survey: Survey) -> StartPlan:
+def _plan_resume(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     """Place each node of an existing group on the machine that has its disk."""
     if options.plant is not None:
         raise directory_in_use_error(options.data_dir)
@@ -258,7 +262,9 @@ def _plan_resume(options: StartOptions, disk_survey: Survey) -> StartPlan:
     nodes = _nodes_to_resume(disk_survey)
     places = assign_machines(template, nodes, disk_survey, disk_survey.recorded_locations())
     present = [node for node, place in places.items() if not _down_machines([place], disk_survey)]
-    homeless = [node for node in nodes if node not in present and any(disk.node == node for disk in disk_survey.best)]
+    homeless = [
+        node for node in nodes if node not in present and any(disk.node == node for disk in disk_survey.preferred_disks)
+    ]
     if homeless and len(present) < majority(min(options.nodes, len(nodes))):
         raise _no_machine_error(options, homeless, disk_survey)
     absent = {node: "its disk was not found, and no machine is free" for node in nodes if node not in places}
@@ -284,25 +290,25 @@ def _plan_resume(options: StartOptions, disk_survey: Survey) -> StartPlan:
     )
 
 
-def _nodes_to_resume(disk_survey: Survey) -> list[NodeId]:
+def _nodes_to_resume(disk_survey: DiskSurvey) -> list[NodeId]:
     """Return the nodes that may be members. The actual membership is recorded only in their logs."""
-    identities, seen = _identities(disk_survey), {(disk.node, disk.place) for disk in disk_survey.best}
+    identities, seen = _identities(disk_survey), {(disk.node, disk.place) for disk in disk_survey.preferred_disks}
     founders = {voter for identity in identities.values() for voter in identity.voters}
-    out = {disk.node for disk in disk_survey.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)}
+    out = {disk.node for disk in disk_survey.preferred_disks_of_kind(DiskKind.UNFINISHED, DiskKind.REMOVED)}
     # No directory was found for these nodes on their recorded machines. Another machine may have a leftover.
     unseen = {node for node, place in disk_survey.recorded_locations().items() if (node, place) not in seen}
     return sorted((founders | identities.keys()) - out | unseen)
 
 
-def _node_spec(template: NodeSpec, node: NodeId, place: Place, disk_survey: Survey) -> NodeSpec:
+def _node_spec(template: NodeSpec, node: NodeId, place: Place, disk_survey: DiskSurvey) -> NodeSpec:
     """Return a node's spec. Its directory may be named after another node or another machine."""
     spec = spec_from_template(template, node, place)
-    directories = (disk.directory for disk in disk_survey.best if (disk.node, disk.place) == (node, place))
+    directories = (disk.directory for disk in disk_survey.preferred_disks if (disk.node, disk.place) == (node, place))
     return replace(spec, directory=next(directories, spec.directory))
 
 
-def _no_machine_error(options: StartOptions, nodes: Collection[NodeId], disk_survey: Survey) -> NotEnoughMachines:
-    seen_by = sorted({str(disk.place) for disk in disk_survey.best if disk.node in nodes})
+def _no_machine_error(options: StartOptions, nodes: Collection[NodeId], disk_survey: DiskSurvey) -> NotEnoughMachines:
+    seen_by = sorted({str(disk.place) for disk in disk_survey.preferred_disks if disk.node in nodes})
     allowed = [machine.name for machine in eligible_machines(disk_survey.machines, options.template.placement)]
     return NotEnoughMachines(
         f"{options.name!r} has no machine for node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}: the data is "
@@ -312,20 +318,24 @@ def _no_machine_error(options: StartOptions, nodes: Collection[NodeId], disk_sur
     )
 
 
-def _directory_owner(disk_survey: Survey, spec: NodeSpec) -> NodeId:
+def _directory_owner(disk_survey: DiskSurvey, spec: NodeSpec) -> NodeId:
     """Return the node whose data is in ``spec``'s directory, or ``spec``'s own node if the directory has none."""
     there = [disk for disk in disk_survey.disks if disk.place == spec.home and disk.identity is not None]
     return next((disk.node for disk in there if spec.directory in (disk.directory, *disk.also)), spec.node_id)
 
 
-def _unfinished_joins(disk_survey: Survey, nodes: Collection[NodeId]) -> dict[NodeId, str]:
+def _unfinished_joins(disk_survey: DiskSurvey, nodes: Collection[NodeId]) -> dict[NodeId, str]:
     """Return the directories of nodes that never finished joining, excluding ``nodes``, which are started."""
-    return {disk.node: disk.directory for disk in disk_survey.best_of(DiskKind.UNFINISHED) if disk.node not in nodes}
+    return {
+        disk.node: disk.directory
+        for disk in disk_survey.preferred_disks_of_kind(DiskKind.UNFINISHED)
+        if disk.node not in nodes
+    }
 
 
-def _identities(disk_survey: Survey) -> dict[NodeId, Identity]:
+def _identities(disk_survey: DiskSurvey) -> dict[NodeId, Identity]:
     """Return the identities of the nodes that may start. Raises WrongDirectory if they belong to different groups."""
-    disks = disk_survey.best_of(DiskKind.FOUNDING, DiskKind.MEMBER)
+    disks = disk_survey.preferred_disks_of_kind(DiskKind.FOUNDING, DiskKind.MEMBER)
     identities = {disk.node: disk.identity for disk in disks if disk.identity is not None}
     clusters = {disk.identity.cluster_id for disk in disks if disk.identity is not None}
     if len(clusters) > 1:
@@ -348,7 +358,7 @@ def _directories_of(cluster_id: str, disks: Iterable[Disk]) -> str:
 
 
 def assign_machines(
-    template: NodeSpec, nodes: Sequence[NodeId], disk_survey: Survey, recorded: Mapping[NodeId, Place]
+    template: NodeSpec, nodes: Sequence[NodeId], disk_survey: DiskSurvey, recorded: Mapping[NodeId, Place]
 ) -> dict[NodeId, Place]:
     """Assign each previously started node to a machine that has its disk.
 
@@ -361,7 +371,7 @@ def assign_machines(
     Raises WrongDirectory if a node has two different disks, or has several copies of one disk and no recorded machine
     to decide between them. An old copy lacks the votes and entries that the node has acknowledged since.
     """
-    usable = disk_survey.best_of(DiskKind.UNREADABLE, DiskKind.FOUNDING, DiskKind.MEMBER)
+    usable = disk_survey.preferred_disks_of_kind(DiskKind.UNREADABLE, DiskKind.FOUNDING, DiskKind.MEMBER)
     homes: dict[NodeId, Place] = {}
     choices: dict[NodeId, list[Machine]] = {}
     fallbacks: dict[NodeId, Place] = {}

@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from rayraft.ray.autoscaler import autoscaler_status
-from rayraft.ray.ground import IN_CONTAINER, Ground
+from rayraft.ray.ground import CONTAINER_LAYER_REASON, Ground
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.placement import Place
 from rayraft.ray.session import owns_ray_cluster
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.survey import Survey
+from rayraft.ray.survey import DiskSurvey
 
 SCALE_DOWN_REASON = (
     "the autoscaler removes an idle worker once the group is shut down, and deletes the worker's disk with it"
 )
 
 
-def warn_about_machines(options: StartOptions, disk_survey: Survey, used: Iterable[Place]) -> None:
-    storage = {place: disk_survey.answers[place].ground for place in used if place in disk_survey.answers}
+def warn_about_machines(options: StartOptions, disk_survey: DiskSurvey, used: Iterable[Place]) -> None:
+    storage = {
+        place: disk_survey.results_by_machine[place].ground for place in used if place in disk_survey.results_by_machine
+    }
     reasons = {place: ground.volatile for place, ground in storage.items() if ground.volatile}
     workers = {
         machine.place for machine in disk_survey.machines if not machine.is_head
@@ -26,7 +28,7 @@ def warn_about_machines(options: StartOptions, disk_survey: Survey, used: Iterab
     if (local := [place for place in workers if storage[place].instance_disk]) and autoscaler_status().version:
         reasons |= dict.fromkeys(local, SCALE_DOWN_REASON)
     # A Ray instance started just for this script implies an experiment.
-    known = {IN_CONTAINER} if owns_ray_cluster() else set()
+    known = {CONTAINER_LAYER_REASON} if owns_ray_cluster() else set()
     for reason in sorted({*reasons.values()} - known):
         warn_once(
             reason,

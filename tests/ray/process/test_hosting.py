@@ -18,7 +18,7 @@ import ray
 
 import rayraft
 from rayraft.raft.types import NodeId
-from rayraft.ray.names import Groups, actor_names, host_name, hosted_by, list_groups
+from rayraft.ray.names import Groups, actor_names, host_name, list_groups, nodes_in_host_name
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.pipe import PipeClosed, PipeEnd
@@ -31,9 +31,9 @@ from tests.ray.support import wait_until
 
 def test_the_name_of_a_host_says_which_nodes_it_has() -> None:
     nodes = [("kv#0", 1), ("kv#12", 3)]
-    assert hosted_by(host_name(nodes)) == nodes
-    assert not hosted_by("kv#0:1")
-    assert not hosted_by("kv:supervisor")
+    assert nodes_in_host_name(host_name(nodes)) == nodes
+    assert not nodes_in_host_name("kv#0:1")
+    assert not nodes_in_host_name("kv:supervisor")
 
 
 def test_two_nodes_of_one_group_never_have_one_host() -> None:

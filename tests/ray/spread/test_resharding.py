@@ -15,7 +15,7 @@ import ray
 
 import rayraft
 from rayraft import BadCall, BadConfiguration, KeyValue
-from rayraft.ray.names import list_groups, shards_in
+from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.spread import balancer
 from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.startup import launch
@@ -44,7 +44,7 @@ def test_a_new_group_is_started_again_if_its_nodes_fail_meanwhile(
     monkeypatch.setattr(launch, "_run_bootstrap_phase", fail_first)
     kv.cluster.reshard(2)
     assert failed == ["spread#1"]
-    assert shards_in(list_groups(), "spread") == [0, 1]
+    assert shard_numbers_in(list_groups(), "spread") == [0, 1]
     assert kv.get("a") == 1
 
 
@@ -67,7 +67,7 @@ def test_programs_go_on_while_the_number_of_groups_changes(options: dict[str, An
     def move() -> None:
         try:
             kv.cluster.reshard(4)
-            assert shards_in(list_groups(), "spread") == [0, 1, 2, 3]
+            assert shard_numbers_in(list_groups(), "spread") == [0, 1, 2, 3]
             kv.cluster.reshard(3)
         finally:
             over.set()
@@ -108,7 +108,7 @@ def backup_of_three(start_shared: Any, tmp_path_factory: pytest.TempPathFactory)
 
 def test_a_backup_is_restored_to_another_number_of_groups(options: dict[str, Any], backup_of_three: Path) -> None:
     kv = rayraft.restore(backup_of_three, shards=2, **options)
-    assert shards_in(list_groups(), "spread") == [0, 1]
+    assert shard_numbers_in(list_groups(), "spread") == [0, 1]
     assert kv.count() == len(KEYS) + 2
     with pytest.raises(
         AttributeError, match=r"has 2 shards, but transfer_leadership applies to a single shard.*groups\[0\]"

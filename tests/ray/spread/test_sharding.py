@@ -12,7 +12,7 @@ import ray
 
 import rayraft
 from rayraft import BadConfiguration, DamagedBackup, KeyValue
-from rayraft.ray.names import find_supervisor, list_groups, shards_in
+from rayraft.ray.names import find_supervisor, list_groups, shard_numbers_in
 from rayraft.ray.spread.backups import backup_files
 from rayraft.ray.spread.cluster import ShardedCluster
 from tests.ray.machines import alone, machines
@@ -49,7 +49,7 @@ class RicherBank(Bank):
 @pytest.fixture
 def options(ray_cluster: None, tmp_path: Path) -> Iterator[dict[str, Any]]:
     yield {"name": "spread", "nodes": 1, "data_dir": tmp_path / "data", "supervise": False}
-    if shards_in(list_groups(), "spread"):
+    if shard_numbers_in(list_groups(), "spread"):
         ShardedCluster("spread").shutdown()
 
 
@@ -87,11 +87,11 @@ def test_the_life_of_a_spread_store(options: dict[str, Any]) -> None:
     assert rayraft.connect("spread#1").count() < 30, "one group alone can be looked at"
     assert rayraft.start(KeyValue, shards=3, **options).get("key-7") == 8, "it runs already"
     kv.cluster.shutdown()
-    assert not shards_in(list_groups(), "spread")
+    assert not shard_numbers_in(list_groups(), "spread")
 
     with pytest.raises(BadConfiguration, match=r"has 3 shards, not 5\. Start it with shards=3"):
         rayraft.start(KeyValue, shards=5, **options)
-    assert not shards_in(list_groups(), "spread"), "what was started for the attempt is ended"
+    assert not shard_numbers_in(list_groups(), "spread"), "what was started for the attempt is ended"
     assert not (options["data_dir"] / "shard-3").exists()
 
     kv = rayraft.start(KeyValue, **options)
@@ -120,7 +120,7 @@ def test_one_supervisor_looks_after_all_groups(options: dict[str, Any]) -> None:
     wait_until(lambda: whole.items() <= list_groups().items(), 120.0, "that both groups are whole again")
     assert kv.get("a") == 1
     kv.cluster.groups[1].shutdown()
-    assert shards_in(list_groups(), "spread") == [0], "it is not revived"
+    assert shard_numbers_in(list_groups(), "spread") == [0], "it is not revived"
     kv.cluster.shutdown()
     assert find_supervisor("spread") is None
 

@@ -20,7 +20,7 @@ from ray.exceptions import RayError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import rayraft
-from rayraft.ray.flows import IDLE_VARIABLE, ISOLATE_FROM_ATTEMPT, idle_timeout
+from rayraft.ray.flows import IDLE_VARIABLE, ISOLATE_RUN_FROM_ATTEMPT, idle_timeout
 from rayraft.ray.names import NAMESPACE
 from rayraft.ray.placement import MACHINE_LABEL
 from rayraft.ray.workflows import environment
@@ -194,7 +194,7 @@ def stay_within_the_placement(path: Path) -> None:
         return {}
 
     def suspect() -> str:
-        die_until(ISOLATE_FROM_ATTEMPT)
+        die_until(ISOLATE_RUN_FROM_ATTEMPT)
         return machine()
 
     with machines(4) as cluster:

@@ -17,7 +17,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.ray.flows import ISOLATE_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
+from rayraft.ray.flows import ISOLATE_RUN_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
 from rayraft.ray.names import NAMESPACE, actor_names, is_worker_of
 from tests.ray.support import wait_until
 
@@ -84,9 +84,9 @@ def die_until(attempt: int) -> None:
 def test_no_run_keeps_others_from_their_end(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "coord", supervise=True)
     others = [rayraft.Flow(coord, f"other {number}", wait_for, tmp_path / "go").start() for number in range(2)]
-    rayraft.Flow(coord, "deadly", die_until, ISOLATE_FROM_ATTEMPT + 3).start().result(PATIENCE)
+    rayraft.Flow(coord, "deadly", die_until, ISOLATE_RUN_FROM_ATTEMPT + 3).start().result(PATIENCE)
     (tmp_path / "go").touch()
-    assert max(run.result(PATIENCE) for run in others) <= ISOLATE_FROM_ATTEMPT
+    assert max(run.result(PATIENCE) for run in others) <= ISOLATE_RUN_FROM_ATTEMPT
 
     def parent() -> Any:
         return rayraft.Flow(coord, "child").result()
