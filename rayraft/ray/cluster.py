@@ -22,7 +22,7 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.client import values
-from rayraft.ray.client.sharing import close_shared, shared_access
+from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
 from rayraft.ray.context import is_ray_client, ray_is_up
 from rayraft.ray.names import (
     NAMESPACE,
@@ -327,7 +327,7 @@ class Cluster(GroupActors):
         """
         for client in self._clients:
             client.close()
-        close_shared(self._name)
+        close_shared_clients(self._name)
         stop_supervisor(self._name)  # first, or it would restart the nodes
         self.look_again()
         # An incompatible group must be stoppable, to restart it on this version.
@@ -377,7 +377,7 @@ class Passed:
         return replace(self, config=config)
 
     def access(self) -> ClientProvider:
-        return shared_access(self.name, self.config)
+        return shared_client_provider(self.name, self.config)
 
 
 def _reduce_for_child(passed: Passed) -> tuple[Any, ...]:

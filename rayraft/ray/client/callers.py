@@ -39,8 +39,8 @@ class NodeCaller:
         self.handle = handle
         self._on_link, self._on_failure = on_link, on_failure
         self.link: Link | None = None
-        self._opening = threading.Lock()
-        self._next_attempt, self._backoff = 0.0, INITIAL_BACKOFF
+        self._link_opening_lock = threading.Lock()
+        self._next_connect_at, self._backoff = 0.0, INITIAL_BACKOFF
         self._closed = False
 
     def call_through_ray(self, kind: Kind, data: bytes, done: ReplyCallback) -> PendingReply | None:
@@ -49,10 +49,10 @@ class NodeCaller:
         Shutting Ray down while a thread is blocked in it crashes the process. A pending call is therefore returned only
         to the main thread, which is the thread that shuts Ray down.
         """
-        self.open()
+        self.open_link()
         if not ray_is_up():
             raise ray_shutdown_error()
-        call = PendingCall(self._remote(kind, data), partial(self._on_reply, done))
+        call = PendingCall(self._start_remote_call(kind, data), partial(self._on_reply, done))
         if threading.current_thread() is threading.main_thread():
             return call
         call.detach()
@@ -63,7 +63,7 @@ class NodeCaller:
         if isinstance(answer, BaseException):
             self._on_failure()
 
-    def _remote(self, kind: Kind, data: bytes) -> Any:
+    def _start_remote_call(self, kind: Kind, data: bytes) -> Any:
         if kind is Kind.WATCH:
             known = View.decode(data)
             return self.handle.watch.remote(known.term, known.leader)
@@ -71,22 +71,22 @@ class NodeCaller:
             return self.handle.poll.remote(data)
         return (self.handle.submit if kind is Kind.SUBMIT else self.handle.query).remote(*split(data))
 
-    def open(self) -> None:
+    def open_link(self) -> None:
         """Start opening a link in the background, unless backing off. Requires a running Ray."""
         now, actor = time.monotonic(), getattr(self.handle, "host", self.handle)
-        if self._closed or not ray_is_up() or now < self._next_attempt or not isinstance(actor, ActorHandle):
+        if self._closed or not ray_is_up() or now < self._next_connect_at or not isinstance(actor, ActorHandle):
             return
-        if self._opening.acquire(blocking=False):
+        if self._link_opening_lock.acquire(blocking=False):
             try:
-                self._next_attempt, self._backoff = now + self._backoff, min(2 * self._backoff, MAX_BACKOFF)
-                PendingCall(self.handle.offer_link.remote(), self._on_offer).detach()
+                self._next_connect_at, self._backoff = now + self._backoff, min(2 * self._backoff, MAX_BACKOFF)
+                PendingCall(self.handle.offer_link.remote(), self._on_link_endpoint).detach()
             except BaseException:
-                self._opening.release()
+                self._link_opening_lock.release()
                 raise
 
-    def _on_offer(self, offer: Any) -> None:
+    def _on_link_endpoint(self, offer: Any) -> None:
         if not isinstance(offer, Offer):  # the node has links disabled or is unreachable
-            self._opening.release()
+            self._link_opening_lock.release()
             if isinstance(offer, BaseException):
                 self._on_failure()
             return
@@ -105,10 +105,10 @@ class NodeCaller:
         except OSError as error:  # keep using remote calls
             log.debug("no link to %s: %s", self.handle, error)
         finally:
-            self._opening.release()
+            self._link_opening_lock.release()
 
     def _on_link_closed(self, _: LinkLost) -> None:
-        self._next_attempt = 0.0
+        self._next_connect_at = 0.0
 
     def close(self) -> None:
         """Close the link and stop opening new ones."""

@@ -9,7 +9,7 @@ from ray.exceptions import TaskCancelledError
 
 from rayraft.client import interrupts
 
-_raised = threading.local()  # ``task`` is the last task interrupted on this thread; it may be cleaning up
+_last_cancelled_task = threading.local()  # ``task`` is the last task interrupted on this thread; it may be cleaning up
 
 
 def raise_if_cancelled() -> bool:
@@ -20,8 +20,8 @@ def raise_if_cancelled() -> bool:
     except Exception:  # an asyncio actor, which uses asyncio cancellation, or Ray was shut down
         return False
     task = context.get_task_id()
-    if cancelled and task != getattr(_raised, "task", None):
-        _raised.task = task
+    if cancelled and task != getattr(_last_cancelled_task, "task", None):
+        _last_cancelled_task.task = task
         raise TaskCancelledError
     return True
 

@@ -23,7 +23,7 @@ from rayraft.ray.context import ray_is_up
 from rayraft.ray.names import find_nodes, find_supervisor, prefetch_address
 
 log = logging.getLogger("rayraft")
-REFRESH_SECONDS = 0.5  # minimum interval between lookups, however many calls fail
+MIN_NODE_LOOKUP_INTERVAL_SECONDS = 0.5  # minimum interval between lookups, however many calls fail
 
 
 class RayEndpoints:
@@ -40,7 +40,9 @@ class RayEndpoints:
         for handle in handles.values():
             prefetch_address(handle)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
-        self._watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}  # pending watches: the node and the request
+        self._pending_leader_watches: dict[
+            ReplyCallback, tuple[NodeId, bytes]
+        ] = {}  # pending watches: the node and the request
         self._refreshing = threading.Lock()
         self._refresh_now = threading.Event()
         lifelines.lifelines.add_nodes(group, handles)
@@ -54,7 +56,7 @@ class RayEndpoints:
             return caller.call_through_ray(kind, data, done)
         except Exception as error:  # Ray is shutting down or has a new session, where old watches never complete
             self.refresh()
-            for end_watch in list(self._watches):
+            for end_watch in list(self._pending_leader_watches):
                 end_watch(error)
             done(error)
             return None
@@ -77,11 +79,11 @@ class RayEndpoints:
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         def end(answer: bytes | BaseException) -> None:
-            if self._watches.pop(end, None):  # it may be sent over several routes; the first reply wins
+            if self._pending_leader_watches.pop(end, None):  # it may be sent over several routes; the first reply wins
                 done(answer)
 
         known = View(term, leader).encode()
-        self._watches[end] = node, known
+        self._pending_leader_watches[end] = node, known
         if call := self._call(Kind.WATCH, node, known, end):
             call.detach()
 
@@ -119,7 +121,7 @@ class RayEndpoints:
         except Exception as error:  # the next failed call triggers another lookup
             log.debug("could not look up the nodes of %r: %s", self._group, error)
         finally:
-            time.sleep(REFRESH_SECONDS)
+            time.sleep(MIN_NODE_LOOKUP_INTERVAL_SECONDS)
             self._refreshing.release()
 
     def _look_up_nodes(self) -> Mapping[NodeId, Any]:
@@ -139,7 +141,7 @@ class RayEndpoints:
 
     def _resend_watches(self, node: NodeId, link: Link) -> None:
         """Resend pending leader-change long polls over the new link to ``node``, which is faster than Ray calls."""
-        for end, (asked, known) in self._watches.copy().items():
+        for end, (asked, known) in self._pending_leader_watches.copy().items():
             if asked == node:
                 link.call(Kind.WATCH, known, end)
 

@@ -40,10 +40,10 @@ def install_drain_hooks() -> None:
     for module, name in ((ray, "shutdown"), (getattr(ray.util, "client_connect", None), "disconnect")):
         shutdown = getattr(module, name, None)
         if shutdown is not None and not hasattr(shutdown, "waits"):
-            setattr(module, name, _with_drain(shutdown))
+            setattr(module, name, _wrap_to_drain_commands(shutdown))
 
 
-def _with_drain(shutdown: Callable[..., None]) -> Callable[..., None]:
+def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None]:
     """Wrap ``shutdown`` to drain commands first, because it may stop the nodes or cut off access to them.
 
     Disconnecting from Ray by other means loses nothing as long as links are up, because links outlive Ray.
@@ -98,7 +98,7 @@ class TaskEndHook:
 
     def __init__(self, worker: Any, record_end: Any) -> None:
         self._worker = worker
-        self._record_end = record_end
+        self._record_task_log_end = record_end
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:
         core = self._worker.core_worker
@@ -106,4 +106,4 @@ class TaskEndHook:
         if not core.current_actor_is_asyncio() or core.get_current_actor_should_exit():
             with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
                 wait_for_pending_commands("the end of this task")
-        self._record_end(*args, **kwargs)
+        self._record_task_log_end(*args, **kwargs)

@@ -26,9 +26,9 @@ from rayraft.ray.pending import PendingCall
 from rayraft.ray.resolver import ActorResolver
 
 log = logging.getLogger("rayraft")
-CHECK_SECONDS = 1.0  # interval between checks for missing lifelines
+LIFELINE_CHECK_INTERVAL_SECONDS = 1.0  # interval between checks for missing lifelines
 KEEPALIVE_SECONDS = 10.0  # interval between keepalive remote calls while a lifeline is down
-OBSOLETE_AFTER_SECONDS = 600.0  # a node with no actor for this long counts as removed rather than moving
+NODE_PRESUMED_REMOVED_SECONDS = 600.0  # a node with no actor for this long counts as removed rather than moving
 
 
 class Lifeline:
@@ -38,12 +38,12 @@ class Lifeline:
     """
 
     def __init__(self, key: NodeKey, handle: Any, wake: Callable[[], None]) -> None:
-        self._key, self._wake = key, wake
-        self.actor = ActorResolver(self._find, wake, handle)
+        self._node_key, self._wake = key, wake
+        self.actor = ActorResolver(self._find_actor, wake, handle)
         self._caller = self._new_caller()
         self._link: Link | None = None
         self._next_keepalive = time.monotonic() + KEEPALIVE_SECONDS
-        self._missing_since: float | None = None
+        self._actor_missing_since: float | None = None
 
     @property
     def is_open(self) -> bool:
@@ -51,13 +51,13 @@ class Lifeline:
 
     @property
     def is_obsolete(self) -> bool:
-        """Whether the node has had no actor for `OBSOLETE_AFTER_SECONDS`."""
-        since = self._missing_since
-        return since is not None and not self.is_open and time.monotonic() - since > OBSOLETE_AFTER_SECONDS
+        """Whether the node has had no actor for `NODE_PRESUMED_REMOVED_SECONDS`."""
+        since = self._actor_missing_since
+        return since is not None and not self.is_open and time.monotonic() - since > NODE_PRESUMED_REMOVED_SECONDS
 
     def update_handle(self, handle: Any) -> None:
         """Use the handle that a client has just looked up."""
-        self._missing_since = None
+        self._actor_missing_since = None
         self.actor.update(handle)
 
     def reconnect(self) -> None:
@@ -69,23 +69,23 @@ class Lifeline:
         if self.is_open:
             return
         self._caller.handle = handle  # from the current Ray session
-        if self._missing_since is not None:
+        if self._actor_missing_since is not None:
             self.actor.on_call_failed()
-        self._caller.open()
+        self._caller.open_link()
         if time.monotonic() >= self._next_keepalive:  # links are disabled or blocked
             self._next_keepalive = time.monotonic() + KEEPALIVE_SECONDS
             keepalive = encode(Poll("", POLL_FROM_CURRENT_POSITION, f"@{this_process()}", exact=True, state=False))
             PendingCall(handle.poll.remote(keepalive), self._on_keepalive_reply).detach()
 
-    def _find(self) -> Any:
+    def _find_actor(self) -> Any:
         if not ray_is_up():  # a lookup would start a new Ray cluster
             raise ray_shutdown_error()
         try:
-            handle = node_handle(*self._key)
+            handle = node_handle(*self._node_key)
         except ValueError:
-            self._missing_since = self._missing_since or time.monotonic()
+            self._actor_missing_since = self._actor_missing_since or time.monotonic()
             raise
-        self._missing_since = None
+        self._actor_missing_since = None
         return handle
 
     def _new_caller(self) -> NodeCaller:
@@ -105,7 +105,7 @@ class Lifelines:
     """All lifelines of this process. A background thread reopens closed ones immediately."""
 
     def __init__(self) -> None:
-        self._lines: dict[NodeKey, Lifeline] = {}
+        self._lifeline_by_node: dict[NodeKey, Lifeline] = {}
         self._wakeup = threading.Event()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -114,29 +114,31 @@ class Lifelines:
         """Keep a connection open to each of these nodes, once `rayraft.this_process` has been called."""
         with self._lock:
             for node, handle in handles.items():
-                if (line := self._lines.get((group, node))) is not None:
+                if (line := self._lifeline_by_node.get((group, node))) is not None:
                     line.update_handle(handle)
                 else:
-                    self._lines[group, node] = Lifeline((group, node), handle, self._wakeup.set)
+                    self._lifeline_by_node[group, node] = Lifeline((group, node), handle, self._wakeup.set)
         if has_process_name():
-            self.begin()
+            self.start_reconnect_thread()
 
-    def begin(self) -> None:
+    def start_reconnect_thread(self) -> None:
         self._wakeup.set()
         with self._lock:
-            if self._thread is None and self._lines:
+            if self._thread is None and self._lifeline_by_node:
                 self._thread = threading.Thread(target=self._run, name="rayraft-lifelines", daemon=True)
                 self._thread.start()
 
     def _run(self) -> None:
         while True:
-            self._wakeup.wait(CHECK_SECONDS)
+            self._wakeup.wait(LIFELINE_CHECK_INTERVAL_SECONDS)
             self._wakeup.clear()
             if not ray_is_up():
                 continue
             with self._lock:
-                self._lines = {key: line for key, line in self._lines.items() if not line.is_obsolete}
-                lines = list(self._lines.items())
+                self._lifeline_by_node = {
+                    key: line for key, line in self._lifeline_by_node.items() if not line.is_obsolete
+                }
+                lines = list(self._lifeline_by_node.items())
             for key, line in lines:
                 try:
                     line.reconnect()
@@ -153,5 +155,5 @@ def _reset_after_fork() -> None:
     lifelines = Lifelines()
 
 
-on_process_name_assigned(lambda: lifelines.begin())
+on_process_name_assigned(lambda: lifelines.start_reconnect_thread())
 os.register_at_fork(after_in_child=_reset_after_fork)

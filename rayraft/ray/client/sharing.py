@@ -37,11 +37,11 @@ class SharedClient:
     client: Client | None = None
 
 
-_all_shared: dict[tuple[str, ClientConfig], SharedClient] = {}
+_shared_clients: dict[tuple[str, ClientConfig], SharedClient] = {}
 _lock = threading.Lock()  # protects only the dictionary
 
 
-def shared_access(group: str, config: ClientConfig) -> ClientProvider:
+def shared_client_provider(group: str, config: ClientConfig) -> ClientProvider:
     return ClientProvider(partial(_acquire_client, group, config), config, shared=True)
 
 
@@ -55,7 +55,7 @@ def _acquire_client(group: str, config: ClientConfig, timeout_s: float) -> tuple
     require_ray()
     deadline = time.monotonic() + timeout_s
     with _lock:
-        shared = _all_shared.setdefault((group, config), SharedClient())
+        shared = _shared_clients.setdefault((group, config), SharedClient())
     if not wait_for(lambda seconds: shared.lock.acquire(timeout=seconds), timeout_s):
         raise _head_timeout_error(group, timeout_s)
     try:
@@ -98,22 +98,22 @@ def _head_timeout_error(group: str, timeout_s: float) -> NoQuorum:
 def _drop_closed_clients(keep: SharedClient) -> None:
     """Drop the closed clients of other groups."""
     with _lock:
-        for key, shared in list(_all_shared.items()):
+        for key, shared in list(_shared_clients.items()):
             if shared is not keep and shared.client is not None and shared.client.closed:
-                del _all_shared[key]
+                del _shared_clients[key]
 
 
 def _reset_after_fork() -> None:
     """Drop the parent's clients in a forked child, where their locks may never be released."""
     global _lock
     _lock = threading.Lock()
-    _all_shared.clear()
+    _shared_clients.clear()
 
 
-def close_shared(group: str) -> None:
+def close_shared_clients(group: str) -> None:
     """Close this process's clients for a group that is shutting down."""
     with _lock:
-        clients = [shared.client for (name, _), shared in _all_shared.items() if name == group]
+        clients = [shared.client for (name, _), shared in _shared_clients.items() if name == group]
     for client in clients:
         if client is not None:
             client.close(ClientClosed("this process shut the group down before the call completed"))

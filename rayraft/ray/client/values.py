@@ -22,7 +22,7 @@ def _actor_key(handle: ActorHandle) -> bytes:
     return str(getattr(handle, "_actor_id", handle)).encode()
 
 
-def _exists(group: PlacementGroup) -> bool:
+def _placement_group_exists(group: PlacementGroup) -> bool:
     return bool(placement_group_table(group))
 
 
@@ -36,7 +36,8 @@ def register_ray_types() -> None:
     register_foreign_type(ActorHandle, ForeignClass("an actor handle", name, _actor_key))
     name = "its name, and look it up with ray.util.get_placement_group(name)"
     register_foreign_type(
-        PlacementGroup, ForeignClass("a placement group", name, lambda group: group.id.binary(), _exists)
+        PlacementGroup,
+        ForeignClass("a placement group", name, lambda group: group.id.binary(), _placement_group_exists),
     )
 
 

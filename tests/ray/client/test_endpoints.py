@@ -92,7 +92,7 @@ class Head:
         self.nodes = {int(name[1:]): node for name, node in nodes.items()}
         self.asked = threading.Event()
         monkeypatch.setattr(endpoints, "find_nodes", self.find_nodes)
-        monkeypatch.setattr(endpoints, "REFRESH_SECONDS", 0.0)
+        monkeypatch.setattr(endpoints, "MIN_NODE_LOOKUP_INTERVAL_SECONDS", 0.0)
 
     def find_nodes(self, group: str) -> dict[int, Node]:
         self.asked.set()

@@ -27,14 +27,14 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Callable[[], An
     def find_nodes(group: str) -> Any:
         return answers[group]()
 
-    monkeypatch.setattr(sharing, "_all_shared", {})
+    monkeypatch.setattr(sharing, "_shared_clients", {})
     monkeypatch.setattr(sharing, "find_nodes", find_nodes)
     monkeypatch.setattr(sharing, "require_ray", lambda: None)
     monkeypatch.setattr(sharing, "connect_to_ray_for_handle", lambda group: None)
     monkeypatch.setattr(sharing, "RayEndpoints", lambda group, nodes: Scripted())
     yield answers
     for name in answers:
-        sharing.close_shared(name)
+        sharing.close_shared_clients(name)
 
 
 def test_all_threads_get_the_same_client() -> None:
@@ -80,12 +80,12 @@ def test_a_closed_client_is_replaced_and_those_of_other_groups_are_forgotten(
     asked["there"] = dict
     old, _ = sharing._acquire_client("here", CONFIG, PATIENCE)
     sharing._acquire_client("there", CONFIG, PATIENCE)
-    sharing.close_shared("there")
+    sharing.close_shared_clients("there")
     old.close()
     new, _ = sharing._acquire_client("here", CONFIG, PATIENCE)
     assert new is not old
     assert not new.closed
-    assert list(sharing._all_shared) == [("here", CONFIG)]
+    assert list(sharing._shared_clients) == [("here", CONFIG)]
 
 
 @pytest.mark.parametrize(("forked", "initialized", "says"), [(True, True, "forked"), (False, False, "ray.init")])
