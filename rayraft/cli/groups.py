@@ -14,7 +14,7 @@ from rayraft.console import format_size
 from rayraft.errors import StateDiverged
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import Configuration
-from rayraft.ray.operate.group import newest_log
+from rayraft.ray.operate.group import status_with_newest_log
 from rayraft.ray.operate.locations import node_locations
 from rayraft.ray.placement import UNKNOWN_LOCATION, Place
 from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
@@ -80,7 +80,7 @@ class GroupStatus:
     @property
     def voter_machines(self) -> dict[int, Place]:
         """The machine that each voting node runs on, where known."""
-        newest, places = newest_log(self._reports), node_locations(self._reports.values())
+        newest, places = status_with_newest_log(self._reports), node_locations(self._reports.values())
         return {node: places.get(node, UNKNOWN_LOCATION) for node in newest.configuration.voters} if newest else {}
 
     def total_size(self, field: str) -> str:

@@ -39,7 +39,7 @@ from rayraft.ray.names import (
 from rayraft.ray.operate import members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import gather, result_of, terminate_actor
 from rayraft.ray.operate.backup import take_backup
-from rayraft.ray.operate.deadlines import deadline, independent_deadline, poll, sets_deadline
+from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, independent_deadline, poll
 from rayraft.ray.operate.environments import NewEnvironment
 from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.operate.locations import record_members
@@ -122,7 +122,7 @@ class Cluster(GroupActors):
     def passed(self, config: ClientConfig) -> Passed:
         return Passed(self._name, self.commands, self.queries, config, self.sealed)
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def supervision(self, timeout_s: float = 5.0) -> Supervision | Exception | None:
         """Return the supervisor's recent actions and what it is waiting for, or the error if it does not respond.
 
@@ -134,7 +134,7 @@ class Cluster(GroupActors):
         status: Supervision | Exception = result_of(supervisor.status.remote(*_supervisor_call_arguments(self._name)))
         return status
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> BackupHeader:
         """Back up the object to the local file ``path`` without downtime, and return the backup's header.
 
@@ -148,7 +148,7 @@ class Cluster(GroupActors):
 
     # --- membership and leadership ------------------------------------------------------------------------------------
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def add_node(
         self,
         *,
@@ -172,7 +172,7 @@ class Cluster(GroupActors):
         """
         return members.add_member(self, members.NewNode(directory, machine), witness=witness, learner=learner)
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def remove_node(self, node: NodeId, *, timeout_s: float = 60.0) -> None:
         """Remove ``node`` from the group, even if it is down or is the leader.
 
@@ -181,7 +181,7 @@ class Cluster(GroupActors):
         """
         members.remove_member(self, node)
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def replace_node(
         self,
         node: NodeId,
@@ -196,9 +196,9 @@ class Cluster(GroupActors):
         replacement is interrupted, call this again, or let the supervisor finish it after a minute. Raises the same
         errors as `add_node`.
         """
-        return members.replace(self, members.NewNode(directory, machine, replaces=node, ordered=True))
+        return members.replace(self, members.NewNode(directory, machine, replaces=node, operator_requested=True))
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def set_members(
         self, voters: Sequence[NodeId], *, learners: Sequence[NodeId] = (), timeout_s: float = 120.0
     ) -> None:
@@ -208,19 +208,19 @@ class Cluster(GroupActors):
         """
         members.set_members(self, voters, learners)
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def transfer_leadership(self, to: NodeId, *, timeout_s: float = 30.0) -> None:
         """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
         members.transfer_leadership(self, to)
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def prefer_leader(self, *nodes: NodeId, timeout_s: float = 30.0) -> None:
         """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
         members.send_admin_request(self, PreferLeaders(list(nodes)))
 
     # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def upgrade(self, machine: ClassOf[Any], *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
         """Replace the class without downtime, and return its version, which is 1 after the first upgrade.
 
@@ -236,12 +236,12 @@ class Cluster(GroupActors):
         may still take effect.
         """
         self.look_again()
-        upgrade = repairing.upgrade_stuck if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
+        upgrade = repairing.upgrade_stuck_group if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
         version = upgrade(self, unwrap_user_class(machine), without_absent=without_absent)
         self._update_methods(newest_class_report(self.reports()))
         return version
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def skip_command(
         self, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
     ) -> str:
@@ -262,7 +262,7 @@ class Cluster(GroupActors):
         )
         return stuck.command
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def retry_command(self, *, timeout_s: float = 120.0) -> str:
         """Retry the poison command that the group is stuck on, and return its description.
 
@@ -271,7 +271,7 @@ class Cluster(GroupActors):
         """
         return repairing.retry_command(self, timeout_s=timeout_s).command
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def scale(self, nodes: int, *, timeout_s: float = 600.0, on_progress: Progress = ignore_progress) -> Configuration:
         """Resize the group to 1, 3, 5, 7 or 9 voters without downtime, and return the new configuration.
 
@@ -296,7 +296,7 @@ class Cluster(GroupActors):
             f"shards={shards} (or --shards {shards})"
         )
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def restart_nodes(
         self,
         *,

@@ -15,9 +15,9 @@ from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import NameTaken, create_actor, gather, restart_process, spec_from_template
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import newest_log, received_reports, running_replicas, serving_leader
-from rayraft.ray.operate.locations import current_record, node_locations, publish_locations
-from rayraft.ray.operate.provisioning import Shortfall
+from rayraft.ray.operate.group import received_reports, running_replicas, serving_leader, status_with_newest_log
+from rayraft.ray.operate.locations import current_group_record, node_locations, publish_locations
+from rayraft.ray.operate.provisioning import MachineShortfall
 from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines
 from rayraft.ray.registry import GroupRecord, make_record, save_record
@@ -82,10 +82,10 @@ class ReconcilePass:
     def __init__(self, cluster: Cluster, cache: SupervisorCache) -> None:
         self._cluster, self._cache = cluster, cache
         self._reports = received_reports(cluster.reports(REPLY_TIMEOUT_SECONDS))
-        stored = current_record(cluster.name, self._reports)
+        stored = current_group_record(cluster.name, self._reports)
         self._locations = node_locations(self._reports.values(), stored)
         self._fetch_specs()
-        leader, newest = serving_leader(self._reports), newest_log(self._reports)
+        leader, newest = serving_leader(self._reports), status_with_newest_log(self._reports)
         if leader is not None:
             cache.configuration = leader.configuration
         elif cache.configuration is None and newest is not None:
@@ -202,7 +202,7 @@ class ReconcilePass:
             homeless = []
         homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
         placement, lost = self._spec_template.placement, {str(homes.get(node)) for node in homeless}
-        lack = Shortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, homes.values())
+        lack = MachineShortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, homes.values())
         request.update(self._cluster.name, lost, lack.selectors(placement))
 
     def _usable_machines(self) -> list[Machine]:
@@ -322,7 +322,7 @@ class ReconcilePass:
                     cluster.prefer_leader(operation.successor_node, timeout_s=REPLY_TIMEOUT_SECONDS)
                 cluster.transfer_leadership(operation.successor_node, timeout_s=OPERATION_TIMEOUT_SECONDS)
             case Action.BEGIN_REPLACEMENT:
-                new = members.NewNode(replaces=node, avoid=self._location_to_avoid(node))
+                new = members.NewNode(replaces=node, machine_to_avoid=self._location_to_avoid(node))
                 with deadline(OPERATION_TIMEOUT_SECONDS):
                     members.begin_replacement(cluster, new)
             case Action.FINISH_REPLACEMENT:

@@ -16,9 +16,9 @@ from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import is_shard, shard_number_of
-from rayraft.ray.operate.actors import failures, format_node_reasons, gather
+from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.operate.deadlines import deadline
-from rayraft.ray.operate.upgrades import full_members
+from rayraft.ray.operate.upgrades import non_witness_members
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.settings import Settings
@@ -126,7 +126,10 @@ def _seed_nodes(cluster: Cluster, path: Path, configuration: Configuration) -> N
     with open_backup(path) as (header, file):
         meta, offset = SnapshotMeta(header.index, header.term, configuration), 0
         while data := file.read(CHUNK_BYTES):
-            calls = {node: cluster.actor(node).plant.remote(meta, offset, data) for node in full_members(configuration)}
+            calls = {
+                node: cluster.actor(node).plant.remote(meta, offset, data)
+                for node in non_witness_members(configuration)
+            }
             offset += len(data)
             for node, held in _gather_or_raise(cluster, calls).items():
                 if held != offset:
@@ -143,6 +146,6 @@ def _seed_nodes(cluster: Cluster, path: Path, configuration: Configuration) -> N
 
 def _gather_or_raise(cluster: Cluster, calls: Mapping[NodeId, Any]) -> dict[NodeId, Any]:
     answers = gather(calls)
-    if failed := failures(answers):
+    if failed := errors_by_node(answers):
         raise NoQuorum(f"{cluster.name!r} could not be restored ({format_node_reasons(failed)}): {_RETRY_ADVICE}")
     return answers

@@ -20,7 +20,7 @@ from rayraft.ray.cluster import Origin, stop_supervisor
 from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.operate.actors import map_concurrently
-from rayraft.ray.operate.deadlines import deadline, expired, independent_deadline, seconds_left
+from rayraft.ray.operate.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
@@ -140,7 +140,7 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
     with deadline(options.start_timeout_s):
         while (cluster := finish_launch(launched) if launched else attach(options)) is None:
             launched = launch([options]).get(options.name)  # None if another client is also starting it
-            if launched is None and expired():
+            if launched is None and deadline_expired():
                 raise NoQuorum(
                     f"{options.name!r} did not start within {options.start_timeout_s:g} s because other clients keep "
                     "starting and stopping it. Check `rayraft list` and try again"

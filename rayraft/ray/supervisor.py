@@ -34,7 +34,7 @@ from rayraft.ray.names import (
     supervisor_name,
 )
 from rayraft.ray.operate import rolling
-from rayraft.ray.operate.actors import DETACHED_OPTIONS, actor_creation_lock, process_of
+from rayraft.ray.operate.actors import DETACHED_OPTIONS, actor_creation_lock, actor_running_node
 from rayraft.ray.operate.deadlines import poll
 from rayraft.ray.operate.environments import call_in_any_actor, in_group_environment
 from rayraft.ray.operate.group import GroupActors
@@ -243,7 +243,7 @@ def _relocate_if_misplaced(supervised: Mapping[str, GroupSupervisor], rules: Rul
     """Ask a node to replace this supervisor if Ray has restarted it on a machine that the group does not use."""
     if supervised and all(each.is_idle for each in supervised.values()) and is_misplaced(supervised.keys()):
         group = min(supervised)
-        call_in_any_actor(map(process_of, find_nodes(group).values()), replace_supervisor, group, rules)
+        call_in_any_actor(map(actor_running_node, find_nodes(group).values()), replace_supervisor, group, rules)
 
 
 def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -> None:

@@ -16,7 +16,7 @@ from rayraft.ray import ground
 from rayraft.ray.ground import Ground
 from rayraft.ray.leases import acquire_lease
 from rayraft.ray.operate import relocation
-from rayraft.ray.operate.provisioning import Shortfall
+from rayraft.ray.operate.provisioning import MachineShortfall
 from rayraft.ray.operate.relocation import check_moves, plan_moves
 from rayraft.ray.placement import (
     MACHINE_LABEL,
@@ -98,10 +98,12 @@ def test_the_zone_without_which_there_is_no_majority(zones: str, zone: str) -> N
 
 def test_the_autoscaler_is_asked_for_workers_though_the_head_would_do() -> None:
     up = [machine("head", head=True), machine("a")]
-    assert Shortfall.for_new_nodes(3, up, Placement()) == Shortfall(needed=1, wanted=2)
-    assert Shortfall.for_new_nodes(2, up, Placement(), [at("a")]) == Shortfall(needed=1, wanted=2)
-    assert Shortfall.for_new_nodes(3, up, Placement(allow_colocated=True)) == Shortfall()
-    lack = Shortfall(2, 2, "/data", [at("z")])
+    assert MachineShortfall.for_new_nodes(3, up, Placement()) == MachineShortfall(required_count=1, desired_count=2)
+    assert MachineShortfall.for_new_nodes(2, up, Placement(), [at("a")]) == MachineShortfall(
+        required_count=1, desired_count=2
+    )
+    assert MachineShortfall.for_new_nodes(3, up, Placement(allow_colocated=True)) == MachineShortfall()
+    lack = MachineShortfall(2, 2, "/data", [at("z")])
     assert lack.selectors(Placement(where={"pool": "raft"})) == [{MACHINE_LABEL: "z"}, {"pool": "in(raft)"}]
 
 

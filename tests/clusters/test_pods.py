@@ -117,7 +117,7 @@ def resume_late(path: Path) -> None:
             start(data, start_timeout_s=3.0)
         waits: list[str] = []
         provisioning._report_progress = waits.append
-        provisioning.STRAGGLER_SECONDS = PATIENCE
+        provisioning.LATE_MACHINE_GRACE_SECONDS = PATIENCE
         starting = program.submit(start, data, create=False)
         wait_until(lambda: waits or starting.done())
         workers = {cluster.add() for _ in range(3)}

@@ -45,7 +45,7 @@ def test_a_disk_is_searched_for_until_a_silent_machine_is_given_up(
     finder = DiskFinder()
     assert finder.find_moves(record({1: "gone"}), [1], [M1]) == {}
     assert (finder.is_searching(1), finder.is_searching(2)) == (True, False)
-    monkeypatch.setattr(relocation, "SEARCH_SECONDS", 0.0)
+    monkeypatch.setattr(relocation, "DISK_SEARCH_TIMEOUT_SECONDS", 0.0)
     assert not finder.is_searching(1)
 
 

@@ -23,7 +23,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.operate.actors import gather
 from rayraft.ray.operate.deadlines import deadline
-from rayraft.ray.operate.provisioning import Shortfall, wait_for_machines
+from rayraft.ray.operate.provisioning import MachineShortfall, wait_for_machines
 from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT, Place
 from rayraft.ray.session import ray_session
 from rayraft.ray.spec import NodeReport
@@ -59,9 +59,13 @@ def bench_session(address: str | None, stage: ProgressDisplay | None = None) -> 
 def reserve_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[None]:
     """On an autoscaled Ray cluster, request one machine per node, up to its limit, and keep them reserved."""
 
-    def check() -> Shortfall:
-        lack = Shortfall.for_new_nodes(nodes, alive_machines(UNCONSTRAINED_PLACEMENT.label), UNCONSTRAINED_PLACEMENT)
-        return lack._replace(needed=min(1, lack.needed))  # nodes share machines if the cluster cannot grow
+    def check() -> MachineShortfall:
+        lack = MachineShortfall.for_new_nodes(
+            nodes, alive_machines(UNCONSTRAINED_PLACEMENT.label), UNCONSTRAINED_PLACEMENT
+        )
+        return lack._replace(
+            required_count=min(1, lack.required_count)
+        )  # nodes share machines if the cluster cannot grow
 
     with MachineRequest() as request:
         if ray.is_initialized():

@@ -33,14 +33,14 @@ T = TypeVar("T")
 FAIL_FAST_ENV = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
 # A process with a custom environment starts more slowly, because Ray has no prestarted worker for it. Only nodes
 # without links need these settings, so only they get a custom environment.
-NO_LINKS_ENV = {
+REMOTE_CALL_TRANSPORT_ENV = {
     **FAIL_FAST_ENV,  # lets an election start within milliseconds
     # With a node's few connections, poll wakes up faster than epoll, which cuts commit latency by 5%.
     "GRPC_POLL_STRATEGY": "poll",
 }
 TERMINATE_TIMEOUT_SECONDS = 15.0  # timeout for a host to terminate a node
 PROBE_DELAY_SECONDS = 0.5  # delay before an unresponsive node is probed again
-NAME_RELEASE_SECONDS = 3.0  # timeout for Ray to release a killed actor's name
+ACTOR_NAME_RELEASE_SECONDS = 3.0  # timeout for Ray to release a killed actor's name
 MAX_CONCURRENT_GROUPS = 8  # maximum number of groups started or changed concurrently
 # Options for every named actor: it outlives its creator, and Ray restarts it whenever its process dies.
 DETACHED_OPTIONS = {
@@ -64,7 +64,7 @@ def is_name_taken(error: BaseException) -> bool:
 
 
 @contextmanager
-def _creating(group: str) -> Iterator[None]:
+def _guard_actor_creation(group: str) -> Iterator[None]:
     try:
         with actor_creation_lock:
             yield
@@ -98,10 +98,10 @@ def create_actor(spec: NodeSpec) -> Any:
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
         max_concurrency=8,
-        **({} if spec.links else {"runtime_env": {"env_vars": NO_LINKS_ENV}}),
+        **({} if spec.links else {"runtime_env": {"env_vars": REMOTE_CALL_TRANSPORT_ENV}}),
         **DETACHED_OPTIONS | spec.home.options(),
     )
-    with _creating(spec.group):
+    with _guard_actor_creation(spec.group):
         return options.remote(replace(spec, machine=b""), None, *split(spec.machine))
 
 
@@ -112,7 +112,7 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[NodeKey, HostedNode]:
     """
     name = host_name((spec.group, spec.node_id) for spec in specs)
     options = _host_class().options(name=name, **DETACHED_OPTIONS | specs[0].home.options())
-    with _creating(specs[0].group):
+    with _guard_actor_creation(specs[0].group):
         machine = specs[0].machine
         bare = [replace(spec, machine=b"") if spec.machine == machine else spec for spec in specs]
         host = options.remote(bare, secrets.token_hex(8), *split(machine))
@@ -128,13 +128,13 @@ def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
     """Kill the actor ``old``, if any, and immediately create one for ``specs``. Raises NameTaken."""
     if old is not None:
         ray.kill(old, no_restart=True)
-    for _ in poll(NAME_RELEASE_SECONDS):
+    for _ in poll(ACTOR_NAME_RELEASE_SECONDS):
         with suppress(NameTaken):
             return create_nodes(specs)
     return create_nodes(specs)
 
 
-def process_of(node: Any) -> Any:
+def actor_running_node(node: Any) -> Any:
     """Return the Ray actor that runs a node: its own actor, or the host actor that it shares with others."""
     return node.host if isinstance(node, HostedNode) else node
 
@@ -219,7 +219,7 @@ def result_of(reference: Any, timeout_s: float = FOREVER) -> Any:
     return gather({NO_NODE: reference}, timeout_s)[NO_NODE]
 
 
-def failures(results: Mapping[NodeId, object]) -> dict[NodeId, Exception]:
+def errors_by_node(results: Mapping[NodeId, object]) -> dict[NodeId, Exception]:
     return {node: result for node, result in results.items() if isinstance(result, Exception)}
 
 

@@ -10,7 +10,7 @@ import ray
 from rayraft.errors import BadConfiguration, DiskFailed, NoQuorum
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import error_message, format_node_reasons, result_of
-from rayraft.ray.operate.deadlines import expired, sets_deadline
+from rayraft.ray.operate.deadlines import deadline_expired, deadline_from_timeout_argument
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.process.backup_source import IDLE_SECONDS
 from rayraft.storage.backup import BackupHeader, BackupWriter
@@ -22,7 +22,7 @@ class _BackupUnavailable(Exception):
     """This node cannot provide a backup, but another node may."""
 
 
-@sets_deadline
+@deadline_from_timeout_argument
 def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> BackupHeader:
     """Write a backup to ``path``. Implements `Cluster.backup`."""
     path = Path(path).expanduser()
@@ -46,7 +46,7 @@ def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> 
 
 def _download_backup(actor: Any, path: Path) -> BackupHeader:
     def ask(method: Any, *arguments: Any) -> Any:
-        if expired():
+        if deadline_expired():
             raise _BackupUnavailable("timed out: pass a larger timeout_s")
         answer = result_of(method.remote(*arguments), 2 * IDLE_SECONDS)
         if isinstance(answer, Exception):

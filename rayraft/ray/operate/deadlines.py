@@ -38,7 +38,7 @@ def independent_deadline(timeout_s: float = FOREVER) -> Iterator[None]:
         _deadline.reset(token)
 
 
-def sets_deadline(method: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
+def deadline_from_timeout_argument(method: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
     """Decorate a method so that its ``timeout_s`` argument sets the deadline for the whole call."""
     signature = inspect.signature(method)
 
@@ -52,7 +52,7 @@ def sets_deadline(method: Callable[Arguments, Value]) -> Callable[Arguments, Val
     return limited
 
 
-def expired() -> bool:
+def deadline_expired() -> bool:
     return time.monotonic() > _deadline.get()
 
 
@@ -69,6 +69,6 @@ def poll(timeout_s: float = FOREVER, pause: float | None = None) -> Iterator[Non
     end = time.monotonic() + timeout_s
     while True:
         yield
-        if time.monotonic() > end or expired():
+        if time.monotonic() > end or deadline_expired():
             return
         time.sleep(POLL_SECONDS if pause is None else pause)

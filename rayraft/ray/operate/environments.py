@@ -16,7 +16,14 @@ from ray.runtime_env import RuntimeEnv
 from rayraft.errors import BadConfiguration, NoQuorum
 from rayraft.ray.founding import open_initial_class
 from rayraft.ray.names import NodeKey, find_supervisor
-from rayraft.ray.operate.actors import NameTaken, error_message, is_name_taken, process_of, replace_actor, result_of
+from rayraft.ray.operate.actors import (
+    NameTaken,
+    actor_running_node,
+    error_message,
+    is_name_taken,
+    replace_actor,
+    result_of,
+)
 from rayraft.ray.operate.deadlines import seconds_left
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.spec import NodeSpec
@@ -32,7 +39,7 @@ def in_group_environment(cluster: GroupActors, create: Callable[..., T], *argume
     """Call ``create`` in one of the group's actors other than ``without``, or locally as a fallback. Raises
     NameTaken.
     """
-    actors = [*(process_of(cluster.actor(node)) for node in cluster.nodes), find_supervisor(cluster.name)]
+    actors = [*(actor_running_node(cluster.actor(node)) for node in cluster.nodes), find_supervisor(cluster.name)]
     try:
         return call_in_any_actor([actor for actor in actors if actor not in (None, without)], create, *arguments)
     except NoQuorum as error:

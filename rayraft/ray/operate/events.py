@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.operate.actors import failures, gather
+from rayraft.ray.operate.actors import errors_by_node, gather
 from rayraft.storage.event_log import Event
 
 RESPONSE_TIMEOUT_SECONDS = 10.0
@@ -22,7 +22,7 @@ class MergedEvent(NamedTuple):
 def fetch_events(cluster: Cluster) -> tuple[list[MergedEvent], dict[NodeId, Exception]]:
     """Return a group's events in chronological order, and the error for each node that did not respond."""
     answers = gather({node: cluster.actor(node).events.remote() for node in cluster.nodes}, RESPONSE_TIMEOUT_SECONDS)
-    unreachable = failures(answers)
+    unreachable = errors_by_node(answers)
     return merge_events({node: answer for node, answer in answers.items() if node not in unreachable}), unreachable
 
 

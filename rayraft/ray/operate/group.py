@@ -15,20 +15,20 @@ from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, 
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.actors import call_all, error_message, failures, gather, result_of
-from rayraft.ray.operate.deadlines import deadline, poll, seconds_left, sets_deadline
+from rayraft.ray.operate.actors import call_all, error_message, errors_by_node, gather, result_of
+from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, poll, seconds_left
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.divergence import Divergence
 
 MAX_CAUGHT_UP_LAG = 100  # log entries by which a node under load may lag and still count as caught up
-COMPARE_INTERVAL_SECONDS = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
-UNKNOWN_CAUSE_HINT = (
+STATE_COMPARISON_INTERVAL_SECONDS = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
+UNKNOWN_DIVERGENCE_CAUSE_HINT = (
     "the command that caused it is not known yet: `rayraft status` shows it once it is identified. A command must "
     "depend only on the state and its arguments"
 )
-COMPARE_TIMEOUT_SECONDS = 10.0  # timeout for the nodes to compare their snapshots
+STATE_COMPARISON_TIMEOUT_SECONDS = 10.0  # timeout for the nodes to compare their snapshots
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 
 
@@ -83,13 +83,13 @@ class GroupActors:
         """Return each node's report by node ID, or the error if it did not respond within ``timeout_s`` seconds."""
         return self.reports(timeout_s)
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def leader(self, timeout_s: float = 30.0) -> NodeId:
         """Wait until a leader is serving and return its ID. Raises NoQuorum after ``timeout_s`` seconds."""
         report, _ = self.leader_report(timeout_s)
         return report.node_id
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def leader_report(self, timeout_s: float = 30.0) -> tuple[NodeReport, ReplicaStatus]:
         """Wait as `leader` does, and return the leader's report and replica status."""
         timeout_s = seconds_left(timeout_s)
@@ -115,12 +115,12 @@ class GroupActors:
         with contextlib.suppress(NoSuchGroup):
             self._handles = find_nodes(self._name)
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def digests(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Return the applied index and state hash of every node that responds and holds a replica."""
-        return _digests_in(self._call_nodes("digest", timeout_s))
+        return _digests_from_reports(self._call_nodes("digest", timeout_s))
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def wait_until_equal(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Wait until all nodes have the same applied index and state. Return the index and state hash of each node.
 
@@ -133,21 +133,21 @@ class GroupActors:
         compared = False
         for _ in poll():
             answers = self._call_nodes("digest", seconds_left())
-            digests = _digests_in(answers)
-            if len(answers) < len(self._handles) or failures(answers):
+            digests = _digests_from_reports(answers)
+            if len(answers) < len(self._handles) or errors_by_node(answers):
                 self.look_again()
             elif len(set(digests.values())) <= 1:
                 return digests
             elif _diverged_nodes(digests):
                 if not compared:
-                    self._trigger_comparison()
+                    self._trigger_state_comparison()
                     compared = True
                 elif any(divergence.culprit and not divergence.by_majority for divergence in self._divergences()):
                     break  # no majority agrees on a state, so no replica will be rebuilt
-                time.sleep(COMPARE_INTERVAL_SECONDS)
+                time.sleep(STATE_COMPARISON_INTERVAL_SECONDS)
         raise self._convergence_error(answers, timeout_s)
 
-    def _trigger_comparison(self) -> None:
+    def _trigger_state_comparison(self) -> None:
         """Make the leader take a snapshot, which causes the replicas to compare their state hashes."""
         leading = serving_leader(self.quick_reports())
         if leading is not None:
@@ -159,13 +159,13 @@ class GroupActors:
         return [divergence for divergence in reported if divergence is not None and not divergence.over]
 
     def _convergence_error(self, answers: Mapping[NodeId, Any], timeout_s: float) -> RayraftError:
-        digests = _digests_in(answers)
+        digests = _digests_from_reports(answers)
         differing = _diverged_nodes(digests)
         if differing:
             description = max(map(str, self._divergences()), key=len, default="")
             same = f"nodes {differing} have applied the log up to entry {digests[differing[0]][0]} and have different"
             return StateDiverged(
-                f"the replicas of {self._name!r} have diverged: {description or f'{same} states; {UNKNOWN_CAUSE_HINT}'}"
+                f"the replicas of {self._name!r} have diverged: {description or f'{same} states; {UNKNOWN_DIVERGENCE_CAUSE_HINT}'}"
             )
         lines = [
             f"  node {node}: {f'has applied entry {digests[node][0]}' if node in digests else error_message(answer)}"
@@ -206,9 +206,9 @@ class GroupActors:
                     continue
                 for _ in poll():
                     report = self._report(node)
-                    if not _is_saving(report, goal):
+                    if not _is_writing_snapshot(report, goal):
                         break
-            if _why_not_saved(report, goal):
+            if _snapshot_incomplete_reason(report, goal):
                 goals[node] = goal
         with deadline(timeout_s):
             return dict(sorted((failed | self._unverified_snapshots(goals)).items()))
@@ -222,8 +222,8 @@ class GroupActors:
 
         Snapshots are compared only after the leader has taken its own.
         """
-        for _ in poll(COMPARE_TIMEOUT_SECONDS):
-            reasons = {node: _why_not_saved(self._report(node), goal) for node, goal in goals.items()}
+        for _ in poll(STATE_COMPARISON_TIMEOUT_SECONDS):
+            reasons = {node: _snapshot_incomplete_reason(self._report(node), goal) for node, goal in goals.items()}
             if not any(reasons.values()):
                 break
         return {node: reason for node, reason in reasons.items() if reason}
@@ -245,7 +245,7 @@ def new_client(group: GroupActors, config: ClientConfig | None = None) -> Client
 # --- state digests ----------------------------------------------------------------------------------------------------
 
 
-def _digests_in(answers: Mapping[NodeId, Any]) -> dict[NodeId, tuple[int, str]]:
+def _digests_from_reports(answers: Mapping[NodeId, Any]) -> dict[NodeId, tuple[int, str]]:
     """Return the applied index and state hash of each node that responded and holds a replica."""
     responses = {node: answer for node, answer in answers.items() if not isinstance(answer, Exception)}
     return {node: (index, digest.hex()) for node, (index, digest) in responses.items() if digest}
@@ -264,7 +264,7 @@ def _diverged_nodes(digests: Mapping[NodeId, tuple[int, str]]) -> list[NodeId]:
 
 def _actors_are_dead(answers: Mapping[NodeId, Any]) -> bool:
     """Return whether no node responded and Ray reports at least one actor as permanently dead."""
-    errors = failures(answers).values()
+    errors = errors_by_node(answers).values()
     return len(errors) == len(answers) and any(isinstance(error, ActorDiedError) for error in errors)
 
 
@@ -290,7 +290,7 @@ def newest_leader(reports: Reports) -> ReplicaStatus | None:
     return max(leaders, key=lambda status: status.term, default=None)
 
 
-def newest_log(reports: Reports) -> ReplicaStatus | None:
+def status_with_newest_log(reports: Reports) -> ReplicaStatus | None:
     """Return the status of the node with the most recent log, which has the latest membership."""
     return max(running_replicas(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
 
@@ -309,7 +309,7 @@ def newest_class_report(reports: Reports) -> NodeReport:
     return max(received, key=lambda report: report.version)
 
 
-def _is_saving(report: NodeReport | Exception, goal: int) -> bool:
+def _is_writing_snapshot(report: NodeReport | Exception, goal: int) -> bool:
     """Return whether the node is still writing a snapshot and has none at index ``goal`` or later.
 
     The index check matters because a busy group starts the next snapshot as soon as one finishes.
@@ -318,7 +318,7 @@ def _is_saving(report: NodeReport | Exception, goal: int) -> bool:
     return replica is not None and replica.saving and replica.snapshot < goal
 
 
-def _why_not_saved(report: NodeReport | Exception, goal: int) -> str:
+def _snapshot_incomplete_reason(report: NodeReport | Exception, goal: int) -> str:
     """Return why the log is not yet compacted to a snapshot at ``goal`` or later, or an empty string if it is.
 
     A witness has no state and compacts its log later.

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Mapping
 
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import gather, result_of
-from rayraft.ray.operate.group import GroupActors, Reports, newest_log, received_reports
+from rayraft.ray.operate.group import GroupActors, Reports, received_reports, status_with_newest_log
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.survey import alive_machines
 
 log = logging.getLogger("rayraft")
-PUBLISH_SECONDS = 2.0  # timeout for a node to store its peers' locations
+PUBLISH_LOCATIONS_TIMEOUT_SECONDS = 2.0  # timeout for a node to store its peers' locations
 
 
 def node_locations(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
@@ -27,7 +27,7 @@ def node_locations(reports: Iterable[NodeReport], record: GroupRecord | None = N
     return {**remembered, **(record.places if record else {}), **{report.node_id: report.home for report in reports}}
 
 
-def current_record(group: str, reports: Reports) -> GroupRecord | None:
+def current_group_record(group: str, reports: Reports) -> GroupRecord | None:
     """Return a running group's record, or None if it is missing or belongs to an earlier group with the same name."""
     record = find_record(group)
     clusters = {
@@ -37,24 +37,27 @@ def current_record(group: str, reports: Reports) -> GroupRecord | None:
 
 
 def known_locations(group: str, reports: Reports) -> dict[NodeId, Place]:
-    return node_locations(received_reports(reports).values(), current_record(group, reports))
+    return node_locations(received_reports(reports).values(), current_group_record(group, reports))
 
 
 def publish_locations(cluster: GroupActors, places: Mapping[NodeId, Place]) -> None:
     """Store ``places``, merged with the locations already known, on every reachable node."""
     known = {**known_locations(cluster.name, cluster.quick_reports()), **places}
-    gather({node: cluster.actor(node).note_places.remote(known) for node in cluster.nodes}, PUBLISH_SECONDS)
+    gather(
+        {node: cluster.actor(node).note_places.remote(known) for node in cluster.nodes},
+        PUBLISH_LOCATIONS_TIMEOUT_SECONDS,
+    )
 
 
 def record_members(cluster: GroupActors, places: Mapping[NodeId, Place] | None = None) -> None:
     """Save the members' locations on the Ray head, from their reports and ``places``. Failures are only logged."""
     try:
         reports = cluster.quick_reports()
-        newest = newest_log(reports)
+        newest = status_with_newest_log(reports)
         source = next((report for report in received_reports(reports).values() if report.replica is not None), None)
         if newest is None or source is None or source.identity is None:
             return
-        spec = result_of(cluster.actor(source.node_id).spec.remote(), PUBLISH_SECONDS)
+        spec = result_of(cluster.actor(source.node_id).spec.remote(), PUBLISH_LOCATIONS_TIMEOUT_SECONDS)
         if isinstance(spec, NodeSpec):
             known = {**known_locations(cluster.name, reports), **(places or {})}
             members = {node: place for node, place in known.items() if newest.configuration.has_member(node)}

@@ -21,11 +21,11 @@ from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.operate.actors import NameTaken, create_actor, result_of, spec_from_template, terminate_actor
-from rayraft.ray.operate.deadlines import FOREVER, deadline, expired, independent_deadline, poll, seconds_left
+from rayraft.ray.operate.deadlines import FOREVER, deadline, deadline_expired, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors, received_reports
 from rayraft.ray.operate.locations import known_locations, publish_locations, record_members
-from rayraft.ray.operate.provisioning import Shortfall, explain_unusable_machines, wait_for_machines
+from rayraft.ray.operate.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines, plan
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.survey import alive_machines
@@ -34,11 +34,13 @@ from rayraft.replica.administration import AdminRequest, ChangeMembers, Transfer
 
 log = logging.getLogger("rayraft")
 LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
-LEAVE_SECONDS = 5.0  # timeout for a removed node to notice its removal
+REMOVAL_NOTICE_TIMEOUT_SECONDS = 5.0  # timeout for a removed node to notice its removal
 ROLLBACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
-WITHDRAW_SECONDS = 10.0  # timeout for a node that failed to join to flag its disk; its process may still be starting
-SURVEY_SECONDS = 90.0  # timeout for surveying a new node's machine; Ray abandons a hung worker after 60 s
-VACATE_SECONDS = 5.0  # timeout for a running node to notice that its directory was emptied
+FAILED_JOIN_CLEANUP_SECONDS = (
+    10.0  # timeout for a node that failed to join to flag its disk; its process may still be starting
+)
+DISK_SURVEY_TIMEOUT_SECONDS = 90.0  # timeout for surveying a new node's machine; Ray abandons a hung worker after 60 s
+DIRECTORY_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for a running node to notice that its directory was emptied
 USED_IDS_SURVEY_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
 
 
@@ -49,8 +51,8 @@ class NewNode:
     directory: str | Path | None = None
     machine: str | None = None
     replaces: NodeId = NO_NODE  # see `NodeSpec`; the replaced node's machine is used if no other is free
-    ordered: bool = False  # see `NodeSpec`
-    avoid: Place | None = None  # a machine to avoid: it may be down although Ray has not noticed yet
+    operator_requested: bool = False  # see `NodeSpec`
+    machine_to_avoid: Place | None = None  # a machine to avoid: it may be down although Ray has not noticed yet
 
 
 # --- admin operations -------------------------------------------------------------------------------------------------
@@ -65,15 +67,19 @@ def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, lea
         spec, cluster_id = _start_node(cluster, new)
         node, may_vote = spec.node_id, witness
         try:
-            _change(cluster, ChangeKind.ADD_WITNESS if witness else ChangeKind.ADD_LEARNER, node)
+            _change_membership(cluster, ChangeKind.ADD_WITNESS if witness else ChangeKind.ADD_LEARNER, node)
             if not witness and not learner:
                 _wait_until_caught_up(cluster, node)
                 may_vote = True
-                _change(cluster, ChangeKind.ADD_VOTER, node)
+                _change_membership(cluster, ChangeKind.ADD_VOTER, node)
             record_members(cluster)
             return node
         except BaseException as error:
-            again = isinstance(error, MembershipRefused) and _was_superseded(cluster, node) and not expired()
+            again = (
+                isinstance(error, MembershipRefused)
+                and _higher_id_joined_first(cluster, node)
+                and not deadline_expired()
+            )
             _abort_join(cluster, spec, cluster_id, may_vote)
             if not again:
                 raise
@@ -88,7 +94,7 @@ def remove_member(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER
     """Remove ``node`` from the group within ``timeout_s`` and terminate its actor. Its directory is kept."""
     _require_member(cluster, node)
     with deadline(timeout_s):
-        _change(cluster, ChangeKind.REMOVE, node)
+        _change_membership(cluster, ChangeKind.REMOVE, node)
     _terminate_removed(cluster, node)
 
 
@@ -208,17 +214,17 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
     template, cluster_id = spec_of(cluster, leader.node_id), leader.identity.cluster_id
     place, used = _choose_machine(cluster, template, status.configuration, new)
     if new.directory is not None:
-        _wait_until_vacated(cluster, place, str(Path(new.directory).expanduser().resolve()))
+        _wait_until_directory_unused(cluster, place, str(Path(new.directory).expanduser().resolve()))
     highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
     # Skip IDs used by nodes that never became members, because their disks may reappear.
     for node in (node for node in itertools.count(highest + 1) if node not in used):
         spec = spec_from_template(template, node, place)
         directory = spec.directory if new.directory is None else str(Path(new.directory).expanduser().resolve())
-        spec = dataclasses.replace(spec, directory=directory, replaces=new.replaces, ordered=new.ordered)
+        spec = dataclasses.replace(spec, directory=directory, replaces=new.replaces, ordered=new.operator_requested)
         with contextlib.suppress(NameTaken):  # another client is adding a node concurrently
             actor = in_group_environment(cluster, create_actor, spec)
             break
-        if expired():
+        if deadline_expired():
             raise MembershipRefused(f"other processes keep adding nodes to {cluster.name!r}: try again later")
     cluster.admit(node, actor)
     try:
@@ -229,17 +235,17 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
             raise joined.error or MembershipRefused(f"node {node} is {joined.state.value}: {directory} cannot be used")
         publish_locations(cluster, {node: place})
     except BaseException:
-        _withdraw(cluster, spec, cluster_id)
+        _discard_unjoined_node(cluster, spec, cluster_id)
         raise
     return spec, cluster_id
 
 
-def _wait_until_vacated(cluster: GroupActors, place: Place, directory: str) -> None:
+def _wait_until_directory_unused(cluster: GroupActors, place: Place, directory: str) -> None:
     """Wait for any node running in ``directory`` to stop, so that it cannot write among the new node's files."""
     for node, report in received_reports(cluster.quick_reports()).items():
         if (report.home, report.directory) == (place, directory):
-            for _ in poll(VACATE_SECONDS):
-                now = result_of(cluster.actor(node).report.remote(), VACATE_SECONDS)
+            for _ in poll(DIRECTORY_RELEASE_TIMEOUT_SECONDS):
+                now = result_of(cluster.actor(node).report.remote(), DIRECTORY_RELEASE_TIMEOUT_SECONDS)
                 if isinstance(now, Exception) or now.replica is None:
                     break
 
@@ -259,7 +265,7 @@ def wait_for_capacity(cluster: GroupActors, count: int, on_progress: Callable[[s
     wait_for_machines(
         cluster.name,
         rules,
-        lambda: Shortfall.for_new_nodes(count, alive_machines(rules.label), rules, homes),
+        lambda: MachineShortfall.for_new_nodes(count, alive_machines(rules.label), rules, homes),
         on_progress,
     )
 
@@ -275,11 +281,13 @@ def _choose_machine(
     unusable: list[Place] = []
 
     def usable() -> list[Machine]:
-        avoided = [*unusable, *filter(None, [new.avoid])]
+        avoided = [*unusable, *filter(None, [new.machine_to_avoid])]
         return [machine for machine in alive_machines(rules.label) if not any(map(machine.is_at, avoided))]
 
     while True:  # each iteration rules out one machine
-        wait_for_machines(cluster.name, rules, lambda: Shortfall.for_new_nodes(1, usable(), rules, staying.values()))
+        wait_for_machines(
+            cluster.name, rules, lambda: MachineShortfall.for_new_nodes(1, usable(), rules, staying.values())
+        )
         machines = usable()
         if new.machine is not None and not unusable and not any(new.machine in machine.names for machine in machines):
             names = ", ".join(machine.name for machine in machines)
@@ -292,7 +300,7 @@ def _choose_machine(
                     machines, beside = others, staying
             place = plan(cluster.name, [0], machines, rules, beside)[0]
         chosen = [machine for machine in machines if machine.is_at(place)]
-        there = survey(template.data_dir, chosen, seconds_left(SURVEY_SECONDS))
+        there = survey(template.data_dir, chosen, seconds_left(DISK_SURVEY_TIMEOUT_SECONDS))
         if place not in there.machines_without_rayraft:
             break
         unusable.append(place)
@@ -321,7 +329,7 @@ def _wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
     )
 
 
-def _was_superseded(cluster: GroupActors, node: NodeId) -> bool:
+def _higher_id_joined_first(cluster: GroupActors, node: NodeId) -> bool:
     """Return whether another client's node with a higher ID became a member first."""
     with contextlib.suppress(NoQuorum):
         configuration = cluster.configuration()
@@ -342,34 +350,36 @@ def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote:
     """
     node, may_end = spec.node_id, False
     with contextlib.suppress(Exception), deadline(ROLLBACK_SECONDS):
-        _change(cluster, ChangeKind.REMOVE, node)
+        _change_membership(cluster, ChangeKind.REMOVE, node)
         may_end = True
     with contextlib.suppress(Exception):  # Ray's head is down
         may_end = may_end or (not may_vote and find_supervisor(cluster.name) is not None)
     if may_end:
-        _withdraw(cluster, spec, cluster_id)
+        _discard_unjoined_node(cluster, spec, cluster_id)
     else:
         text = "%r: node %d was left running because it may have become a member. If configuration() lists it, "
         log.warning(text + "remove it with remove_node(%d)", cluster.name, node, node)
 
 
 @independent_deadline()
-def _withdraw(cluster: GroupActors, spec: NodeSpec, cluster_id: str) -> None:
+def _discard_unjoined_node(cluster: GroupActors, spec: NodeSpec, cluster_id: str) -> None:
     """Terminate a node that will not become a member, and flag its disk so that the node never starts from it."""
     node = spec.node_id
-    silent = isinstance(result_of(cluster.actor(node).retire.remote(cluster_id), WITHDRAW_SECONDS), Exception)
+    silent = isinstance(
+        result_of(cluster.actor(node).retire.remote(cluster_id), FAILED_JOIN_CLEANUP_SECONDS), Exception
+    )
     terminate_node(cluster, node, graceful=not silent)
     if silent:  # the process has exited, so it can no longer write an identity
         with contextlib.suppress(Exception):  # if the machine is down, a cold start detects the leftover directory
-            retire_disk_remotely(spec.home, spec.directory, node, cluster_id, WITHDRAW_SECONDS)
+            retire_disk_remotely(spec.home, spec.directory, node, cluster_id, FAILED_JOIN_CLEANUP_SECONDS)
 
 
 def _terminate_removed(cluster: GroupActors, node: NodeId) -> None:
     """Terminate a removed node once it has noticed its removal and flagged its disk. A leader steps down first."""
     if node not in cluster.nodes:  # its actor has already exited
         return
-    for _ in poll(LEAVE_SECONDS):
-        report = result_of(cluster.actor(node).report.remote(), LEAVE_SECONDS)
+    for _ in poll(REMOVAL_NOTICE_TIMEOUT_SECONDS):
+        report = result_of(cluster.actor(node).report.remote(), REMOVAL_NOTICE_TIMEOUT_SECONDS)
         if isinstance(report, Exception) or report.state is not NodeState.RUNNING:
             break
     retire(cluster, node)
@@ -379,7 +389,7 @@ def _terminate_removed(cluster: GroupActors, node: NodeId) -> None:
 def retire(cluster: GroupActors, node: NodeId, *, graceful: bool = True) -> None:
     """Make a node that is no longer a member flag its disk as removed, then terminate its actor."""
     if graceful:
-        result_of(cluster.actor(node).retire.remote(), LEAVE_SECONDS)
+        result_of(cluster.actor(node).retire.remote(), REMOVAL_NOTICE_TIMEOUT_SECONDS)
     terminate_node(cluster, node, graceful=graceful)
 
 
@@ -396,7 +406,7 @@ def terminate_node(cluster: GroupActors, node: NodeId, *, graceful: bool = True)
 # --- admin requests ---------------------------------------------------------------------------------------------------
 
 
-def _change(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
+def _change_membership(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
     send_admin_request(cluster, ChangeMembers([MembershipChange(kind, node)], []))
 
 
@@ -413,7 +423,7 @@ def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:
             return
         if isinstance(reply, bytes) and reply[0] == Status.REFUSED:
             raise MembershipRefused(reply[1:].decode())
-        if isinstance(request, TransferLeadership) and not expired():
+        if isinstance(request, TransferLeadership) and not deadline_expired():
             return  # the caller checks which node is the leader now
     raise MembershipRefused(
         f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. "
@@ -427,7 +437,7 @@ def _call_leader(cluster: GroupActors, leader: NodeId, data: bytes) -> bytes | E
     answer = cluster.actor(leader).order.remote(data)
     while True:
         reply: bytes | Exception = result_of(answer, LEADER_RECHECK_SECONDS)
-        if not isinstance(reply, TimeoutError) or expired():
+        if not isinstance(reply, TimeoutError) or deadline_expired():
             return reply
         with contextlib.suppress(NoQuorum):
             if cluster.leader(0.1) != leader:

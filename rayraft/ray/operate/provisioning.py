@@ -18,24 +18,24 @@ from rayraft.ray.placement import Machine, Place, Placement, free_machines, labe
 
 log = logging.getLogger("rayraft")
 POLL_SECONDS = 0.5
-RECHECK_SECONDS = 10.0  # recheck even if no machine joined or left, because a volume may be mounted late
-STRAGGLER_SECONDS = 30.0  # extra wait for the remaining machines once enough are up
-RESERVE_SECONDS = 15.0  # time reserved for the operation itself, at most a third of what is left
-REMIND_SECONDS = 30.0
+SHORTFALL_RECHECK_SECONDS = 10.0  # recheck even if no machine joined or left, because a volume may be mounted late
+LATE_MACHINE_GRACE_SECONDS = 30.0  # extra wait for the remaining machines once enough are up
+RESERVED_FOR_OPERATION_SECONDS = 15.0  # time reserved for the operation itself, at most a third of what is left
+PROGRESS_MESSAGE_INTERVAL_SECONDS = 30.0
 
 
-class Shortfall(NamedTuple):
+class MachineShortfall(NamedTuple):
     """The machines that an operation is missing."""
 
-    needed: int = 0  # additional machines required to proceed
-    wanted: int = 0  # additional machines that the operation would use
-    expected: str = ""  # path of the group's data on those machines, which may join without an autoscaler
-    homes: Collection[Place] = ()  # machines that hosted nodes and are now down
+    required_count: int = 0  # additional machines required to proceed
+    desired_count: int = 0  # additional machines that the operation would use
+    expected_data_path: str = ""  # path of the group's data on those machines, which may join without an autoscaler
+    down_machines: Collection[Place] = ()  # machines that hosted nodes and are now down
 
     @classmethod
     def for_new_nodes(
         cls, count: int, machines: Iterable[Machine], rules: Placement, homes: Iterable[Place] = ()
-    ) -> Shortfall:
+    ) -> MachineShortfall:
         """Return the shortfall for ``count`` new nodes, given existing nodes at ``homes``. The head is a last
         resort.
         """
@@ -47,14 +47,14 @@ class Shortfall(NamedTuple):
 
     def selectors(self, rules: Placement) -> list[dict[str, str]]:
         """Return a label selector for each wanted machine. A machine identified by a label is requested by name."""
-        named = [{home.key: home.value} for home in self.homes if home.key][: self.wanted]
-        return [*named, *[label_selector(rules, ())] * (self.wanted - len(named))]
+        named = [{home.key: home.value} for home in self.down_machines if home.key][: self.desired_count]
+        return [*named, *[label_selector(rules, ())] * (self.desired_count - len(named))]
 
 
 def wait_for_machines(
     name: str,
     rules: Placement,
-    check: Callable[[], Shortfall],
+    check: Callable[[], MachineShortfall],
     on_progress: Callable[[str], None] | None = None,
     hold: MachineRequest | None = None,
 ) -> None:
@@ -63,27 +63,29 @@ def wait_for_machines(
     ``check`` is called again whenever machines join or leave. Once enough are up, stragglers get a grace period. The
     autoscaler request is withdrawn on return, unless the caller passes its own request as ``hold``.
     """
-    seen, shortfall = _ray_nodes(), check()
-    if not shortfall.needed:
+    seen, shortfall = _live_ray_node_ids(), check()
+    if not shortfall.required_count:
         return
     now = time.monotonic()
-    end = now + seconds_left() - min(RESERVE_SECONDS, seconds_left() / 3)
+    end = now + seconds_left() - min(RESERVED_FOR_OPERATION_SECONDS, seconds_left() / 3)
     checked, last_notice = now, (0, now)
     with MachineRequest() if hold is None else contextlib.nullcontext(hold) as request:
-        if not request.submit(shortfall.selectors(rules)) and not shortfall.expected:
+        if not request.submit(shortfall.selectors(rules)) and not shortfall.expected_data_path:
             return
-        while shortfall.wanted and now < end:
-            if shortfall.needed != last_notice[0] or now - last_notice[1] >= REMIND_SECONDS:
-                last_notice = shortfall.needed, now
+        while shortfall.desired_count and now < end:
+            if shortfall.required_count != last_notice[0] or now - last_notice[1] >= PROGRESS_MESSAGE_INTERVAL_SECONDS:
+                last_notice = shortfall.required_count, now
                 (on_progress or _report_progress)(_waiting_message(name, shortfall, asked=bool(request.count)))
             time.sleep(POLL_SECONDS)
-            now, nodes = time.monotonic(), _ray_nodes()
-            if nodes != seen or now - checked >= RECHECK_SECONDS:
+            now, nodes = time.monotonic(), _live_ray_node_ids()
+            if nodes != seen or now - checked >= SHORTFALL_RECHECK_SECONDS:
                 seen, checked, shortfall = nodes, now, check()
-                if not shortfall.needed:
-                    end = min(end, time.monotonic() + STRAGGLER_SECONDS)
-            coming = shortfall.wanted - request.rejected_count()
-            if coming < max(1, shortfall.needed) and not (shortfall.expected and shortfall.needed):
+                if not shortfall.required_count:
+                    end = min(end, time.monotonic() + LATE_MACHINE_GRACE_SECONDS)
+            coming = shortfall.desired_count - request.rejected_count()
+            if coming < max(1, shortfall.required_count) and not (
+                shortfall.expected_data_path and shortfall.required_count
+            ):
                 check()  # machines may have joined since the last check
                 return
 
@@ -102,13 +104,13 @@ def explain_unusable_machines(places: Collection[Place]) -> Iterator[None]:
         ) from None
 
 
-def _ray_nodes() -> set[str]:
+def _live_ray_node_ids() -> set[str]:
     return {node["NodeID"] for node in ray.nodes() if node["Alive"]}
 
 
-def _waiting_message(name: str, shortfall: Shortfall, *, asked: bool) -> str:
-    machines = f"{shortfall.wanted} more machine{'s' * (shortfall.wanted > 1)}"
-    volume = f", with its data in {shortfall.expected}" if shortfall.expected else ""
+def _waiting_message(name: str, shortfall: MachineShortfall, *, asked: bool) -> str:
+    machines = f"{shortfall.desired_count} more machine{'s' * (shortfall.desired_count > 1)}"
+    volume = f", with its data in {shortfall.expected_data_path}" if shortfall.expected_data_path else ""
     return (
         f"{name!r} is waiting for {machines}"
         + (" from the autoscaler" if asked else " to join the Ray cluster")

@@ -24,7 +24,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.names import Groups, find_nodes, list_groups, shard_number_of
 from rayraft.ray.operate.actors import (
     NameTaken,
-    process_of,
+    actor_running_node,
     replace_actor,
     result_of,
     spec_from_template,
@@ -39,10 +39,10 @@ from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import Answer, Disk, DiskKind, DiskSurvey, alive_machines, machine_name_in
 from rayraft.ray.survey_tasks import BackgroundSurvey, survey
 
-SURVEY_SECONDS = 30.0  # timeout for a machine that has responded before
+DISK_SURVEY_TIMEOUT_SECONDS = 30.0  # timeout for a machine that has responded before
 INITIAL_BACKOFF, MAX_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are surveyed again
-SEARCH_SECONDS = 90.0  # wait for an unresponsive machine this long before rebuilding the node
-STOP_SECONDS = 10.0  # timeout for a node on a draining machine to close its log
+DISK_SEARCH_TIMEOUT_SECONDS = 90.0  # wait for an unresponsive machine this long before rebuilding the node
+NODE_STOP_TIMEOUT_SECONDS = 10.0  # timeout for a node on a draining machine to close its log
 _relocation_lock = threading.Lock()  # an object's shards share hosts
 
 
@@ -129,17 +129,17 @@ class DiskFinder:
         self._unresponsive_since: dict[
             tuple[str, ...], float
         ] = {}  # machines that have not responded yet, and since when
-        self._responded: set[tuple[str, ...]] = set()  # surveying these again does not delay a rebuild
+        self._responded_machines: set[tuple[str, ...]] = set()  # surveying these again does not delay a rebuild
         self._survey = BackgroundSurvey()
         # Keyed by a machine's Ray nodes; None if rayraft is not installed there.
-        self._answers: dict[tuple[str, ...], Answer | None] = {}
-        self._stranded: Collection[NodeId] = ()
+        self._survey_results: dict[tuple[str, ...], Answer | None] = {}
+        self._stranded_nodes: Collection[NodeId] = ()
         self._backoff = self._next_survey_at = 0.0
 
     def is_searching(self, node: NodeId) -> bool:
         """Return whether a machine may still report the disk of ``node``. Unresponsive machines eventually time out."""
-        return node in self._stranded and any(
-            time.monotonic() - at < SEARCH_SECONDS for at in self._unresponsive_since.values()
+        return node in self._stranded_nodes and any(
+            time.monotonic() - at < DISK_SEARCH_TIMEOUT_SECONDS for at in self._unresponsive_since.values()
         )
 
     def find_moves(
@@ -147,32 +147,33 @@ class DiskFinder:
     ) -> dict[NodeId, NodeSpec]:
         """Survey the candidate machines and return the result of `plan_moves`."""
         now, template = time.monotonic(), group.template
-        if stranded != self._stranded:
-            self._responded = set()
-        if stranded != self._stranded or now >= self._next_survey_at:
-            self._backoff = INITIAL_BACKOFF if stranded != self._stranded else min(2 * self._backoff, MAX_BACKOFF)
-            self._answers, self._stranded, self._next_survey_at = {}, stranded, now + self._backoff
+        if stranded != self._stranded_nodes:
+            self._responded_machines = set()
+        if stranded != self._stranded_nodes or now >= self._next_survey_at:
+            self._backoff = INITIAL_BACKOFF if stranded != self._stranded_nodes else min(2 * self._backoff, MAX_BACKOFF)
+            self._survey_results, self._stranded_nodes, self._next_survey_at = {}, stranded, now + self._backoff
         staying = [home for node, home in group.places.items() if node not in stranded]
         homes = [machine for machine in up if any(machine.is_at(group.places[node]) for node in stranded)]
         free = free_machines(up, template.placement, staying) if stranded else []
         candidates = [
             machine for machine in up if machine.drain_deadline is None and (machine in free or machine in homes)
         ]
-        new = [machine for machine in candidates if machine.ray_nodes not in self._answers]
+        new = [machine for machine in candidates if machine.ray_nodes not in self._survey_results]
         disk_survey = self._survey.poll(template.data_dir, new, template.group)
         silent = [
             machine
             for machine in new
             if machine.place not in (*disk_survey.results_by_machine, *disk_survey.machines_without_rayraft)
         ]
-        self._responded |= {machine.ray_nodes for machine in new if machine not in silent}
+        self._responded_machines |= {machine.ray_nodes for machine in new if machine not in silent}
         self._unresponsive_since = {
-            key: self._unresponsive_since.get(key, now) for key in {each.ray_nodes for each in silent} - self._responded
+            key: self._unresponsive_since.get(key, now)
+            for key in {each.ray_nodes for each in silent} - self._responded_machines
         }
-        self._answers |= {
+        self._survey_results |= {
             each.ray_nodes: disk_survey.results_by_machine.get(each.place) for each in new if each not in silent
         }
-        answers = {each.place: answer for each in candidates if (answer := self._answers.get(each.ray_nodes))}
+        answers = {each.place: answer for each in candidates if (answer := self._survey_results.get(each.ray_nodes))}
         # A node whose own machine has not responded waits, because that machine may still have its disk.
         sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in silent)]
         return plan_moves(group, sure, DiskSurvey(answers, candidates), up)
@@ -192,7 +193,7 @@ def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
         is_up = any(machine.is_at(group.places[node]) for machine in up)
         moves = [(group, spec)]
         if old is not None and is_up:
-            result_of(old.stop.remote(), STOP_SECONDS)
+            result_of(old.stop.remote(), NODE_STOP_TIMEOUT_SECONDS)
         if isinstance(old, HostedNode) and is_up:
             terminate_actor(cluster.dismiss(node))
             old = None
@@ -201,7 +202,7 @@ def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
         with contextlib.suppress(NameTaken):
             specs, process = (
                 sorted((spec for _, spec in moves), key=lambda spec: shard_number_of(spec.group)),
-                process_of(old),
+                actor_running_node(old),
             )
             actors = in_group_environment(cluster, replace_actor, process, specs, without=process)
             cluster.admit(node, actors[spec.group, node])
@@ -222,6 +223,8 @@ def _cohosted_moves(spec: NodeSpec, running: Groups, up: Sequence[Machine]) -> l
     moves = []
     for name, node in running.nodes_on_same_host(spec.group, spec.node_id):
         if (record := find_record(name)) is not None and node in record.places:
-            disk_survey = survey(record.template.data_dir, target, SURVEY_SECONDS, strict=False, group=name)
+            disk_survey = survey(
+                record.template.data_dir, target, DISK_SURVEY_TIMEOUT_SECONDS, strict=False, group=name
+            )
             moves += [(record, moved) for moved in plan_moves(record, [node], disk_survey, up).values()]
     return moves

@@ -15,22 +15,29 @@ from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
-from rayraft.ray.operate.actors import failures, format_node_reasons, gather, result_of
-from rayraft.ray.operate.deadlines import FOREVER, expired, independent_deadline, poll, seconds_left, sets_deadline
+from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather, result_of
+from rayraft.ray.operate.deadlines import (
+    FOREVER,
+    deadline_expired,
+    deadline_from_timeout_argument,
+    independent_deadline,
+    poll,
+    seconds_left,
+)
 from rayraft.ray.operate.group import (
     GroupActors,
     Reports,
     newest_class_report,
     newest_leader,
-    newest_log,
     running_replicas,
     serving_leader,
+    status_with_newest_log,
 )
-from rayraft.ray.operate.upgrades import full_members, upgrade_error, with_new_attributes
+from rayraft.ray.operate.upgrades import non_witness_members, upgrade_error, with_new_attributes
 from rayraft.replica.administration import AdminRequest, RepairEntry, TryAgain, encode_admin_request
 from rayraft.replica.status import ReplicaStatus, Stuck, repair_key
 
-CHECK_SECONDS = 2.0  # interval between checks for stuck nodes
+STUCK_CHECK_INTERVAL_SECONDS = 2.0  # interval between checks for stuck nodes
 ADMIN_REQUEST_SECONDS = 10.0  # timeout for one attempt at an admin request
 
 
@@ -51,12 +58,12 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
     end = time.monotonic() + timeout_s
     while True:
         try:
-            cluster.leader(CHECK_SECONDS)
+            cluster.leader(STUCK_CHECK_INTERVAL_SECONDS)
             return None
         except NoQuorum:
             with independent_deadline():  # the reports are needed even after the deadline
                 reports = cluster.reports()
-            timed_out = time.monotonic() > end or expired()
+            timed_out = time.monotonic() > end or deadline_expired()
             # Wait for all nodes or the timeout, because a node that is still starting may be able to apply the command.
             if is_stuck(reports) and (timed_out or len(running_replicas(reports)) == len(reports)):
                 return stuck_command(reports)
@@ -72,7 +79,7 @@ def is_stuck(reports: Reports) -> bool:
     )
 
 
-@sets_deadline
+@deadline_from_timeout_argument
 def skip_command(
     cluster: GroupActors, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
 ) -> Stuck:
@@ -106,7 +113,7 @@ def skip_command(
     return stuck
 
 
-def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
+def upgrade_stuck_group(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     """Upgrade to ``cls`` and apply the command that all nodes are stuck on. Return the new class version.
 
     A regular upgrade cannot help, because it is a command queued behind the stuck one. Raises the same errors as
@@ -116,7 +123,7 @@ def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> i
     stuck, members = _wait_until_all_stuck(cluster, without_absent)
     packed = with_new_attributes(cluster, cls, min(members))
     versions = gather({node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members})
-    if failed := failures(versions):
+    if failed := errors_by_node(versions):
         raise upgrade_error(min(failed), qualified_class_name(cls), failed[min(failed)])
     _repair(cluster, stuck, Repair(stuck.index, upgrade=packed))
     version = int(max(versions.values())) + 1
@@ -136,7 +143,7 @@ def retryable_nodes(nodes: Mapping[NodeId, ReplicaStatus], commit: int) -> dict[
     return {node: status.stuck for node, status in nodes.items() if status.stuck and status.commit >= commit}
 
 
-@sets_deadline
+@deadline_from_timeout_argument
 def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
     """Make the stuck nodes retry their command after a library or machine was fixed. Return the command.
 
@@ -144,7 +151,7 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
     `skip_command`, and RayraftError if the command was skipped in the meantime.
     """
     commit = max((status.commit for status in running_replicas(cluster.reports()).values()), default=0)
-    for _ in poll(CHECK_SECONDS):  # under load, a follower always lags slightly
+    for _ in poll(STUCK_CHECK_INTERVAL_SECONDS):  # under load, a follower always lags slightly
         reports = cluster.reports()
         all_stuck, retryable = _stuck_nodes(reports), retryable_nodes(running_replicas(reports), commit)
         if retryable == all_stuck:
@@ -162,7 +169,7 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
         {node: cluster.actor(node).order.remote(request) for node, request in requests.items()}, ADMIN_REQUEST_SECONDS
     )
     stuck = max(retryable.values(), key=lambda stuck: stuck.index)
-    if _was_skipped(_wait_until_past(cluster, stuck), stuck):
+    if _was_command_skipped(_wait_until_unstuck(cluster, stuck), stuck):
         raise RayraftError(
             f"{stuck.command} (entry {stuck.index}) was not applied because another operator skipped it. If you "
             "still need the command, call it again"
@@ -181,10 +188,10 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
     for _ in poll():
         cluster.look_again()
         reports = cluster.reports()
-        up, newest, stuck = running_replicas(reports), newest_log(reports), stuck_command(reports)
+        up, newest, stuck = running_replicas(reports), status_with_newest_log(reports), stuck_command(reports)
         if newest is None or stuck is None:
             raise _not_stuck_error(cluster)
-        members = full_members(newest.configuration)
+        members = non_witness_members(newest.configuration)
         absent = {node: reports.get(node, "it has no actor") for node in members if node not in up}
         waiting = [node for node in members if node in up and up[node].stuck is None]
         if not waiting and (not absent or without_absent):
@@ -214,8 +221,8 @@ def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
             break
         unanswered |= status in (None, Status.NOT_LEADER)  # this attempt may have been appended
         # A leader also rejects the request while it replays its log, before it becomes stuck again.
-        if status is Status.REFUSED and _is_past_command(reports := cluster.reports(), stuck):
-            if _was_honored(reports, repair):
+        if status is Status.REFUSED and _is_past_poison_command(reports := cluster.reports(), stuck):
+            if _was_repair_applied(reports, repair):
                 break
             raise _repair_too_late_error(stuck, repair, reports, unanswered)
     else:
@@ -223,7 +230,7 @@ def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
             f"no leader of {cluster.name!r} confirmed the repair in time, but it may still take effect: check that a "
             "majority of the nodes is up"
         )
-    _wait_until_past(cluster, stuck)
+    _wait_until_unstuck(cluster, stuck)
     # Take a snapshot so that a restarting node does not reapply the command. Do not wait for slow nodes.
     cluster.take_snapshot(seconds_left() / len(cluster.nodes))
 
@@ -237,17 +244,17 @@ def _send_to_leader(cluster: GroupActors, request: AdminRequest) -> Status | Non
     return Status(answer[0]) if isinstance(answer, bytes) and answer else None
 
 
-def _is_past_command(reports: Reports, stuck: Stuck) -> bool:
+def _is_past_poison_command(reports: Reports, stuck: Stuck) -> bool:
     leading = newest_leader(reports)
     return leading is not None and (leading.serves or (leading.stuck is not None and leading.stuck.index > stuck.index))
 
 
-def _was_honored(reports: Reports, repair: Repair) -> bool:
+def _was_repair_applied(reports: Reports, repair: Repair) -> bool:
     return any(repair_key(repair) in status.honoured for status in running_replicas(reports).values())
 
 
-def _was_skipped(reports: Reports, stuck: Stuck) -> bool:
-    return stuck.place is not None and _was_honored(reports, Repair(stuck.index, skipped=stuck.place))
+def _was_command_skipped(reports: Reports, stuck: Stuck) -> bool:
+    return stuck.place is not None and _was_repair_applied(reports, Repair(stuck.index, skipped=stuck.place))
 
 
 def _repair_too_late_error(stuck: Stuck, repair: Repair, reports: Reports, unanswered: bool) -> RayraftError:
@@ -258,7 +265,7 @@ def _repair_too_late_error(stuck: Stuck, repair: Repair, reports: Reports, unans
             f"the group is past {command}, but the leader's reply was lost, so it is unknown whether this repair "
             "took effect: check the object's state"
         )
-    outcome = "skipped" if _was_skipped(reports, stuck) else "applied"
+    outcome = "skipped" if _was_command_skipped(reports, stuck) else "applied"
     if repair.upgrade:
         return UpgradeFailed(
             f"the class was not upgraded because {command} was {outcome} in the meantime: upgrade again"
@@ -269,7 +276,7 @@ def _repair_too_late_error(stuck: Stuck, repair: Repair, reports: Reports, unans
     )
 
 
-def _wait_until_past(cluster: GroupActors, before: Stuck) -> Reports:
+def _wait_until_unstuck(cluster: GroupActors, before: Stuck) -> Reports:
     """Wait until a leader is serving, which means it has applied its whole log. Return the reports showing that.
 
     Raises RayraftError if the nodes become stuck on another command.

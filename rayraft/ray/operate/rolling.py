@@ -17,7 +17,7 @@ from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.names import find_nodes, find_supervisor, is_shard, list_groups, shard_number_of
 from rayraft.ray.operate import members
-from rayraft.ray.operate.actors import gather, map_concurrently, process_of, replace_actor, result_of
+from rayraft.ray.operate.actors import actor_running_node, gather, map_concurrently, replace_actor, result_of
 from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment, in_group_environment
 from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors, Reports, received_reports, running_replicas
@@ -30,9 +30,9 @@ from rayraft.ray.survey import alive_machines
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import PreferLeaders
 
-GRACE_SECONDS = 5.0
-RECOVERY_SECONDS = 20.0
-RESTORE_PREFERRED_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
+PRE_RESTART_WAIT_SECONDS = 5.0
+RESTART_RECOVERY_TIMEOUT_SECONDS = 20.0
+RESTORE_PREFERRED_LEADERS_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
 Progress: TypeAlias = Callable[[str], None]
 replace_supervisor: Any = None  # set by `rayraft.ray.supervisor`, which imports this module
 
@@ -95,7 +95,7 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
         with suppress(Exception):
             members.remove_learners(cluster, added)
         raise
-    _terminate_leftovers(cluster)
+    _terminate_leftover_actors(cluster)
     on_progress(f"{len(target)} voters: {', '.join(map(str, target))}")
     return cluster.configuration()
 
@@ -110,7 +110,7 @@ def _require_voters_unchanged(cluster: GroupActors, before: Configuration) -> No
         )
 
 
-def _terminate_leftovers(cluster: GroupActors) -> None:
+def _terminate_leftover_actors(cluster: GroupActors) -> None:
     """Terminate actors left over from an interrupted operation. A node with an ID below the highest can never join."""
     configuration = cluster.configuration()
     cluster.look_again()
@@ -190,7 +190,7 @@ def restart_nodes(
             if host is None or host not in restarted_hosts:
                 for group, leaving in _cohosted_nodes(cluster, node):
                     if not allow_downtime:
-                        _wait_until_safe(group, group.configuration(), leaving)
+                        _wait_until_safe_to_restart(group, group.configuration(), leaving)
                     _hand_over_leadership(group, leaving, on_progress)
                 on_progress(f"restarting node {node} ({len(done) + 1} of {len(done) + len(todo)})")
                 if environment is None:
@@ -208,7 +208,9 @@ def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None)
     if supervisor is not None and environment is None:
         ray.kill(supervisor, no_restart=False)
     elif supervisor is not None and environment is not None:
-        status = result_of(supervisor.status.remote(*[cluster.name] * is_shard(cluster.name)), RECOVERY_SECONDS)
+        status = result_of(
+            supervisor.status.remote(*[cluster.name] * is_shard(cluster.name)), RESTART_RECOVERY_TIMEOUT_SECONDS
+        )
         rules = status.rules if isinstance(status, Supervision) else Rules()
         spec = members.spec_of(cluster, cluster.leader(seconds_left()))
         environment.call(spec, replace_supervisor, spec.group, rules)
@@ -228,10 +230,10 @@ def _without_preferred_leaders(cluster: GroupActors) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        with suppress(RayraftError), independent_deadline(RESTORE_PREFERRED_SECONDS):
+        with suppress(RayraftError), independent_deadline(RESTORE_PREFERRED_LEADERS_SECONDS):
             _restore_preferred_leaders(cluster, preferred)
         raise
-    with independent_deadline(max(RESTORE_PREFERRED_SECONDS, seconds_left())):
+    with independent_deadline(max(RESTORE_PREFERRED_LEADERS_SECONDS, seconds_left())):
         _restore_preferred_leaders(cluster, preferred)
 
 
@@ -242,9 +244,9 @@ def _restore_preferred_leaders(cluster: GroupActors, preferred: tuple[NodeId, ..
         members.send_admin_request(cluster, PreferLeaders([node for node in preferred if node in there]))
 
 
-def _wait_until_safe(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:
+def _wait_until_safe_to_restart(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:
     """Wait briefly for a majority excluding ``node`` to catch up. Raise NoQuorum if it does not."""
-    for _ in poll(GRACE_SECONDS):
+    for _ in poll(PRE_RESTART_WAIT_SECONDS):
         reports = cluster.reports()
         commit = max((status.commit for status in running_replicas(reports).values()), default=0)
         current = {
@@ -303,14 +305,17 @@ def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -
     """Replace a node's actor with one in ``environment``. Roll back if the node fails there."""
     sharing = list(_cohosted_nodes(cluster, node))
     specs = sorted((members.spec_of(*each) for each in sharing), key=lambda spec: shard_number_of(spec.group))
-    gather({number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)}, GRACE_SECONDS)
+    gather(
+        {number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)},
+        PRE_RESTART_WAIT_SECONDS,
+    )
     try:
-        cluster.admit(node, environment.recreate(process_of(cluster.actor(node)), specs)[cluster.name, node])
+        cluster.admit(node, environment.recreate(actor_running_node(cluster.actor(node)), specs)[cluster.name, node])
         _wait_until_restarted(cluster, node, 0)
     except BaseException:
-        with suppress(Exception), independent_deadline(RESTORE_PREFERRED_SECONDS):
+        with suppress(Exception), independent_deadline(RESTORE_PREFERRED_LEADERS_SECONDS):
             cluster.look_again()
-            failed = process_of(cluster.actor(node)) if node in cluster.nodes else None
+            failed = actor_running_node(cluster.actor(node)) if node in cluster.nodes else None
             actors = in_group_environment(cluster, replace_actor, failed, specs, without=failed)
             cluster.admit(node, actors[cluster.name, node])
         raise
@@ -329,7 +334,9 @@ def _wait_until_restarted(cluster: GroupActors, node: NodeId, old_pid: int) -> N
         if isinstance(report, NodeReport) and report.pid != old_pid:
             failing = report.state is NodeState.FAILED
             failing_since = min(failing_since, time.monotonic()) if failing else FOREVER
-            if time.monotonic() - failing_since > RECOVERY_SECONDS:  # until then the node may recover on its own
+            if (
+                time.monotonic() - failing_since > RESTART_RECOVERY_TIMEOUT_SECONDS
+            ):  # until then the node may recover on its own
                 raise NoQuorum(
                     f"node {node} of {cluster.name!r} cannot start, so no more nodes will be restarted: {report.error}"
                 )

@@ -17,17 +17,17 @@ from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.operate.actors import error_message, failures, format_node_reasons, gather, result_of
+from rayraft.ray.operate.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
 from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
 from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.operate.notices import warn_once
 
 log = logging.getLogger("rayraft")
-COMPARE_TIMEOUT_SECONDS = 10.0
-MIN_COMMAND_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
+CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
+MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
 
 
-@independent_deadline(COMPARE_TIMEOUT_SECONDS)
+@independent_deadline(CODE_COMPARISON_TIMEOUT_SECONDS)
 def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) -> list[str]:
     """Return the names of the parts of ``cls`` that differ from the code running on ``node``.
 
@@ -61,7 +61,7 @@ def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent
     replaces = _dry_run(cluster, name, packed, without_absent)
     client = new_client(cluster)
     try:
-        remaining = max(MIN_COMMAND_SECONDS, seconds_left())
+        remaining = max(MIN_UPGRADE_TIMEOUT_SECONDS, seconds_left())
         version: int = client.command(encode_call(UPGRADE_COMMAND, (replaces, packed), {}), remaining).result(remaining)
     finally:
         client.close()
@@ -121,10 +121,10 @@ def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node:
 def _dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
     """Make every member load the class and migrate a copy of its state. Return the leader's class version."""
     report, status = cluster.leader_report(seconds_left())
-    leader, members = report.node_id, full_members(status.configuration)
+    leader, members = report.node_id, non_witness_members(status.configuration)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
     answers = gather(calls)
-    errors = {node: NoQuorum("it has no actor") for node in members if node not in answers} | failures(answers)
+    errors = {node: NoQuorum("it has no actor") for node in members if node not in answers} | errors_by_node(answers)
     for node, error in sorted(errors.items()):
         if isinstance(error, (UpgradeFailed, ClassNotLoadable)):
             raise upgrade_error(node, name, error) from None
@@ -140,7 +140,7 @@ def _dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: boo
     return int(answers[leader])
 
 
-def full_members(configuration: Configuration) -> list[NodeId]:
+def non_witness_members(configuration: Configuration) -> list[NodeId]:
     """Return the members that hold a replica, that is, all but the witnesses."""
     return [node for node in configuration.members() if node not in configuration.witnesses]
 

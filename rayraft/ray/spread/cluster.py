@@ -23,11 +23,11 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, find_cluster, stop_supervisor
 from rayraft.ray.names import find_nodes, list_groups, shard_name, shard_number_of, shard_numbers_in
 from rayraft.ray.operate.actors import gather, map_concurrently
-from rayraft.ray.operate.deadlines import deadline, seconds_left, sets_deadline
+from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment
 from rayraft.ray.operate.group import GroupActors, new_client, received_reports, running_replicas
 from rayraft.ray.operate.locations import node_locations
-from rayraft.ray.operate.members import SURVEY_SECONDS
+from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
 from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
 from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
 from rayraft.ray.spec import NodeReport, NodeSpec
@@ -263,7 +263,7 @@ class ShardedCluster:
         """
         return self._map_shards(lambda group: group.take_snapshot(timeout_s))
 
-    @sets_deadline
+    @deadline_from_timeout_argument
     def rebalance(self, *, timeout_s: float = 3600.0) -> int:
         """Distribute nodes and leaders evenly over the live machines, and return the number of nodes moved.
 
@@ -273,7 +273,7 @@ class ShardedCluster:
         groups = self.groups
         homes, spec = _voter_locations(groups), self._spec()
         allowed = eligible_machines(up := alive_machines(spec.placement.label), spec.placement)
-        usable = survey(spec.data_dir, allowed, seconds_left(SURVEY_SECONDS)).machines
+        usable = survey(spec.data_dir, allowed, seconds_left(DISK_SURVEY_TIMEOUT_SECONDS)).machines
         targets = [
             machine.place for machine in preferred_machines(usable, spec.placement, max(map(len, homes.values())))
         ]

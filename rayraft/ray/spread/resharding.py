@@ -16,7 +16,7 @@ from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.ray.founding import describe_class, open_initial_class
 from rayraft.ray.names import list_groups, shard_name
 from rayraft.ray.operate.actors import create_nodes, gather, map_concurrently
-from rayraft.ray.operate.deadlines import expired, seconds_left
+from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.operate.upgrades import upgrade_to
@@ -77,7 +77,7 @@ def _start_shards(name: str, numbers: Iterable[int]) -> None:
                 _start_like_first(name, missing)
             return
         except NoQuorum:
-            if attempt == MAX_START_ATTEMPTS or expired():
+            if attempt == MAX_START_ATTEMPTS or deadline_expired():
                 raise
 
 

@@ -13,7 +13,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.names import find_supervisor
-from rayraft.ray.operate.deadlines import expired, seconds_left
+from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.operate.group import (
     Reports,
     initial_voters,
@@ -22,8 +22,8 @@ from rayraft.ray.operate.group import (
     running_replicas,
     serving_leader,
 )
-from rayraft.ray.operate.locations import current_record, node_locations
-from rayraft.ray.operate.provisioning import Shortfall
+from rayraft.ray.operate.locations import current_group_record, node_locations
+from rayraft.ray.operate.provisioning import MachineShortfall
 from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.upgrades import code_differences
@@ -59,7 +59,7 @@ def _attach(options: StartOptions, rescue: NodeRescuer) -> Cluster | None:
         try:
             stuck = wait_for_leader(cluster, ATTACH_SECONDS)
         except NoQuorum as error:
-            if not expired():
+            if not deadline_expired():
                 rescue.attempt(cluster, cluster.reports(ATTACH_SECONDS))
                 continue
             raise NoQuorum(
@@ -86,7 +86,7 @@ class NodeRescuer:
         """Move nodes to the machines that have their disks, and request more machines. Return whether any node
         moved.
         """
-        record = current_record(cluster.name, reports)
+        record = current_group_record(cluster.name, reports)
         if record is None:
             return False
         rules, homes = record.template.placement, node_locations(received_reports(reports).values(), record)
@@ -106,7 +106,7 @@ class NodeRescuer:
             if node not in moves and not any(each.is_at(home) for each in up)
         ]
         if down and not self._request.count and serving_leader(reports) is None:
-            self._request.submit(Shortfall(wanted=len(down), homes=down).selectors(rules))
+            self._request.submit(MachineShortfall(desired_count=len(down), down_machines=down).selectors(rules))
         return bool(moves)
 
 

@@ -20,16 +20,16 @@ from rayraft.ray.names import NodeKey, actor_name, has_other_actor, host_name, i
 from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import (
     NameTaken,
+    actor_running_node,
     create_nodes,
-    failures,
+    errors_by_node,
     format_node_reasons,
     gather,
     map_concurrently,
-    process_of,
     terminate_actor,
 )
 from rayraft.ray.operate.deadlines import independent_deadline
-from rayraft.ray.operate.group import initial_voters, newest_log, running_replicas
+from rayraft.ray.operate.group import initial_voters, running_replicas, status_with_newest_log
 from rayraft.ray.operate.installed import check_installed
 from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.notices import announce
@@ -83,7 +83,7 @@ def launch(
     except NameTaken:
         pass
     finally:
-        for actor in () if is_first else {process_of(actor) for actor in actors.values()}:
+        for actor in () if is_first else {actor_running_node(actor) for actor in actors.values()}:
             ray.kill(actor, no_restart=True)
     if not is_first:
         return {}
@@ -219,7 +219,7 @@ def _run_bootstrap_phase(
 ) -> dict[NodeId, NodeReport]:
     """Run one bootstrap phase on all ``nodes``. Each phase is idempotent."""
     answers = gather({node: getattr(cluster.actor(node), phase).remote(*arguments) for node in nodes})
-    if failed := failures(answers):
+    if failed := errors_by_node(answers):
         raise NoQuorum(
             f"could not bootstrap {cluster.name!r} because some nodes are unreachable: "
             f"{format_node_reasons(failed)}. Start it "
@@ -240,7 +240,7 @@ def _check_disks(
 
     Raises LostDisk or NoQuorum if they cannot.
     """
-    up, newest, first = running_replicas(reports), newest_log(reports), initial_voters(reports)
+    up, newest, first = running_replicas(reports), status_with_newest_log(reports), initial_voters(reports)
     configuration = newest.configuration if newest is not None else Configuration(voters=tuple(sorted(first)))
     voters = configuration.all_voters()
     if nodes not in (len(first), len(voters)):
@@ -305,7 +305,7 @@ def _first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport
     """Wait for all new actors to start, except those on machines that are down, and return their reports."""
     here = [node for node in cluster.nodes if node not in plan.absent]
     answers = gather({node: cluster.actor(node).report.remote() for node in here})
-    if failed := failures(answers):
+    if failed := errors_by_node(answers):
         check_installed(home for node, home in plan.places.items() if isinstance(answers.get(node), ActorDiedError))
         raise NoQuorum(
             f"some nodes of {cluster.name!r} did not start in time: {format_node_reasons(failed)}. If their "

@@ -27,7 +27,7 @@ from rayraft.ray.ground import is_in_working_dir
 from rayraft.ray.names import is_shard, object_name_of
 from rayraft.ray.operate.actors import format_node_reasons, spec_from_template
 from rayraft.ray.operate.deadlines import poll, seconds_left
-from rayraft.ray.operate.provisioning import Shortfall, explain_unusable_machines, wait_for_machines
+from rayraft.ray.operate.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.placement import Machine, Place, eligible_machines, plan
 from rayraft.ray.registry import find_record
 from rayraft.ray.session import session_name
@@ -65,7 +65,7 @@ def survey_when_ready(options: StartOptions) -> DiskSurvey:
     """Call `survey_disks`, first waiting for any missing machines that may still join."""
     surveys: list[DiskSurvey] = []
 
-    def check() -> Shortfall:
+    def check() -> MachineShortfall:
         surveys[:] = [survey_disks(options)]
         return _shortfall(options, surveys[0])
 
@@ -114,16 +114,17 @@ def _is_complete(options: StartOptions, disk_survey: DiskSurvey) -> bool:
     )
 
 
-def _shortfall(options: StartOptions, disk_survey: DiskSurvey) -> Shortfall:
+def _shortfall(options: StartOptions, disk_survey: DiskSurvey) -> MachineShortfall:
     """Return the machines that the group still needs in order to bootstrap, or to resume with a majority."""
     rules, record = options.template.placement, find_record(options.name, options.data_dir)
     if disk_survey.shard_count and not is_shard(options.name):
-        return Shortfall()  # each shard waits for its own machines
+        return MachineShortfall()  # each shard waits for its own machines
     if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
-        lack = Shortfall.for_new_nodes(options.nodes, disk_survey.machines, rules)
+        lack = MachineShortfall.for_new_nodes(options.nodes, disk_survey.machines, rules)
         if _earlier_data(options, disk_survey) or not options.create:
             return lack._replace(
-                expected=options.data_dir, homes=_down_machines(record.places.values() if record else (), disk_survey)
+                expected_data_path=options.data_dir,
+                down_machines=_down_machines(record.places.values() if record else (), disk_survey),
             )
         return lack
     nodes = _nodes_to_resume(disk_survey)
@@ -132,7 +133,7 @@ def _shortfall(options: StartOptions, disk_survey: DiskSurvey) -> Shortfall:
     present = len(places) - len(down)
     size = len(record.places) if record is not None else options.nodes
     wanted = min(len(nodes) - present, max(0, size - present))
-    return Shortfall(min(wanted, max(0, majority(size) - present)), wanted, options.data_dir, down[::-1])
+    return MachineShortfall(min(wanted, max(0, majority(size) - present)), wanted, options.data_dir, down[::-1])
 
 
 def _down_machines(places: Iterable[Place], disk_survey: DiskSurvey) -> list[Place]:

@@ -147,7 +147,7 @@ def scripted_gather(calls: Mapping[NodeId, Callable[[], Any]], timeout_s: float)
 def group(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr(actors, "gather", scripted_gather)
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
-    monkeypatch.setattr(members, "LEAVE_SECONDS", 0.0)
+    monkeypatch.setattr(members, "REMOVAL_NOTICE_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(rolling.ray, "kill", lambda actor, no_restart: None)  # all modules have the same
     with deadlines.deadline(20.0):
         yield ScriptedGroup()
@@ -183,7 +183,7 @@ def test_of_two_that_replace_a_node_one_succeeds_and_the_other_leaves_nothing(gr
     begun(group, 4, 5)
     group.meanwhile = [lambda: group.become(voters=(1, 2, 5), learners=(4,))]
     with pytest.raises(MembershipRefused, match=r"already replaced node 3 .*voters: 1, 2, 5.*node 4"):
-        members.replace(group, NewNode(replaces=3, ordered=True))
+        members.replace(group, NewNode(replaces=3, operator_requested=True))
     assert (group.now.voters, group.now.learners) == ((1, 2, 5), ())
     assert group.ended == [4]
 
@@ -191,7 +191,7 @@ def test_of_two_that_replace_a_node_one_succeeds_and_the_other_leaves_nothing(gr
 def test_a_replacement_that_somebody_else_has_finished_is_a_success(group: ScriptedGroup) -> None:
     begun(group, 4)
     group.meanwhile = [lambda: group.become(voters=(1, 2, 4), learners=())]
-    assert members.replace(group, NewNode(replaces=3, ordered=True)) == 4
+    assert members.replace(group, NewNode(replaces=3, operator_requested=True)) == 4
     assert group.now.voters == (1, 2, 4)
     assert group.ended == [3]
 

@@ -15,11 +15,11 @@ from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import (
     MIN_WAIT_SECONDS,
     deadline,
-    expired,
+    deadline_expired,
+    deadline_from_timeout_argument,
     independent_deadline,
     poll,
     seconds_left,
-    sets_deadline,
 )
 from rayraft.ray.process.hosting.handle import HostedNode
 
@@ -36,11 +36,11 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_nothing_waits_longer_than_the_whole(clock: list[float]) -> None:
-    @sets_deadline
+    @deadline_from_timeout_argument
     def ask(question: str, timeout_s: float = 10.0) -> tuple[str, float, bool]:
         clock[0] += 4
         with deadline(LONG):
-            return question, seconds_left(30.0), expired()
+            return question, seconds_left(30.0), deadline_expired()
 
     assert ask("who leads?") == ("who leads?", 6.0, False)
     assert ask("who leads?", timeout_s=5) == ("who leads?", 1.0, False)

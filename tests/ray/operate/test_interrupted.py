@@ -96,7 +96,7 @@ def test_scaling_down_is_interrupted_by_a_kill(start_group: Start) -> None:
 def test_a_replacement_that_was_interrupted_is_taken_up_by_the_next_operator(start_group: Start) -> None:
     handle = start_group(Ledger, "taken", timeout_s=60)
     with deadline(60):
-        new = begin_replacement(handle.cluster, NewNode(replaces=3, ordered=True))
+        new = begin_replacement(handle.cluster, NewNode(replaces=3, operator_requested=True))
     assert members(handle) == {1, 2, 3, new}
     assert rayraft.connect("taken").cluster.replace_node(3) == new
     assert members(handle) == {1, 2, new}

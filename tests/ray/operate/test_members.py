@@ -154,7 +154,7 @@ def test_what_can_not_be_done_is_refused_and_leaves_nothing_behind(ledger: rayra
 def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id(
     shared: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, change = shared.cluster, members._change
+    cluster, change = shared.cluster, members._change_membership
 
     def interrupted(group: Any, what: Any, *rest: Any) -> None:
         if what is not ChangeKind.REMOVE:
@@ -175,14 +175,17 @@ def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id
 def test_a_node_that_can_be_neither_added_nor_removed_is_no_dead_member(
     start_group: Start, monkeypatch: pytest.MonkeyPatch, supervise: bool
 ) -> None:
-    cluster, change = start_group(Ledger, f"stalled-{supervise}", nodes=1, supervise=supervise).cluster, members._change
+    cluster, change = (
+        start_group(Ledger, f"stalled-{supervise}", nodes=1, supervise=supervise).cluster,
+        members._change_membership,
+    )
 
     def stalled(group: Any, what: Any, *rest: Any) -> None:
         if what is ChangeKind.ADD_LEARNER:
             change(group, what, *rest)
         raise rayraft.NoQuorum("the group stalls")
 
-    monkeypatch.setattr(members, "_change", stalled)
+    monkeypatch.setattr(members, "_change_membership", stalled)
     with pytest.raises(rayraft.NoQuorum):
         cluster.add_node()
     if supervise:

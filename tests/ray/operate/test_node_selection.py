@@ -113,19 +113,19 @@ def test_the_leader_hands_over_to_the_healthy_one_that_has_the_most() -> None:
 
 
 def wait_until_safe(group: Group, node: int) -> None:
-    rolling._wait_until_safe(cast("Any", group), group.configuration(), node)
+    rolling._wait_until_safe_to_restart(cast("Any", group), group.configuration(), node)
 
 
 def test_a_node_goes_only_while_a_majority_without_it_is_up_and_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Node 5 of the five is too far behind to count."""
-    monkeypatch.setattr(rolling, "GRACE_SECONDS", 0.0)
+    monkeypatch.setattr(rolling, "PRE_RESTART_WAIT_SECONDS", 0.0)
     wait_until_safe(Group(), 4)
     wait_until_safe(Group(n3=NodeState.FAILED), 5)
     wait_until_safe(Group(n3=NodeState.FAILED, n4=NodeState.FAILED), 9)  # no voter
     with pytest.raises(NoQuorum, match="only 2 of 5 voters are up"):
         wait_until_safe(Group(n3=NodeState.FAILED), 4)
     with pytest.raises(NoQuorum, match="it is the only voter"):
-        rolling._wait_until_safe(cast("Any", Group()), Configuration((4,)), 4)
+        rolling._wait_until_safe_to_restart(cast("Any", Group()), Configuration((4,)), 4)
     monkeypatch.setattr(rolling, "MAX_CAUGHT_UP_LAG", 1000)  # a planted bug: every node that is up counts
     wait_until_safe(Group(n3=NodeState.FAILED), 4)
 
@@ -170,7 +170,7 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
     monkeypatch.setattr(group, "check_version", lambda *_: None)
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1))
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
-    monkeypatch.setattr(group, "COMPARE_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
     found.take_snapshot(timeout_s=patience)
     assert node.looks == 5, "it looked until it had time no more, or did not wait for what was asked for"
 
@@ -228,7 +228,7 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(group, "check_version", lambda *_: None)
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1))
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
-    monkeypatch.setattr(group, "COMPARE_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
     failed = found.take_snapshot(timeout_s=0.01)
     assert failed == {
         2: "no answer within 30.0 s",
@@ -241,7 +241,7 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize("rule", [lambda found, goal: found.replica.saving, lambda found, goal: False])
 def test_waiting_too_long_or_not_at_all_is_noticed(monkeypatch: pytest.MonkeyPatch, rule: Any) -> None:
-    monkeypatch.setattr(group, "_is_saving", rule)
+    monkeypatch.setattr(group, "_is_writing_snapshot", rule)
     with pytest.raises(AssertionError):
         check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeypatch, 0.3)
 
