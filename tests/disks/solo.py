@@ -66,7 +66,7 @@ def write(solo: Node, order: Order) -> None:
 
 def main() -> None:
     order = msgspec.json.decode(sys.argv[1], type=Order)
-    lifecycle.RESTART_DELAY = loop.RESTART_DELAY = 0.3
+    lifecycle.EXIT_AFTER_FAILURE_SECONDS = loop.EXIT_AFTER_FAILURE_SECONDS = 0.3
     disk_monitor.POLL_SECONDS = 0.1
     write(come_up(solo_spec(order)), order)
 

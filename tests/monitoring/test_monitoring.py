@@ -14,16 +14,16 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
-from rayraft.ray.process.metrics import COUNTERS, DURATIONS, GAUGES, LAG
+from rayraft.ray.process.metrics import COUNTERS, DURATION_HISTOGRAMS, FOLLOWER_LAG_METRIC, GAUGES
 
 STORIES = Path(__file__).with_name("stories.yml")
 MANUAL = Path(__file__).parents[2] / "docs" / "monitoring.md"
 PROMTOOL = shutil.which("promtool")
 REPORTED = {
     *GAUGES,
-    LAG,
+    FOLLOWER_LAG_METRIC,
     *(f"{name}_total" for name in COUNTERS),
-    *(f"{name}_{part}_total" for name in DURATIONS for part in ("bucket", "sum")),
+    *(f"{name}_{part}_total" for name in DURATION_HISTOGRAMS for part in ("bucket", "sum")),
 }
 
 
@@ -143,6 +143,6 @@ def test_the_manual_names_all_metrics_and_alerts() -> None:
     rows = dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", page, re.MULTILINE))
     texts = {f"ray_{name}": text for name, text in GAUGES.items()}
     texts |= {f"ray_{name}_total": text for name, text in COUNTERS.items()}
-    texts |= {f"ray_{name}_bucket_total": text for name, text in DURATIONS.items()}
+    texts |= {f"ray_{name}_bucket_total": text for name, text in DURATION_HISTOGRAMS.items()}
     assert texts.items() <= rows.items()
-    assert {*re.findall(r"alert: (\w+)", alerts()), f"ray_{LAG}"} == {*rows} - {*texts}
+    assert {*re.findall(r"alert: (\w+)", alerts()), f"ray_{FOLLOWER_LAG_METRIC}"} == {*rows} - {*texts}

@@ -85,7 +85,7 @@ class Loops:
         monkeypatch.setattr(runtime, "ray", ray)
         monkeypatch.setattr(runtime, "PendingCall", Left)
         monkeypatch.setattr(runtime, "node_handle", lambda _, node: Actor(self.loops[node]))
-        monkeypatch.setattr(loop_module, "RESTART_DELAY", 0.0)
+        monkeypatch.setattr(loop_module, "EXIT_AFTER_FAILURE_SECONDS", 0.0)
         monkeypatch.setattr(loop_module.os, "_exit", self.ended.put)
         for node in self.voters:
             self.loops[node] = self._make(node)

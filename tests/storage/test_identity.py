@@ -11,7 +11,7 @@ import pytest
 from rayraft.errors import DiskFailed, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration
 from rayraft.ray.founding import CLASS_FILE, INITIAL_CLASS_FILE
-from rayraft.ray.process.oom import PROCESS_FILE
+from rayraft.ray.process.oom import LAST_PROCESS_FILE
 from rayraft.ray.survey import LOCATIONS_FILE
 from rayraft.storage.event_log import EventLog
 from rayraft.storage.identity import FoundingClass, Identity, check_identity, create_identity, read_identity, seal
@@ -89,7 +89,7 @@ def test_data_without_an_identity_is_not_empty(tmp_path: Path) -> None:
 def test_what_a_node_writes_after_its_directory_was_emptied_is_no_data(tmp_path: Path) -> None:
     EventLog(tmp_path).record("has lost its connection to node 1")
     for name in (
-        PROCESS_FILE,
+        LAST_PROCESS_FILE,
         LOCATIONS_FILE,
         f"{LOCATIONS_FILE}.0a1b2c3d.tmp",
         CLASS_FILE,

@@ -12,7 +12,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import error_message, format_node_reasons, result_of
 from rayraft.ray.operate.deadlines import deadline_expired, deadline_from_timeout_argument
 from rayraft.ray.operate.group import GroupActors
-from rayraft.ray.process.backup_source import IDLE_SECONDS
+from rayraft.ray.process.backup_source import BACKUP_ABANDONED_AFTER_SECONDS
 from rayraft.storage.backup import BackupHeader, BackupWriter
 
 LEADER_TIMEOUT_SECONDS = 30.0  # a group without a leader for this long has lost its quorum
@@ -48,7 +48,7 @@ def _download_backup(actor: Any, path: Path) -> BackupHeader:
     def ask(method: Any, *arguments: Any) -> Any:
         if deadline_expired():
             raise _BackupUnavailable("timed out: pass a larger timeout_s")
-        answer = result_of(method.remote(*arguments), 2 * IDLE_SECONDS)
+        answer = result_of(method.remote(*arguments), 2 * BACKUP_ABANDONED_AFTER_SECONDS)
         if isinstance(answer, Exception):
             raise _BackupUnavailable(" ".join(error_message(answer).split()))
         return answer

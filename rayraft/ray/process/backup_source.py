@@ -24,9 +24,9 @@ from rayraft.versions import __version__
 
 BACKUP_DIRECTORY = "backup"  # relative to the node's directory
 CHUNK_BYTES = 1 << 20
-WAIT_SECONDS = 5.0  # how long one call waits for the state to be saved
-IDLE_SECONDS = 60.0  # a backup is abandoned after this long without a call
-SAVE_SECONDS = 3600.0
+HEADER_WAIT_SECONDS = 5.0  # how long one call waits for the state to be saved
+BACKUP_ABANDONED_AFTER_SECONDS = 60.0  # a backup is abandoned after this long without a call
+SNAPSHOT_TIMEOUT_SECONDS = 3600.0
 POLL_SECONDS = 0.02
 
 
@@ -42,7 +42,7 @@ class BackupSource:
         self._lock = threading.Lock()  # remote calls arrive on several threads
         self._ticket = ""
         self._last_used = 0.0
-        self._meta = SnapshotMeta()
+        self._snapshot_meta = SnapshotMeta()
         self._taken_at = 0.0
         self._class_name = ""
         self._clear()
@@ -58,9 +58,9 @@ class BackupSource:
             self._clear()
             self._wait_for_commits()
             self._store = FileSnapshotStore(self._directory)
-            self._snapshotter = ForkSnapshotter(self._store, timeout=SAVE_SECONDS)
+            self._snapshotter = ForkSnapshotter(self._store, timeout=SNAPSHOT_TIMEOUT_SECONDS)
             self._taken_at = time.time()
-            self._meta = self._loop.run(self._begin_snapshot)
+            self._snapshot_meta = self._loop.run(self._begin_snapshot)
             self._ticket, self._last_used = secrets.token_hex(8), time.monotonic()
             return self._ticket
 
@@ -88,30 +88,30 @@ class BackupSource:
 
     def header(self, ticket: str) -> BackupHeader | None:
         """Return the file's header, or None if the file is still incomplete after `WAIT_SECONDS`."""
-        deadline = time.monotonic() + WAIT_SECONDS
+        deadline = time.monotonic() + HEADER_WAIT_SECONDS
         with self._lock:
             self._validate_ticket(ticket)
-            while self._snapshotter.busy and self._poll() is None:
+            while self._snapshotter.busy and self._poll_snapshot() is None:
                 if time.monotonic() > deadline:
                     return None
                 time.sleep(POLL_SECONDS)
             return BackupHeader(
                 group=self._spec.group,
                 cluster_id=self._cluster_id,
-                index=self._meta.index,
-                term=self._meta.term,
+                index=self._snapshot_meta.index,
+                term=self._snapshot_meta.term,
                 taken_at=self._taken_at,
                 machine_name=self._class_name,
                 machine=self._spec.machine,
                 rayraft=__version__,
-                snapshot_bytes=self._store.size(self._meta),
+                snapshot_bytes=self._store.size(self._snapshot_meta),
             )
 
-    def _poll(self) -> SnapshotMeta | None:
+    def _poll_snapshot(self) -> SnapshotMeta | None:
         try:
             return self._snapshotter.poll()
         except RetryWithoutFork:
-            self._meta = self._loop.run(self._begin_snapshot)
+            self._snapshot_meta = self._loop.run(self._begin_snapshot)
             return None
         except SnapshotNotSaved as error:
             self._clear()
@@ -121,7 +121,7 @@ class BackupSource:
         """Return the chunk at ``offset``, or empty bytes at the end of the file."""
         with self._lock:
             self._validate_ticket(ticket)
-            return self._store.read(self._meta, offset, CHUNK_BYTES)
+            return self._store.read(self._snapshot_meta, offset, CHUNK_BYTES)
 
     def end(self, ticket: str) -> None:
         with self._lock:
@@ -138,7 +138,7 @@ class BackupSource:
                 self._lock.release()
 
     def _is_idle(self) -> bool:
-        return time.monotonic() - self._last_used >= IDLE_SECONDS
+        return time.monotonic() - self._last_used >= BACKUP_ABANDONED_AFTER_SECONDS
 
     def _validate_ticket(self, ticket: str) -> None:
         if not ticket or ticket != self._ticket:

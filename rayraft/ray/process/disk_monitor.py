@@ -32,8 +32,10 @@ from rayraft.storage.space import check_free_space, path_exists
 
 POLL_SECONDS = 2.0
 SNAPSHOT_SCRUB_SECONDS = 600.0
-TRANSFER_INTERVAL_SECONDS = 60.0  # minimum interval; if all disks are full, leadership would rotate endlessly
-_STABLE_PATHS = ("", "log", "log/acknowledged", "log/rocksdb", "snapshots")  # never replaced while a node runs
+LEADERSHIP_TRANSFER_INTERVAL_SECONDS = (
+    60.0  # minimum interval; if all disks are full, leadership would rotate endlessly
+)
+_NEVER_REPLACED_PATHS = ("", "log", "log/acknowledged", "log/rocksdb", "snapshots")  # never replaced while a node runs
 
 
 class DiskMonitor:
@@ -44,10 +46,10 @@ class DiskMonitor:
         self._loop = loop
         self._snapshots = loop.snapshots
         self._backups = backups
-        self._inodes = {name: _inode(self._directory / name) for name in _STABLE_PATHS}
-        self._snapshot_due = time.monotonic() + SNAPSHOT_SCRUB_SECONDS
+        self._inodes = {name: _inode(self._directory / name) for name in _NEVER_REPLACED_PATHS}
+        self._next_snapshot_scrub_at = time.monotonic() + SNAPSHOT_SCRUB_SECONDS
         self._rejected_snapshots = 0  # the number of snapshots that followers had rejected at the last check
-        self._last_transfer = float("-inf")
+        self._last_leadership_transfer_at = float("-inf")
         self._disk_full_warning: DiskFull | None = None
         self._thread = threading.Thread(target=self._run, name="rayraft-disk", daemon=True)
 
@@ -79,9 +81,9 @@ class DiskMonitor:
         self._backups.expire()
         self._check_free_space()
         refused = self._loop.run(self._scrub)
-        if time.monotonic() >= self._snapshot_due or refused != self._rejected_snapshots:
+        if time.monotonic() >= self._next_snapshot_scrub_at or refused != self._rejected_snapshots:
             self.check_snapshot()
-            self._snapshot_due, self._rejected_snapshots = time.monotonic() + SNAPSHOT_SCRUB_SECONDS, refused
+            self._next_snapshot_scrub_at, self._rejected_snapshots = time.monotonic() + SNAPSHOT_SCRUB_SECONDS, refused
 
     def _scrub(self, replica: Replica) -> int:
         """Verify the next slice of the log, and return the number of snapshots that followers have rejected."""
@@ -112,10 +114,10 @@ class DiskMonitor:
                 directory=str(self._directory),
             )
             now = time.monotonic()
-            if now - self._last_transfer >= TRANSFER_INTERVAL_SECONDS and self._loop.run(
+            if now - self._last_leadership_transfer_at >= LEADERSHIP_TRANSFER_INTERVAL_SECONDS and self._loop.run(
                 lambda r: r.raft.transfer_to_best_follower()
             ):
-                self._last_transfer = now
+                self._last_leadership_transfer_at = now
 
     def check_snapshot(self) -> None:
         """Verify the snapshot that the log starts from. Raises DamagedLog."""
@@ -126,10 +128,10 @@ class DiskMonitor:
             self._snapshots.verify(meta)
         except (DamagedSnapshot, NoSnapshot) as error:
             if self._loop.run(lambda replica: replica.recorded_snapshot) == meta:  # otherwise a newer one replaced it
-                raise snapshot_damaged(self._directory, error) from error
+                raise damaged_snapshot_error(self._directory, error) from error
 
 
-def snapshot_damaged(directory: str | Path, error: Exception) -> DamagedLog:
+def damaged_snapshot_error(directory: str | Path, error: Exception) -> DamagedLog:
     """Return the error for a damaged snapshot, which makes the whole log unusable."""
     reason = str(error.args[0]) if error.args else str(error)
     return DamagedLog(

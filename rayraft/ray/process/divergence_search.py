@@ -9,7 +9,7 @@ from collections.abc import Callable
 from rayraft.machine.determinism import Evidence, find_first_divergence
 from rayraft.ray.spec import NodeSpec
 
-NOT_REPRODUCED = (
+DIVERGENCE_NOT_REPRODUCED_MESSAGE = (
     "replaying the commands since the last verified state twice gave the same state, so none of them caused the "
     "divergence, unless a command reads a file, the network or a global variable. Check whether other code modifies "
     "the object, whether the machine has faulty memory, and whether every node can import the modules of all "
@@ -26,7 +26,7 @@ def search_for_cause(spec: NodeSpec, divergence: str, evidence: Evidence, on_res
     def search() -> None:
         try:
             difference = find_first_divergence(spec.machine, evidence)
-            cause = str(difference) if difference is not None else NOT_REPRODUCED
+            cause = str(difference) if difference is not None else DIVERGENCE_NOT_REPRODUCED_MESSAGE
         except Exception as error:  # the divergence is still reported, without the command
             cause = f"the search for the command failed: {error}"
         report(cause)

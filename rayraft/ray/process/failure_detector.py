@@ -18,18 +18,18 @@ from rayraft.replica import Replica
 INITIAL_BACKOFF, MAX_BACKOFF = 0.001, 1.0
 # Seconds between queries to another machine: after a connection closes, and while a process stays silent.
 QUERY_DELAYS, QUERY_INTERVAL_SECONDS = (0.0, 0.05, 0.5, 2.0), 10.0
-ALIVE_TTL_SECONDS = 3 * QUERY_INTERVAL_SECONDS  # how long a machine's report that a process is alive stays valid
-PROBE_COST_FACTOR = 50  # the pause after a probe is at least this multiple of the probe's duration
+ALIVE_REPORT_TTL_SECONDS = 3 * QUERY_INTERVAL_SECONDS  # how long a machine's report that a process is alive stays valid
+PROBE_PAUSE_MULTIPLIER = 50  # the pause after a probe is at least this multiple of the probe's duration
 
 
 @dataclass(slots=True)
-class Suspect:
+class DisconnectedProcess:
     """A disconnected process that may have exited."""
 
     backoff: float = INITIAL_BACKOFF
     query_count: int = 0  # queries sent to other machines since it disconnected
     queried_at: float = float("-inf")
-    alive_at: float = float("-inf")  # when its machine last reported it alive
+    confirmed_alive_at: float = float("-inf")  # when its machine last reported it alive
 
 
 class FailureDetector:
@@ -41,32 +41,32 @@ class FailureDetector:
 
     def __init__(self, replica: Replica, query: Callable[[Collection[str]], None]) -> None:
         """``query`` contacts the processes' machines on another thread and passes the replies to `on_replies`."""
-        self._replica, self._query = replica, query
-        self._names: dict[Connection, str] = {}
-        self.suspects: dict[str, Suspect] = {}  # empty unless this node is the leader
-        self.next_probe = 0.0  # when the leader should next call `probe_missing`
+        self._replica, self._query_machines = replica, query
+        self._process_name_by_link: dict[Connection, str] = {}
+        self.suspects: dict[str, DisconnectedProcess] = {}  # empty unless this node is the leader
+        self.next_probe = 0.0  # when the leader should next call `probe_disconnected_processes`
 
     def connected(self, link: Connection, name: str) -> None:
-        self._names[link] = name
+        self._process_name_by_link[link] = name
         self._replica.record_keepalive(name)
 
     def disconnected(self, link: Connection) -> None:
-        if name := self._names.pop(link, ""):
+        if name := self._process_name_by_link.pop(link, ""):
             self._replica.record_keepalive(name)
             self.suspects.pop(name, None)
             self.next_probe = 0.0
 
-    def probe_missing(self, now: float) -> None:
+    def probe_disconnected_processes(self, now: float) -> None:
         """Check whether disconnected processes have exited. Only the leader needs to."""
         begun = time.monotonic()
-        connected = set(self._names.values())
+        connected = set(self._process_name_by_link.values())
         liveness = self._replica.liveness
         names = [name for name in self._replica.awaited_processes if name not in connected or liveness.is_overdue(name)]
-        self.suspects = {name: self.suspects.get(name) or Suspect() for name in names}
+        self.suspects = {name: self.suspects.get(name) or DisconnectedProcess() for name in names}
         exited = {name: has_exited(name) for name in names}
         self._replica.processes_ended([name for name, ended in exited.items() if ended])
         self._probe_other_machines([name for name, ended in exited.items() if ended is None], now)
-        self.next_probe = now + max(self._backoff(), PROBE_COST_FACTOR * (time.monotonic() - begun))
+        self.next_probe = now + max(self._backoff(), PROBE_PAUSE_MULTIPLIER * (time.monotonic() - begun))
 
     def _backoff(self) -> float:
         backoff = MAX_BACKOFF
@@ -91,12 +91,14 @@ class FailureDetector:
                 suspect.query_count, suspect.queried_at = suspect.query_count + 1, now
                 asked.append(name)
         if asked:
-            self._query(asked)
-        liveness.declare_dead([name for name in names if now > self.suspects[name].alive_at + ALIVE_TTL_SECONDS])
+            self._query_machines(asked)
+        liveness.declare_dead(
+            [name for name in names if now > self.suspects[name].confirmed_alive_at + ALIVE_REPORT_TTL_SECONDS]
+        )
 
     def on_replies(self, answers: Mapping[str, bool], now: float) -> None:
         """Record the replies from other machines, which map each process to whether it has exited."""
         self._replica.processes_ended([name for name, ended in answers.items() if ended])
         for name, ended in answers.items():
             if not ended and (missed := self.suspects.get(name)) is not None:
-                missed.alive_at = now
+                missed.confirmed_alive_at = now

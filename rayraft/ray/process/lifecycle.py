@@ -49,9 +49,9 @@ from rayraft.ray.founding import (
 from rayraft.ray.leases import acquire_lease
 from rayraft.ray.placement import Place
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
-from rayraft.ray.process.disk_monitor import DiskMonitor, snapshot_damaged
-from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
-from rayraft.ray.process.metrics import DiskWaitMetrics, Metrics, resident_bytes
+from rayraft.ray.process.disk_monitor import DiskMonitor, damaged_snapshot_error
+from rayraft.ray.process.loop import EXIT_AFTER_FAILURE_SECONDS, RaftLoop
+from rayraft.ray.process.metrics import DiskOutageMetrics, Metrics, resident_bytes
 from rayraft.ray.process.observer import Observer
 from rayraft.ray.process.oom import MemoryPressureMonitor, record_clean_exit, record_oom_kill
 from rayraft.ray.process.priority import limit_malloc_arenas, lower_oom_score, set_niceness
@@ -80,7 +80,7 @@ from rayraft.storage.space import check_free_space
 
 GC_THRESHOLD = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
 PRIVATE_UMASK = 0o077  # RocksDB's files inherit this, and they contain user data
-MAX_OPEN_DELAY = 60.0  # between attempts to reopen a failed disk; free space is checked more often
+MAX_DISK_REOPEN_DELAY_SECONDS = 60.0  # between attempts to reopen a failed disk; free space is checked more often
 
 
 class Lifecycle:
@@ -180,7 +180,7 @@ class Lifecycle:
                 fence=self._lease.ensure_valid if self._lease is not None and self._lease.shared else None,
             )
         except (DamagedSnapshot, NoSnapshot) as error:
-            raise snapshot_damaged(self._spec.directory, error) from error
+            raise damaged_snapshot_error(self._spec.directory, error) from error
         remove_temporary_files(Path(self._spec.directory))  # safe because this process holds the log's lock
         self._machine = machine
         return loop
@@ -205,15 +205,15 @@ class Lifecycle:
         return self._state is NodeState.FAILED and isinstance(self._error, (DiskFailed, DirectoryInUse))
 
     def _open_again(self) -> None:
-        delay = RESTART_DELAY
-        with DiskWaitMetrics(self._spec, self._runtime):
+        delay = EXIT_AFTER_FAILURE_SECONDS
+        with DiskOutageMetrics(self._spec, self._runtime):
             while self._may_recover():
                 time.sleep(delay)
                 with self._transition_lock, contextlib.suppress(DiskFailed):
                     if self._may_recover():  # it may have been stopped or removed meanwhile
                         self._make_room()
                         self._open()
-                        delay = min(2 * delay, MAX_OPEN_DELAY)
+                        delay = min(2 * delay, MAX_DISK_REOPEN_DELAY_SECONDS)
 
     def _make_room(self) -> None:
         """Delete the backup and partial snapshots if there is too little free space to open the log.

@@ -49,9 +49,9 @@ from rayraft.storage.scrub import Scrubber
 from rayraft.storage.snapshots import FileSnapshotStore
 
 REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
-RESTART_DELAY = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
-IDLE_FACTOR = 3  # multiplies the interval of periodic checks while the group is quiesced
-SAMPLE_SECONDS = 0.1  # interval between requests whose latency spans are sampled for the status
+EXIT_AFTER_FAILURE_SECONDS = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
+QUIESCED_INTERVAL_MULTIPLIER = 3  # multiplies the interval of periodic checks while the group is quiesced
+LATENCY_SAMPLE_INTERVAL_SECONDS = 0.1  # interval between requests whose latency spans are sampled for the status
 
 
 def _as_exception(error: BaseException) -> Exception:
@@ -101,14 +101,14 @@ class RaftLoop:
         self._on_failure = on_failure
         self.view = View()
         self._configuration: Configuration | None = None  # the configuration reflected in ``view``
-        self._watchers = LeaderWatchers()
+        self._leader_watchers = LeaderWatchers()
         self.stopped = threading.Event()
         self._stopping = False  # mirrors ``stopped``, for the node thread
         self._hub = Hub(self._on_frames, self._on_link_closed, self._on_link)
         self.offer = self._listen(spec)
         self._transport = RayTransport(spec.group, spec.node_id, self.offer, runtime, self)
         self._watched_leader: NodeId = NO_NODE  # the leader with a pending presence call
-        self._presence_epoch = 0
+        self._liveness_poll_epoch = 0
         directory = Path(spec.directory)
         self.recovery_seconds: float | None = None  # seconds taken to reapply the committed entries on disk
         self._opened_at = time.monotonic()
@@ -140,12 +140,12 @@ class RaftLoop:
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
             )
-            self._replica.sample_spans(SAMPLE_SECONDS)
+            self._replica.sample_spans(LATENCY_SAMPLE_INTERVAL_SECONDS)
         except BaseException:
             store.close()
             self._hub.close()
             raise
-        self._detector = FailureDetector(self._replica, self._query_machines)
+        self._failure_detector = FailureDetector(self._replica, self._query_machines)
         self.leader_changes = 0  # the number of leader changes that this process has seen
         self.new_leaders: deque[LeaderChange] = deque(maxlen=1000)  # queued for the `Observer`
         self._announced_term = self._replica.raft.term  # the latest term whose leader needs no announcement
@@ -177,7 +177,7 @@ class RaftLoop:
         """
         self._inbox.append((work, reject))
         if self.stopped.is_set():
-            self._reject_posted()
+            self._reject_queued_work()
         else:
             self._hub.wake()
 
@@ -193,11 +193,11 @@ class RaftLoop:
             return b""
 
         def receive(replica: Replica) -> None:
-            self._transport.open_slot(messages[0].src, slot)
+            self._transport.open_reply_slot(messages[0].src, slot)
             receive_all(replica, messages)
 
         self.post(receive, lambda _: slot.put(b""))
-        return _wait_for(slot)
+        return _wait_for_reply(slot)
 
     def request(self, kind: str, data: bytes) -> bytes:
         """Handle an encoded client or admin request, and return the encoded reply."""
@@ -206,7 +206,7 @@ class RaftLoop:
             lambda replica: getattr(replica, kind)(data, slot.put),
             lambda error: slot.put(reply(Status.FAILED, encode_node_error(error))),
         )
-        return _wait_for(slot) or reply(Status.BUSY)
+        return _wait_for_reply(slot) or reply(Status.BUSY)
 
     def on_greeting(self, node: NodeId, offer: Offer | None) -> Offer | None:
         """Record that ``node`` has restarted or is disconnected, and return this node's TCP address and key."""
@@ -249,19 +249,19 @@ class RaftLoop:
     def wait_for_view(self, term: int, leader: NodeId, timeout: float) -> View:
         """Wait until the leader or term differs from the given one, or the membership changes."""
         slot: SimpleQueue[bytes] = SimpleQueue()
-        self.post(lambda _: self._watchers.add(slot.put, term, leader, slot, self.view), lambda _: slot.put(b""))
+        self.post(lambda _: self._leader_watchers.add(slot.put, term, leader, slot, self.view), lambda _: slot.put(b""))
         try:
             slot.get(timeout=timeout)
         except Empty:
-            self.post(lambda _: self._watchers.drop_link(slot))
+            self.post(lambda _: self._leader_watchers.drop_link(slot))
         return self.view
 
     def wait(self, seconds: float) -> bool:
-        """Sleep between periodic checks, `IDLE_FACTOR` times longer while the group is quiesced.
+        """Sleep between periodic checks, `QUIESCED_INTERVAL_MULTIPLIER` times longer while the group is quiesced.
 
         Return whether the node has stopped.
         """
-        return self.stopped.wait(seconds * (IDLE_FACTOR if self._replica.raft.quiesced else 1))
+        return self.stopped.wait(seconds * (QUIESCED_INTERVAL_MULTIPLIER if self._replica.raft.quiesced else 1))
 
     @property
     def idle_state(self) -> tuple[int, ...] | None:
@@ -292,8 +292,8 @@ class RaftLoop:
             replica, transport, hub, raft = self._replica, self._transport, self._hub, self._replica.raft
             while not self._stopping:
                 due = min(replica.next_deadline, transport.next_reconnect)
-                if self._detector.suspects:
-                    due = min(due, self._detector.next_probe)
+                if self._failure_detector.suspects:
+                    due = min(due, self._failure_detector.next_probe)
                 # A follower that has just stored an entry yields the CPU to the leader and its client.
                 hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
                 while self._inbox and not self._stopping:
@@ -301,15 +301,15 @@ class RaftLoop:
                     work(replica)
                 if not self._stopping:
                     if raft.leader != self.view.leader or raft.term != self.view.term:
-                        self._announce_view()  # before any disk I/O, so clients can switch leaders sooner
+                        self._announce_leader_and_members()  # before any disk I/O, so clients can switch leaders sooner
                     replica.turn(raft_time())
-                    if transport.slots:
-                        transport.close_slots()
+                    if transport.reply_slots:
+                        transport.close_reply_slots()
                     self._after_turn()
         except BaseException as error:  # user code may raise anything, leaving the iteration half done
             self._fail_and_exit(_as_exception(error))
         self._hub.close()
-        self._reject_posted()
+        self._reject_queued_work()
 
     def _on_frames(self, link: Connection, frames: list[Frame]) -> None:
         replica = self._replica
@@ -329,13 +329,13 @@ class RaftLoop:
                 elif kind == Kind.WATCH:
                     known = View.decode(body)
                     answer = partial(link.send, Kind.REPLY, number)
-                    self._watchers.add(answer, known.term, known.leader, link, self.view)
+                    self._leader_watchers.add(answer, known.term, known.leader, link, self.view)
                 elif kind == Kind.POLL:
                     replica.watch(body, partial(link.send, Kind.REPLY, number), link)
                 elif kind == Kind.DEADMAN:
                     self._transport.register_deadman(number, link)
                 elif kind == Kind.LIFELINE:
-                    self._detector.connected(link, body.decode())
+                    self._failure_detector.connected(link, body.decode())
             except (msgspec.DecodeError, UnicodeDecodeError):
                 link.drop()
                 return
@@ -350,9 +350,9 @@ class RaftLoop:
     def _on_link_closed(self, link: Connection) -> None:
         """Handle a closed link: the remote process has exited or is unreachable."""
         if not link.node:
-            self._watchers.drop_link(link)
+            self._leader_watchers.drop_link(link)
             self._replica.forget_link(link)
-            self._detector.disconnected(link)
+            self._failure_detector.disconnected(link)
         elif self._transport.remove_link(link, now := raft_time()):
             if link.node == self._replica.raft.leader:
                 self._leader_loss_reason = f"lost its connection to the leader, node {link.node}"
@@ -365,7 +365,7 @@ class RaftLoop:
         self._replica.reject_all(reply(Status.FAILED, encode_node_error(self._stop_reason)))
         self._replica.close()
         self._transport.close()
-        self._watchers.reply_to_all(self.view)
+        self._leader_watchers.reply_to_all(self.view)
 
     def _after_turn(self) -> None:
         raft = self._replica.raft
@@ -377,22 +377,22 @@ class RaftLoop:
             or raft.term != view.term
             or raft.log.configurations.newest is not self._configuration
         ):
-            self._announce_view()
+            self._announce_leader_and_members()
         if raft.now >= self._transport.next_reconnect:
             self._transport.reconnect_missing_peers(raft.now)
         if raft.leader != self._watched_leader:
-            self._watch_presence(raft.leader)
+            self._watch_leader_liveness(raft.leader)
         if raft.leading is not None:
-            if raft.now >= self._detector.next_probe:
-                self._detector.probe_missing(raft.now)
+            if raft.now >= self._failure_detector.next_probe:
+                self._failure_detector.probe_disconnected_processes(raft.now)
             return  # a removed leader transfers leadership first
-        if self._detector.suspects:
-            self._detector.suspects.clear()
+        if self._failure_detector.suspects:
+            self._failure_detector.suspects.clear()
         if raft.removed:
             self._shut_down("the node was removed from its group")
             self._on_removed()
 
-    def _announce_view(self) -> None:
+    def _announce_leader_and_members(self) -> None:
         """Notify clients and peers of a change in leader or membership."""
         raft = self._replica.raft
         if raft.leader != NO_NODE and raft.term > self._announced_term:
@@ -405,7 +405,7 @@ class RaftLoop:
         self._configuration = raft.configuration
         members = raft.configuration.members()
         self.view = View(raft.term, raft.leader, tuple(members))
-        self._watchers.publish(self.view)
+        self._leader_watchers.publish(self.view)
         self._transport.set_members(set(members) - {raft.id}, raft.now)
 
     # --- slow work on background threads ------------------------------------------------------------------------------
@@ -415,7 +415,7 @@ class RaftLoop:
 
         def ask() -> None:
             answers = self._runtime.which_ended(self._group, others, processes)
-            self.post(lambda _: self._detector.on_replies(answers, raft_time()))
+            self.post(lambda _: self._failure_detector.on_replies(answers, raft_time()))
 
         threading.Thread(target=ask, name="rayraft-ends", daemon=True).start()
 
@@ -427,22 +427,22 @@ class RaftLoop:
 
     # --- the presence call to a leader without a link -----------------------------------------------------------------
 
-    def _watch_presence(self, leader: NodeId) -> None:
+    def _watch_leader_liveness(self, leader: NodeId) -> None:
         """Keep a call pending on the leader. Ray fails it within milliseconds if the leader's process dies."""
-        self._presence_epoch += 1
+        self._liveness_poll_epoch += 1
         self._watched_leader = leader
         if leader in (NO_NODE, self._replica.raft.id) or self._transport.is_linked(leader):
             return
-        epoch = self._presence_epoch
+        epoch = self._liveness_poll_epoch
 
         def on_end(broke: bool) -> None:
-            self.post(lambda _: self._on_presence_end(epoch, broke))
+            self.post(lambda _: self._on_liveness_poll_end(epoch, broke))
 
-        if not self._transport.watch_presence(leader, on_end):
+        if not self._transport.watch_peer_liveness(leader, on_end):
             self._watched_leader = NO_NODE  # retry in the next iteration
 
-    def _on_presence_end(self, epoch: int, broke: bool) -> None:
-        if epoch != self._presence_epoch:
+    def _on_liveness_poll_end(self, epoch: int, broke: bool) -> None:
+        if epoch != self._liveness_poll_epoch:
             return
         lost, self._watched_leader = self._watched_leader, NO_NODE
         if broke:
@@ -458,16 +458,16 @@ class RaftLoop:
             self._on_failure(error)
             with contextlib.suppress(Exception):
                 self._replica.reject_all(reply(Status.FAILED, encode_node_error(error)))
-                self._transport.close_slots()
+                self._transport.close_reply_slots()
                 self._transport.close()
-                self._watchers.reply_to_all(self.view)
+                self._leader_watchers.reply_to_all(self.view)
                 self._hub.close()
-            self._reject_posted()
-            time.sleep(RESTART_DELAY)  # calls that arrive meanwhile are rejected on their own threads
+            self._reject_queued_work()
+            time.sleep(EXIT_AFTER_FAILURE_SECONDS)  # calls that arrive meanwhile are rejected on their own threads
         finally:  # always exit, or nothing would restart the node
             os._exit(1)
 
-    def _reject_posted(self) -> None:
+    def _reject_queued_work(self) -> None:
         """Reject all posted work that will never run.
 
         This may run on any thread, because `post` also calls it after the node has stopped.
@@ -478,7 +478,7 @@ class RaftLoop:
                 refuse(self._stop_reason)
 
 
-def _wait_for(slot: SimpleQueue[bytes]) -> bytes:
+def _wait_for_reply(slot: SimpleQueue[bytes]) -> bytes:
     """Return the value put into ``slot``, or empty bytes after `REPLY_TIMEOUT_SECONDS`."""
     try:
         return slot.get(timeout=REPLY_TIMEOUT_SECONDS)

@@ -24,12 +24,12 @@ from rayraft.replica.durations import BOUNDS, LatencyHistogram
 from rayraft.storage.space import free_space
 
 log = logging.getLogger(__name__)
-REPORT_SECONDS = 5.0  # Ray exports every 10 s and drops a gauge that was not set for 20 s
+EXPORT_INTERVAL_SECONDS = 5.0  # Ray exports every 10 s and drops a gauge that was not set for 20 s
 
-HAS_LEADER: Final = "rayraft_has_leader"
-DISK_AVAILABLE: Final = "rayraft_disk_room_bytes"
+HAS_LEADER_METRIC: Final = "rayraft_has_leader"
+DISK_AVAILABLE_METRIC: Final = "rayraft_disk_room_bytes"
 GAUGES: Final = {
-    HAS_LEADER: "1 if the node knows of a leader",
+    HAS_LEADER_METRIC: "1 if the node knows of a leader",
     "rayraft_is_leader": "1 if the node is the leader",
     "rayraft_members": "number of group members, as seen by the node",
     "rayraft_term": "the node's current term",
@@ -40,7 +40,7 @@ GAUGES: Final = {
     "rayraft_watchers": "number of watch long polls waiting for a change",
     "rayraft_connections": "number of processes with a link to the node",
     "rayraft_memory_bytes": "resident memory of the node process",
-    DISK_AVAILABLE: "disk space available to the node; the node stops at 0",
+    DISK_AVAILABLE_METRIC: "disk space available to the node; the node stops at 0",
     "rayraft_diverged": "1 if the replica has diverged and is being rebuilt",
     "rayraft_stuck": "1 if the node is stuck on a poison command",
 }
@@ -51,12 +51,12 @@ COUNTERS: Final = {
     "rayraft_snapshots": "snapshots written",
     "rayraft_handed_over": "leadership transfers caused by a slow disk or machine",
 }
-DURATIONS: Final = {
+DURATION_HISTOGRAMS: Final = {
     "rayraft_commit_seconds": "time on the leader from receiving a request to applying it",
     "rayraft_sync_seconds": "time to sync the log to disk",
     "rayraft_apply_seconds": "time to apply one batch of committed entries",
 }
-LAG: Final = "rayraft_lag_entries"  # log entries by which ``peer`` trails the leader
+FOLLOWER_LAG_METRIC: Final = "rayraft_lag_entries"  # log entries by which ``peer`` trails the leader
 TAGS: Final = ("group", "node")
 
 
@@ -70,14 +70,16 @@ class Metrics:
 
     def __init__(self, spec: NodeSpec, loop: RaftLoop, runtime: Runtime) -> None:
         self._loop = loop
-        self._flush = runtime.reported
+        self._flush = runtime.flush_metrics
         Gauge, Counter = runtime.gauge, runtime.counter
         self._directory = spec.directory
         self._tags = {"group": spec.group, "node": str(spec.node_id)}
         self._gauges = {name: Gauge(name, text, TAGS) for name, text in GAUGES.items()}
-        self._lag = Gauge(LAG, "number of log entries by which the peer trails the leader", (*TAGS, "peer"))
+        self._follower_lag_gauge = Gauge(
+            FOLLOWER_LAG_METRIC, "number of log entries by which the peer trails the leader", (*TAGS, "peer")
+        )
         self._counters = {name: Counter(name, text, TAGS) for name, text in COUNTERS.items()}
-        for name, text in DURATIONS.items():
+        for name, text in DURATION_HISTOGRAMS.items():
             self._counters[f"{name}_bucket"] = Counter(
                 f"{name}_bucket", f"{text}: observations of at most le seconds", (*TAGS, "le")
             )
@@ -89,7 +91,7 @@ class Metrics:
 
     def _run(self) -> None:
         try:
-            while not self._loop.wait(REPORT_SECONDS):
+            while not self._loop.wait(EXPORT_INTERVAL_SECONDS):
                 with contextlib.suppress(RayraftError, OSError):  # the node or its disk hangs; try next time
                     self.report()
         except Exception as error:  # the node keeps running without metrics
@@ -102,23 +104,23 @@ class Metrics:
         gauges, counters, lag = self._loop.run(self._read)
         gauges["rayraft_connections"] = self._loop.link_count
         gauges["rayraft_memory_bytes"] = resident_bytes()
-        gauges[DISK_AVAILABLE] = writable_bytes(self._directory)
+        gauges[DISK_AVAILABLE_METRIC] = writable_bytes(self._directory)
         for name, value in gauges.items():
             self._gauges[name].set(value, self._tags)
         for name, value in counters.items():
-            self._count(name, value)
+            self._export_counter(name, value)
         for peer, entries in lag.items():
-            self._lag.set(entries, {**self._tags, "peer": str(peer)})
+            self._follower_lag_gauge.set(entries, {**self._tags, "peer": str(peer)})
         timing = self._loop.timing
-        for name, durations in zip(DURATIONS, (timing.commit, timing.sync, timing.apply), strict=True):
-            self._count_durations(name, durations)
+        for name, durations in zip(DURATION_HISTOGRAMS, (timing.commit, timing.sync, timing.apply), strict=True):
+            self._export_histogram(name, durations)
         self._flush()
 
     def _read(self, replica: Replica) -> tuple[dict[str, int], dict[str, int], dict[NodeId, int]]:
         """Return the gauges, the counters and each follower's lag. Runs on the node thread."""
         raft, status = replica.raft, replica.status()
         gauges = {
-            HAS_LEADER: status.leader != NO_NODE,
+            HAS_LEADER_METRIC: status.leader != NO_NODE,
             "rayraft_is_leader": raft.is_leader,
             "rayraft_members": len(status.configuration.members()),
             "rayraft_term": status.term,
@@ -139,26 +141,28 @@ class Metrics:
         }
         return gauges, counters, {node: status.last_index - match for node, match in status.match.items()}
 
-    def _count_durations(self, name: str, durations: LatencyHistogram) -> None:
+    def _export_histogram(self, name: str, durations: LatencyHistogram) -> None:
         """Export a histogram. Prometheus expects cumulative buckets."""
         for bound, count in zip((*BOUNDS, "+Inf"), accumulate(durations.counts), strict=True):
-            self._count(f"{name}_bucket", count, str(bound))
-        self._count(f"{name}_sum", durations.sum)
+            self._export_counter(f"{name}_bucket", count, str(bound))
+        self._export_counter(f"{name}_sum", durations.sum)
 
-    def _count(self, name: str, value: float, le: str = "") -> None:
+    def _export_counter(self, name: str, value: float, le: str = "") -> None:
         new = value - self._last_counts.get((name, le), 0)
         if new > 0:
             self._counters[name].inc(new, {**self._tags, "le": le} if le else self._tags)
             self._last_counts[name, le] = value
 
 
-class DiskWaitMetrics:
+class DiskOutageMetrics:
     """Exports metrics while a node waits for a full or failed disk, and so has no event loop or leader."""
 
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
-        self._flush = runtime.reported
+        self._flush = runtime.flush_metrics
         self._directory, self._tags = spec.directory, {"group": spec.group, "node": str(spec.node_id)}
-        self._gauges = {name: runtime.gauge(name, GAUGES[name], TAGS) for name in (HAS_LEADER, DISK_AVAILABLE)}
+        self._gauges = {
+            name: runtime.gauge(name, GAUGES[name], TAGS) for name in (HAS_LEADER_METRIC, DISK_AVAILABLE_METRIC)
+        }
         self._stopped = threading.Event()
 
     def __enter__(self) -> None:
@@ -169,11 +173,11 @@ class DiskWaitMetrics:
 
     def _run(self) -> None:
         while True:
-            self._gauges[HAS_LEADER].set(0, self._tags)
+            self._gauges[HAS_LEADER_METRIC].set(0, self._tags)
             with contextlib.suppress(OSError):  # the disk is lost
-                self._gauges[DISK_AVAILABLE].set(writable_bytes(self._directory), self._tags)
+                self._gauges[DISK_AVAILABLE_METRIC].set(writable_bytes(self._directory), self._tags)
             self._flush()
-            if self._stopped.wait(REPORT_SECONDS):
+            if self._stopped.wait(EXPORT_INTERVAL_SECONDS):
                 return
 
 

@@ -14,8 +14,10 @@ from rayraft.replica import Replica, ReplicaStatus
 from rayraft.storage.event_log import EventLog
 
 POLL_SECONDS = 1.0
-PAUSE_EVENT = "has too little free memory to fork, so it pauses for snapshots and digests. See docs/memory.md"
-REFRESH_SECONDS = 30.0  # an idle node is polled this often even if it appears unchanged
+LOW_MEMORY_PAUSE_MESSAGE = (
+    "has too little free memory to fork, so it pauses for snapshots and digests. See docs/memory.md"
+)
+IDLE_POLL_SECONDS = 30.0  # an idle node is polled this often even if it appears unchanged
 
 
 class Observer:
@@ -29,16 +31,16 @@ class Observer:
         report: Callable[[Vitals], None] = lambda vitals: None,
     ) -> None:
         """``report`` is called with the node's vitals after each poll."""
-        self._report = report
+        self._report_vitals = report
         self._loop = loop
         self._event_log = event_log
         self._warning = warning  # returns the current disk warning
         self._last_warning = ""
-        self._pause_recorded = False  # whether the pause event has been recorded
+        self._low_memory_pause_recorded = False  # whether the pause event has been recorded
         self._idle_state: tuple[int, ...] | None = None  # as of the last status read
-        self._read_at = 0.0
+        self._status_read_at = 0.0
         self._vitals = Vitals(0, 0, (), well=False)
-        self._previous: tuple[ReplicaStatus, int] | None = None
+        self._previous_status: tuple[ReplicaStatus, int] | None = None
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="rayraft-observer", daemon=True).start()
@@ -58,25 +60,25 @@ class Observer:
         if (
             idle_state is not None
             and idle_state == self._idle_state
-            and time.monotonic() - self._read_at < REFRESH_SECONDS
+            and time.monotonic() - self._status_read_at < IDLE_POLL_SECONDS
         ):
-            self._report(self._vitals)
+            self._report_vitals(self._vitals)
             return
-        self._idle_state, self._read_at = idle_state, time.monotonic()
+        self._idle_state, self._status_read_at = idle_state, time.monotonic()
         now, pauses = self._loop.run(lambda replica: (_read_status(replica), replica.pause.count))
-        if pauses and not self._pause_recorded:
-            self._pause_recorded = True
-            self._event_log.record(PAUSE_EVENT)
-        if self._previous is not None:
-            for what, of_group in describe_changes(*self._previous, *now):
+        if pauses and not self._low_memory_pause_recorded:
+            self._low_memory_pause_recorded = True
+            self._event_log.record(LOW_MEMORY_PAUSE_MESSAGE)
+        if self._previous_status is not None:
+            for what, of_group in describe_changes(*self._previous_status, *now):
                 self._event_log.record(what, of_group=of_group)
-        self._previous = now
+        self._previous_status = now
         warning = str(self._warning() or "")
         if warning != self._last_warning and warning:
             self._event_log.record(warning)
         self._last_warning = warning
         self._vitals = vitals_of(now[0], well=not warning)
-        self._report(self._vitals)
+        self._report_vitals(self._vitals)
 
 
 def _read_status(replica: Replica) -> tuple[ReplicaStatus, int]:

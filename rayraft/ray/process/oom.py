@@ -17,12 +17,12 @@ import ray
 from rayraft.replica.headroom import MemoryUsage, heap_bytes, megabytes, oom_kills, usage
 from rayraft.storage.event_log import EventLog
 
-PROCESS_FILE: Final = "last-process"
-LOOKUP_SECONDS: Final = 0.5  # how long startup waits for the Ray head; the next kill may come at once
-WARN_BELOW: Final = 0.10  # free memory below Ray's threshold, as a fraction of the limit
-REARM_ABOVE: Final = 0.15
-FILL_RATE: Final = 2 << 30  # bytes per second that another process may allocate
-CHECK_SECONDS: Final = (0.1, 3.0)  # the minimum and maximum interval
+LAST_PROCESS_FILE: Final = "last-process"
+EXIT_CAUSE_LOOKUP_SECONDS: Final = 0.5  # how long startup waits for the Ray head; the next kill may come at once
+WARN_BELOW_FREE_FRACTION: Final = 0.10  # free memory below Ray's threshold, as a fraction of the limit
+REARM_ABOVE_FREE_FRACTION: Final = 0.15
+ASSUMED_ALLOCATION_BYTES_PER_SECOND: Final = 2 << 30  # bytes per second that another process may allocate
+MEMORY_CHECK_INTERVAL_RANGE: Final = (0.1, 3.0)  # the minimum and maximum interval
 OOM_ADVICE: Final = (
     "Ray kills restartable actors such as nodes first, regardless of which process uses the memory. See docs/memory.md"
 )
@@ -37,7 +37,7 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 
 def record_oom_kill(directory: str) -> None:
     """Record an event if this node's previous process was OOM-killed, and leave a record of this process."""
-    file = Path(directory) / PROCESS_FILE
+    file = Path(directory) / LAST_PROCESS_FILE
     worker = ray.get_runtime_context().get_worker_id() if ray.is_initialized() else ""
     now, before = ProcessRecord(os.getpid(), os.uname().nodename, worker, oom_kills()), None
     with contextlib.suppress(OSError, msgspec.DecodeError):
@@ -49,12 +49,12 @@ def record_oom_kill(directory: str) -> None:
             target=_record_exit_cause, args=(directory, before, now), name="rayraft-oom", daemon=True
         )
         lookup.start()
-        lookup.join(LOOKUP_SECONDS)
+        lookup.join(EXIT_CAUSE_LOOKUP_SECONDS)
 
 
 def record_clean_exit(directory: str) -> None:
     with contextlib.suppress(OSError):
-        (Path(directory) / PROCESS_FILE).unlink()
+        (Path(directory) / LAST_PROCESS_FILE).unlink()
 
 
 def _record_exit_cause(directory: str, before: ProcessRecord, now: ProcessRecord) -> None:
@@ -106,14 +106,14 @@ class MemoryPressureMonitor:
 
     def check(self) -> float:
         """Return the seconds until the next check, which should precede a kill: a restart may never succeed."""
-        shortest, longest = CHECK_SECONDS
+        shortest, longest = MEMORY_CHECK_INTERVAL_RANGE
         if (memory := usage()) is None:
             return longest
         free = memory.threshold - memory.used
-        if free < WARN_BELOW * memory.limit and not self._warned:
+        if free < WARN_BELOW_FREE_FRACTION * memory.limit and not self._warned:
             self._event_log.record(_describe_pressure(memory))
-        self._warned = free < (REARM_ABOVE if self._warned else WARN_BELOW) * memory.limit
-        return longest if self._warned else min(max(free / FILL_RATE, shortest), longest)
+        self._warned = free < (REARM_ABOVE_FREE_FRACTION if self._warned else WARN_BELOW_FREE_FRACTION) * memory.limit
+        return longest if self._warned else min(max(free / ASSUMED_ALLOCATION_BYTES_PER_SECOND, shortest), longest)
 
 
 def _describe_pressure(memory: MemoryUsage) -> str:

@@ -17,9 +17,9 @@ from typing import Final
 
 NICENESS: Final = -5  # a slightly higher priority than Ray's own processes
 M_ARENA_MAX = -8
-MAX_ARENAS = 4
+MAX_MALLOC_ARENAS = 4
 WORKER_OOM_SCORE: Final = 1000
-SLICE_NS: Final = 100_000  # the minimum that Linux allows
+CPU_TIME_SLICE_NS: Final = 100_000  # the minimum that Linux allows
 _SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}  # syscall numbers; most C libraries have no wrapper
 
 
@@ -30,7 +30,7 @@ def limit_malloc_arenas() -> None:
     """
     if sys.platform == "linux":
         with contextlib.suppress(OSError, AttributeError):  # not glibc
-            ctypes.CDLL(None).mallopt(M_ARENA_MAX, MAX_ARENAS)
+            ctypes.CDLL(None).mallopt(M_ARENA_MAX, MAX_MALLOC_ARENAS)
 
 
 def lower_oom_score() -> None:
@@ -56,7 +56,7 @@ def request_short_time_slices() -> None:
     """
     number = _SCHED_SETATTR.get(platform.machine())
     if sys.platform == "linux" and number is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        attributes = struct.pack("IIQiIQQQ", 48, os.SCHED_OTHER, 0, os.nice(0), 0, SLICE_NS, 0, 0)
+        attributes = struct.pack("IIQiIQQQ", 48, os.SCHED_OTHER, 0, os.nice(0), 0, CPU_TIME_SLICE_NS, 0, 0)
         ctypes.CDLL(None).syscall(number, 0, attributes, 0)
 
 

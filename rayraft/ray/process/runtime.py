@@ -16,7 +16,7 @@ from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnReply, PendingCall
 from rayraft.ray.spec import Vitals
 
-GREETING_TIMEOUT_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
+PEER_HANDSHAKE_TIMEOUT_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
 Instrument = Callable[[str, str, tuple[str, ...]], Any]  # creates a metric from a name, description and tag keys
 
 
@@ -46,7 +46,7 @@ class Runtime(Protocol):
         """Query the processes' machines for whether they have exited. Processes with an unknown status are omitted."""
         ...
 
-    def reported(self) -> None:
+    def flush_metrics(self) -> None:
         """Flush the metrics, after all values for one reporting interval have been set."""
         ...
 
@@ -74,13 +74,13 @@ class RayRuntime:
         PendingCall(getattr(actor, method).remote(*arguments), on_end).detach()
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
-        peer_offer: Offer | None = ray.get(actor.greet.remote(node, offer), timeout=GREETING_TIMEOUT_SECONDS)
+        peer_offer: Offer | None = ray.get(actor.greet.remote(node, offer), timeout=PEER_HANDSHAKE_TIMEOUT_SECONDS)
         return peer_offer
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
         return query_process_exits(group, nodes, processes)
 
-    def reported(self) -> None:
+    def flush_metrics(self) -> None:
         """Do nothing, because Ray collects the metrics itself."""
 
     def report_vitals(self, vitals: Vitals | None) -> None:

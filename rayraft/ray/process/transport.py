@@ -25,16 +25,18 @@ if TYPE_CHECKING:
     from rayraft.ray.process.loop import RaftLoop
 
 MAX_CALLS_IN_FLIGHT = 32  # in-flight calls per peer; Ray's own queue to a hung peer is unbounded
-MAX_PROBE_SECONDS = 60.0  # the longest interval between calls to an unresponsive peer
-CALL_DEADLINE = 5.0  # seconds after which a pending call may never complete
+MAX_PROBE_INTERVAL_SECONDS = 60.0  # the longest interval between calls to an unresponsive peer
+CALL_OVERDUE_SECONDS = 5.0  # seconds after which a pending call may never complete
 MAX_BUFFERED_BYTES = 32 << 20  # send buffer per link; messages beyond this are dropped
 INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 5.0  # seconds between attempts to reach a peer
 # Seconds without a response from a peer before new connections are tried. After a partition heals, an old TCP
 # connection is still in exponential backoff, so a new one works sooner.
-SILENT_SECONDS = 0.4
-MAX_LINKS = 2  # per peer, because both sides may connect at once
+PEER_UNRESPONSIVE_SECONDS = 0.4
+MAX_LINKS_PER_PEER = 2  # per peer, because both sides may connect at once
 RECONNECT_TIMEOUT_SECONDS = 0.3  # connect timeout for a silent peer; the kernel would retry only after 1 s, 3 s and 7 s
-ATTEMPTS_PER_LOOKUP = 16  # locate the peer through Ray once in this many attempts; that is slow if the Ray head is down
+RECONNECTS_PER_ACTOR_LOOKUP = (
+    16  # locate the peer through Ray once in this many attempts; that is slow if the Ray head is down
+)
 FOREVER = float("inf")
 
 
@@ -68,28 +70,28 @@ class Peer:
         self.pending_calls: dict[int, float] = {}
         self.connecting = False
 
-    def is_silent(self, now: float) -> bool:
+    def record_send_and_check_overdue(self, now: float) -> bool:
         """Record a send at ``now``, and return whether the peer's response to earlier messages is overdue."""
-        if self.unanswered_since == FOREVER or now - self.last_sent_at > SILENT_SECONDS:  # no recent traffic
+        if self.unanswered_since == FOREVER or now - self.last_sent_at > PEER_UNRESPONSIVE_SECONDS:  # no recent traffic
             self.unanswered_since = now
         self.last_sent_at = now
-        return now - self.unanswered_since > SILENT_SECONDS
+        return now - self.unanswered_since > PEER_UNRESPONSIVE_SECONDS
 
-    def may_be_called(self, now: float) -> bool:
+    def can_start_remote_call(self, now: float) -> bool:
         """Return whether another remote call may be started.
 
-        With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_DEADLINE`, then at growing intervals,
+        With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_OVERDUE_SECONDS`, then at growing intervals,
         because Ray retains every pending call.
         """
         opened = list(self.pending_calls.values())
         if len(opened) < MAX_CALLS_IN_FLIGHT:
             return True
-        return now - max(opened) > max(CALL_DEADLINE, min((now - min(opened)) / 8, MAX_PROBE_SECONDS))
+        return now - max(opened) > max(CALL_OVERDUE_SECONDS, min((now - min(opened)) / 8, MAX_PROBE_INTERVAL_SECONDS))
 
     def drop_overdue_calls(self, now: float) -> None:
         """Drop overdue calls. The peer has just called this node, so they will never complete."""
         for call, opened in list(self.pending_calls.items()):
-            if opened < now - CALL_DEADLINE:
+            if opened < now - CALL_OVERDUE_SECONDS:
                 self.pending_calls.pop(call, None)
 
 
@@ -107,7 +109,7 @@ class RayTransport:
         self._runtime, self._loop = runtime, loop
         self._peers: dict[NodeId, Peer] = {}
         self._members: frozenset[NodeId] = frozenset()
-        self.slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # reply slots for incoming remote calls
+        self.reply_slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # reply slots for incoming remote calls
         self._next_call = 0
         self._closed = threading.Event()
         self._deadman_switch: DeadManSwitch | None = None  # created on first use
@@ -145,9 +147,9 @@ class RayTransport:
                 link = peer.links[-1]
                 if link.writer.buffered_bytes < MAX_BUFFERED_BYTES:
                     link.send(Kind.MESSAGES, 0, encode_messages(theirs))
-                if peer.is_silent(time.monotonic()):
+                if peer.record_send_and_check_overdue(time.monotonic()):
                     self._find_peer(node)
-            elif slots := self.slots.get(node):
+            elif slots := self.reply_slots.get(node):
                 slots.pop().put(encode_messages(theirs))
             else:
                 self._call(node, peer, theirs)
@@ -162,7 +164,7 @@ class RayTransport:
         link.peer = peer = self._peer(link.node)
         links = peer.links
         links.append(link)
-        if len(links) > MAX_LINKS:
+        if len(links) > MAX_LINKS_PER_PEER:
             links[0].drop()
         if peer.offer is not None:
             try:
@@ -220,25 +222,25 @@ class RayTransport:
     def _find_peer(self, node: NodeId) -> Peer:
         """Resolve the peer's actor and connect in the background, because the Ray head or the peer may be down."""
         peer = self._peer(node)
-        if not peer.connecting and self._is_missing(node, peer):
+        if not peer.connecting and self._is_peer_disconnected(node, peer):
             peer.connecting = True
             threading.Thread(
                 target=self._reconnect, args=(node, peer), name=f"rayraft-connect-{node}", daemon=True
             ).start()
         return peer
 
-    def _is_missing(self, node: NodeId, peer: Peer) -> bool:
-        is_reached = bool(peer.links) and time.monotonic() - peer.unanswered_since <= SILENT_SECONDS
+    def _is_peer_disconnected(self, node: NodeId, peer: Peer) -> bool:
+        is_reached = bool(peer.links) and time.monotonic() - peer.unanswered_since <= PEER_UNRESPONSIVE_SECONDS
         return not is_reached and (node in self._members or peer.actor.handle is None)
 
     def _reconnect(self, node: NodeId, peer: Peer) -> None:
         began, attempts = time.monotonic(), 0
         try:
-            while self._is_missing(node, peer):
+            while self._is_peer_disconnected(node, peer):
                 attempts += 1
                 with contextlib.suppress(Exception):  # the peer or the Ray head is unreachable
                     if (
-                        self._connect(node, peer, force_lookup=attempts % ATTEMPTS_PER_LOOKUP == 0)
+                        self._connect(node, peer, force_lookup=attempts % RECONNECTS_PER_ACTOR_LOOKUP == 0)
                         or self._offer is None
                     ):
                         return
@@ -274,23 +276,23 @@ class RayTransport:
 
     # --- remote calls -------------------------------------------------------------------------------------------------
 
-    def open_slot(self, src: NodeId, slot: SimpleQueue[bytes]) -> None:
+    def open_reply_slot(self, src: NodeId, slot: SimpleQueue[bytes]) -> None:
         """Delay the reply to a remote call from ``src``, so that messages for that node can be sent in the reply."""
         peer = self._peers.get(src)
         if peer is not None and len(peer.pending_calls) >= MAX_CALLS_IN_FLIGHT:
             peer.drop_overdue_calls(time.monotonic())
-        self.slots.setdefault(src, []).append(slot)
+        self.reply_slots.setdefault(src, []).append(slot)
 
-    def close_slots(self) -> None:
+    def close_reply_slots(self) -> None:
         """Send an empty reply to the remote calls that got no message in this iteration."""
-        for slots in self.slots.values():
+        for slots in self.reply_slots.values():
             for slot in slots:
                 slot.put(b"")
-        self.slots.clear()
+        self.reply_slots.clear()
 
     def _call(self, node: NodeId, peer: Peer, messages: list[AnyMessage]) -> None:
         now = time.monotonic()
-        if peer.actor.handle is None or not peer.may_be_called(now):
+        if peer.actor.handle is None or not peer.can_start_remote_call(now):
             peer.actor.on_call_failed()
             return
         self._next_call += 1
@@ -311,7 +313,7 @@ class RayTransport:
         if messages:
             self._loop.post(lambda replica: receive_all(replica, messages))
 
-    def watch_presence(self, node: NodeId, on_end: Callable[[bool], None]) -> bool:
+    def watch_peer_liveness(self, node: NodeId, on_end: Callable[[bool], None]) -> bool:
         """Keep a call pending on the peer. ``on_end`` is called on another thread with whether the call failed.
 
         Return False, without calling, while the peer's actor is still being resolved.

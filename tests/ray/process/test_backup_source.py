@@ -53,7 +53,7 @@ def test_a_backup_that_nobody_fetches_does_not_stay(node: Node, order: Order, mo
     look(node)
     assert len(files(order)) == 1, "its time is not over"
     assert node.backup_read(ticket, 0)
-    monkeypatch.setattr(backup_source, "IDLE_SECONDS", 0.0)
+    monkeypatch.setattr(backup_source, "BACKUP_ABANDONED_AFTER_SECONDS", 0.0)
     look(node)
     assert files(order) == []
     with pytest.raises(StorageError, match="no longer has this backup"):

@@ -85,7 +85,7 @@ def test_who_watches_is_told_at_once_what_he_does_not_know(make: Make) -> None:
     assert loop.wait_for_view(0, 0, PATIENCE) == loop.view
     assert loop.wait_for_view(loop.view.term, loop.view.leader, 0.01) == loop.view
     loop.run(lambda _: None)
-    assert not loop._watchers.waiting, "who has gone is forgotten"
+    assert not loop._leader_watchers.waiting, "who has gone is forgotten"
 
 
 def test_what_comes_after_the_end_is_refused_at_once(make: Make) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.ray.process.oom import PROCESS_FILE, MemoryPressureMonitor, record_clean_exit, record_oom_kill
+from rayraft.ray.process.oom import LAST_PROCESS_FILE, MemoryPressureMonitor, record_clean_exit, record_oom_kill
 from rayraft.storage.event_log import EventLog, read_events
 from tests.replica.containers import GB, Container
 
@@ -50,13 +50,13 @@ def test_the_oom_killer_is_named_only_if_it_has_struck_and_the_process_ended_abr
 ) -> None:
     container.write("cgroup/memory.events", "oom 9\noom_kill 4")
     record_oom_kill(str(tmp_path))
-    record = tmp_path / PROCESS_FILE
+    record = tmp_path / LAST_PROCESS_FILE
     record.write_text(json.dumps(json.loads(record.read_text()) | {"pid": 1}))
     if stopped:
         record_clean_exit(str(tmp_path))
     container.write("cgroup/memory.events", f"oom 9\noom_kill {kills}")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("rayraft.ray.process.oom.LOOKUP_SECONDS", 60.0)
+        patch.setattr("rayraft.ray.process.oom.EXIT_CAUSE_LOOKUP_SECONDS", 60.0)
         record_oom_kill(str(tmp_path))
     assert ["run out of memory and killed 1 of" in what for what in events(tmp_path)] == [True] * noted
 

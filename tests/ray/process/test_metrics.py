@@ -13,7 +13,7 @@ import pytest
 
 from rayraft.errors import StorageError
 from rayraft.ray.process import metrics
-from rayraft.ray.process.metrics import GAUGES, LAG, Metrics
+from rayraft.ray.process.metrics import FOLLOWER_LAG_METRIC, GAUGES, Metrics
 from rayraft.ray.process.runtime import RayRuntime
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS
@@ -88,7 +88,7 @@ def test_a_node_reports_what_it_has_done(heard: Heard, tmp_path: Path) -> None:
     ) == (1, 1, 3)
     assert heard.key_set("rayraft_applied") == heard.key_set("rayraft_committed") == leader.raft.log.applied
     assert heard.key_set("rayraft_commands") == leader.counters.requests >= 10
-    assert heard.key_set(LAG, peer=str(group.followers()[0].raft.id)) == 0
+    assert heard.key_set(FOLLOWER_LAG_METRIC, peer=str(group.followers()[0].raft.id)) == 0
     assert heard.key_set("rayraft_memory_bytes") > 1 << 20
     counts = [heard.key_set("rayraft_commit_seconds_bucket", le=str(bound)) for bound in (*BOUNDS, "+Inf")]
     assert counts == sorted(counts)
@@ -107,7 +107,7 @@ def test_a_disk_that_hangs_for_a_while_is_not_the_end_of_the_metrics(
     heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = reporter(Group()[1], tmp_path)
-    monkeypatch.setattr(metrics, "REPORT_SECONDS", 0.0)
+    monkeypatch.setattr(metrics, "EXPORT_INTERVAL_SECONDS", 0.0)
     errors = [StorageError("the node's thread was busy"), OSError(5, "Input/output error")]
 
     def report() -> None:
@@ -125,7 +125,7 @@ def test_a_node_without_metrics_goes_on(
 ) -> None:
     """Ray may change them: they are not a stable interface."""
     found = reporter(Group()[1], tmp_path)
-    monkeypatch.setattr(metrics, "REPORT_SECONDS", 0.0)
+    monkeypatch.setattr(metrics, "EXPORT_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(found, "report", lambda: 1 / 0)
     with caplog.at_level(logging.WARNING):
         found._run()

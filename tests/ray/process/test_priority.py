@@ -17,7 +17,7 @@ import ray
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.metrics import node_niceness
-from rayraft.ray.process.priority import NICENESS, SLICE_NS, request_short_time_slices, set_niceness
+from rayraft.ray.process.priority import CPU_TIME_SLICE_NS, NICENESS, request_short_time_slices, set_niceness
 
 THREADS = """
 import os, threading
@@ -90,7 +90,7 @@ def test_a_thread_gets_short_slices_and_keeps_its_niceness() -> None:
     if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 12) or not Path("/proc/self/sched").exists():
         pytest.skip("needs Linux 6.12 that shows what its scheduler knows")
     with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(slice_and_niceness).result() == ([str(SLICE_NS)], min(os.nice(0) + 1, 19))
+        assert thread.submit(slice_and_niceness).result() == ([str(CPU_TIME_SLICE_NS)], min(os.nice(0) + 1, 19))
 
 
 @pytest.mark.parametrize("niceness", [-21, 20, 0.5, 5.0, "low"])

@@ -12,11 +12,11 @@ from rayraft.raft.types import Heartbeat
 from rayraft.ray.process import transport
 from rayraft.ray.process.runtime import RayRuntime
 from rayraft.ray.process.transport import (
-    CALL_DEADLINE,
+    CALL_OVERDUE_SECONDS,
     FOREVER,
     MAX_CALLS_IN_FLIGHT,
-    MAX_LINKS,
-    MAX_PROBE_SECONDS,
+    MAX_LINKS_PER_PEER,
+    MAX_PROBE_INTERVAL_SECONDS,
     RayTransport,
 )
 
@@ -70,9 +70,9 @@ def test_a_peer_that_hangs_is_called_less_and_less(monkeypatch: pytest.MonkeyPat
     run = Run(monkeypatch)
     assert run.go_on(4.0) == MAX_CALLS_IN_FLIGHT
     first = run.go_on(60.0)
-    assert 3 <= first <= 60.0 / CALL_DEADLINE
-    assert run.go_on(3600.0) <= 3600.0 / MAX_PROBE_SECONDS + 30
-    assert run.go_on(3600.0) <= 3600.0 / MAX_PROBE_SECONDS + 1
+    assert 3 <= first <= 60.0 / CALL_OVERDUE_SECONDS
+    assert run.go_on(3600.0) <= 3600.0 / MAX_PROBE_INTERVAL_SECONDS + 30
+    assert run.go_on(3600.0) <= 3600.0 / MAX_PROBE_INTERVAL_SECONDS + 1
 
 
 def test_a_peer_that_answers_is_called_on(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,8 +88,8 @@ def test_a_peer_that_calls_is_called_again_at_once(monkeypatch: pytest.MonkeyPat
     run = Run(monkeypatch)
     run.go_on(600.0)
     slots: list[bytes] = []
-    run.transport.open_slot(2, type("Slot", (), {"put": lambda self, data: slots.append(data)})())
-    run.transport.close_slots()
+    run.transport.open_reply_slot(2, type("Slot", (), {"put": lambda self, data: slots.append(data)})())
+    run.transport.close_reply_slots()
     assert slots == [b""]
     assert run.go_on(1.0) >= 10
 
@@ -119,12 +119,12 @@ class Loop:
 
 def test_who_says_nothing_for_long_while_it_is_spoken_to_is_silent() -> None:
     peer = transport_of_first_node()._peer(2)
-    assert not any(peer.is_silent(0.1 * beat) for beat in range(4))
-    assert peer.is_silent(0.6)
-    assert not peer.is_silent(100.0), "it was left alone in between"
-    peer.is_silent(100.3)
+    assert not any(peer.record_send_and_check_overdue(0.1 * beat) for beat in range(4))
+    assert peer.record_send_and_check_overdue(0.6)
+    assert not peer.record_send_and_check_overdue(100.0), "it was left alone in between"
+    peer.record_send_and_check_overdue(100.3)
     peer.unanswered_since = FOREVER  # it was heard
-    assert not peer.is_silent(100.6)
+    assert not peer.record_send_and_check_overdue(100.6)
 
 
 def test_a_peer_that_is_cut_off_is_knocked_at_until_it_opens(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,7 +150,7 @@ def test_of_many_links_to_one_peer_the_oldest_go() -> None:
     for number in range(4):
         link: Any = SimpleNamespace(node=2, drop=lambda number=number: dropped.append(number))
         sender.add_link(link)
-        if len(sender._peers[2].links) > MAX_LINKS:
+        if len(sender._peers[2].links) > MAX_LINKS_PER_PEER:
             sender.remove_link(sender._peers[2].links[0], 0.0)
     assert dropped == [0, 1]
 
@@ -161,5 +161,5 @@ def test_a_peer_that_has_not_answered_yet_is_not_missing() -> None:
     sender._members = frozenset({2})
     peer = sender._peer(2)
     peer.links.append(Any)  # type: ignore[arg-type]
-    peer.is_silent(time.monotonic())
-    assert not sender._is_missing(2, peer)
+    peer.record_send_and_check_overdue(time.monotonic())
+    assert not sender._is_peer_disconnected(2, peer)

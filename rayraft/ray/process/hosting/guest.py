@@ -19,7 +19,7 @@ from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnReply
 from rayraft.ray.process.hosting.pipe import PipeEnd
-from rayraft.ray.process.runtime import GREETING_TIMEOUT_SECONDS
+from rayraft.ray.process.runtime import PEER_HANDSHAKE_TIMEOUT_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.spec import NodeSpec, Vitals
 
@@ -63,7 +63,7 @@ class HostedRuntime:
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
         peer_offer: Offer | None = self._host.call("relay", actor, "greet", node, offer).result(
-            GREETING_TIMEOUT_SECONDS
+            PEER_HANDSHAKE_TIMEOUT_SECONDS
         )
         return peer_offer
 
@@ -71,7 +71,7 @@ class HostedRuntime:
         exited: Mapping[str, bool] = self._host.call("ended", group, nodes, processes).result()
         return exited
 
-    def reported(self) -> None:
+    def flush_metrics(self) -> None:
         rows, self._rows[:] = self._rows[:], []
         self._host.notify("measure", rows)
 
