@@ -24,7 +24,7 @@ from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.spec import NodeSpec, Vitals
 
 _SET_PARENT_DEATH_SIGNAL = 1
-VITALS_SECONDS = 10.0  # unchanged vitals are resent at this interval
+HEALTH_REPORT_INTERVAL_SECONDS = 10.0  # unchanged vitals are resent at this interval
 ADMIN_THREADS = 8  # threads for admin calls
 
 
@@ -33,10 +33,10 @@ class ForwardedMetric:
 
     def __init__(self, kind: str, rows: list[Any], name: str, text: str, tags: tuple[str, ...]) -> None:
         self._definition = kind, name, text, tags
-        self._rows = rows
+        self._pending_samples = rows
 
     def set(self, value: float, tags: Mapping[str, str]) -> None:
-        self._rows.append((*self._definition, value, tags))
+        self._pending_samples.append((*self._definition, value, tags))
 
     inc = set
 
@@ -46,10 +46,10 @@ class HostedRuntime:
 
     def __init__(self, host: PipeEnd, address: str) -> None:
         self._host, self._address = host, address
-        self._rows: list[Any] = []
+        self._pending_metric_samples: list[Any] = []
         self._last_vitals: tuple[Vitals | None, float] = None, 0.0
-        self.gauge: Make = partial(ForwardedMetric, "gauge", self._rows)
-        self.counter: Make = partial(ForwardedMetric, "counter", self._rows)
+        self.gauge: Make = partial(ForwardedMetric, "gauge", self._pending_metric_samples)
+        self.counter: Make = partial(ForwardedMetric, "counter", self._pending_metric_samples)
 
     def address(self) -> str:
         return self._address
@@ -72,12 +72,12 @@ class HostedRuntime:
         return exited
 
     def flush_metrics(self) -> None:
-        rows, self._rows[:] = self._rows[:], []
+        rows, self._pending_metric_samples[:] = self._pending_metric_samples[:], []
         self._host.notify("measure", rows)
 
     def report_vitals(self, vitals: Vitals | None) -> None:
         sent, at = self._last_vitals
-        if vitals != sent or time.monotonic() - at >= VITALS_SECONDS:
+        if vitals != sent or time.monotonic() - at >= HEALTH_REPORT_INTERVAL_SECONDS:
             self._last_vitals = vitals, time.monotonic()
             self._host.notify("vitals", vitals)
 

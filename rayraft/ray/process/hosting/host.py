@@ -21,7 +21,7 @@ from rayraft.errors import NodeRemoved
 from rayraft.links.eviction import protect_descriptors
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import NodeKey
-from rayraft.ray.process.hosting.guest import VITALS_SECONDS, be_node
+from rayraft.ray.process.hosting.guest import HEALTH_REPORT_INTERVAL_SECONDS, be_node
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.services import RayServices
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
@@ -33,11 +33,11 @@ from rayraft.versions import pickled_as
 log = logging.getLogger("rayraft")
 MAX_TEMP_PATH_LENGTH = 60  # for the fork server's socket directory; a socket path is limited to 107 characters
 MIN_UPTIME, MAX_BACKOFF = 5.0, 30.0  # seconds; a short-lived process is restarted with backoff
-VITALS_TTL_SECONDS = 3 * VITALS_SECONDS  # how long reported vitals stay valid
+VITALS_TTL_SECONDS = 3 * HEALTH_REPORT_INTERVAL_SECONDS  # how long reported vitals stay valid
 FORK_SERVER_LOST_EXIT_CODE = 255  # the exit code that `multiprocessing` reports if the fork server was killed
 EXIT_GRACE_SECONDS = 1.0  # time for this process to exit; Ray kills its children first, and they must not be restarted
-RETRY_SECONDS = 1.0  # delay after a process fails to start
-STOP_SECONDS = 10.0  # time allowed for a node to close its disk
+PROCESS_START_RETRY_SECONDS = 1.0  # delay after a process fails to start
+NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
 
 
 @pickled_as("rayraft.ray.hosting.host")
@@ -147,7 +147,7 @@ class NodeProcess:
             if self._stopped.wait(max(self._backoff, EXIT_GRACE_SECONDS) if ending else self._backoff):
                 return
             while not self._restart():
-                if self._stopped.wait(RETRY_SECONDS):
+                if self._stopped.wait(PROCESS_START_RETRY_SECONDS):
                     return
             if self._stopped.is_set():  # stopped during the restart
                 self.kill()
@@ -167,7 +167,7 @@ class NodeProcess:
         """Let the node close its disk, then kill its process."""
         self._stopped.set()
         with contextlib.suppress(Exception):  # it is hung or has exited
-            self.pipe.call("stop").result(STOP_SECONDS)
+            self.pipe.call("stop").result(NODE_STOP_TIMEOUT_SECONDS)
         self.kill()
 
 

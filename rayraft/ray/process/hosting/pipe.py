@@ -16,8 +16,8 @@ import cloudpickle
 
 from rayraft.errors import RayraftError
 
-Serve = Callable[[str], tuple[Executor | None, Callable[..., Any]]]
-_NO_REPLY = -1
+HandlerLookup = Callable[[str], tuple[Executor | None, Callable[..., Any]]]
+_NO_REPLY_CALL_ID = -1
 
 
 class PipeClosed(RayraftError):
@@ -32,13 +32,13 @@ class PipeEnd:
     3. Sending never blocks, so a hung process cannot stall the other one.
     """
 
-    def __init__(self, pipe: Connection, serve: Serve) -> None:
+    def __init__(self, pipe: Connection, serve: HandlerLookup) -> None:
         """``serve`` maps the name of an incoming call to an executor and a function.
 
         If the function returns a `Future`, the reply is sent when the future completes.
         """
         self._pipe = pipe
-        self._serve = serve
+        self._find_handler = serve
         self._call_ids = itertools.count()
         self._pending: dict[int, Future[Any]] = {}
         self._closed = False
@@ -56,7 +56,7 @@ class PipeEnd:
 
     def notify(self, method: str, *arguments: Any) -> None:
         """Send a call that gets no reply."""
-        self._send((_NO_REPLY, method, arguments))
+        self._send((_NO_REPLY_CALL_ID, method, arguments))
 
     def run(self) -> None:
         """Dispatch incoming calls and replies until the other process exits."""
@@ -66,7 +66,7 @@ class PipeEnd:
                 if method is None:
                     self._on_reply(number, *content)
                 else:
-                    threads, function = self._serve(method)
+                    threads, function = self._find_handler(method)
                     if threads is None:
                         self._run_and_reply(number, function, content)
                     else:
@@ -90,7 +90,7 @@ class PipeEnd:
             answer = function(*arguments), None
         except Exception as error:
             answer = None, error
-        if number == _NO_REPLY:
+        if number == _NO_REPLY_CALL_ID:
             return
         if isinstance(answer[0], Future):
             answer[0].add_done_callback(partial(self._reply_from_future, number))

@@ -13,7 +13,7 @@ from rayraft.ray.ends import query_process_exits
 from rayraft.ray.names import NodeKey, node_handle, prefetch_address
 from rayraft.ray.pending import PendingCall
 
-THREADS = 8  # per kind of blocking request
+THREADS_PER_REQUEST_KIND = 8  # per kind of blocking request
 
 
 class ActorToken(NamedTuple):
@@ -30,9 +30,12 @@ class RayServices:
         self._handles: dict[NodeKey, Any] = {}
         self._metrics: dict[str, Any] = {}
         self._methods: dict[str, tuple[Executor | None, Callable[..., Any]]] = {
-            "find": (ThreadPoolExecutor(THREADS, "rayraft-lookups"), self._find),  # blocks if the Ray head is down
-            "ended": (ThreadPoolExecutor(THREADS, "rayraft-ends"), query_process_exits),
-            "relay": (None, self._relay),
+            "find": (
+                ThreadPoolExecutor(THREADS_PER_REQUEST_KIND, "rayraft-lookups"),
+                self._find_actor,
+            ),  # blocks if the Ray head is down
+            "ended": (ThreadPoolExecutor(THREADS_PER_REQUEST_KIND, "rayraft-ends"), query_process_exits),
+            "relay": (None, self._relay_call),
             "measure": (None, self._export_metrics),
         }
 
@@ -40,11 +43,11 @@ class RayServices:
         """Return the executor and the function for a request, as `PipeEnd` expects."""
         return self._methods[method]
 
-    def _find(self, group: str, node: NodeId) -> ActorToken:
+    def _find_actor(self, group: str, node: NodeId) -> ActorToken:
         handle = self._handles[group, node] = prefetch_address(node_handle(group, node))
         return ActorToken((group, node), hash(handle))
 
-    def _relay(self, token: ActorToken, method: str, *arguments: Any) -> Future[Any]:
+    def _relay_call(self, token: ActorToken, method: str, *arguments: Any) -> Future[Any]:
         done: Future[Any] = Future()
 
         def on_end(answer: Any) -> None:

@@ -15,28 +15,31 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.storage.files import private_opener, sync_directory
 
 TOMBSTONES_FILE = "ended-nodes"
-LAST_HOST_FILE = "left-host"  # legacy file in a node's directory, naming the last host that stopped the node
+LEGACY_TOMBSTONE_FILE = "left-host"  # legacy file in a node's directory, naming the last host that stopped the node
 
 
 def write_tombstone(spec: NodeSpec, host: str) -> None:
     """Durably record that ``host`` is stopping the node. A full or lost disk does not prevent the stop."""
-    path = _path(spec)
+    path = _tombstone_file(spec)
     with contextlib.suppress(OSError), open(path, "ab", buffering=0, opener=private_opener) as file:
-        file.write(_line(spec, host))
+        file.write(_tombstone_line(spec, host))
         os.fsync(file.fileno())
         sync_directory(path.parent)
 
 
 def has_tombstone(spec: NodeSpec, host: str) -> bool:
     """Return whether ``host`` has stopped the node, which may now run under another actor."""
-    return _line(spec, host) in _read(_path(spec)) or _read(Path(spec.directory) / LAST_HOST_FILE) == host.encode()
+    return (
+        _tombstone_line(spec, host) in _read(_tombstone_file(spec))
+        or _read(Path(spec.directory) / LEGACY_TOMBSTONE_FILE) == host.encode()
+    )
 
 
-def _path(spec: NodeSpec) -> Path:
+def _tombstone_file(spec: NodeSpec) -> Path:
     return Path(spec.directory).parent.with_name(TOMBSTONES_FILE)
 
 
-def _line(spec: NodeSpec, host: str) -> bytes:
+def _tombstone_line(spec: NodeSpec, host: str) -> bytes:
     return f"{host} {spec.group}:{spec.node_id}\n".encode()
 
 
