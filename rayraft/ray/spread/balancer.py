@@ -12,7 +12,7 @@ from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.supervision import Rules
 
 POLL_SECONDS, IDLE_POLL_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
-ABANDONED_AFTER_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
+RESHARDING_ABANDONED_AFTER_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
 REBALANCE_DELAY_SECONDS = 60.0  # how long new machines must stay up before nodes move to them
 
 
@@ -27,7 +27,7 @@ class Balancer:
         """``name`` is the name of the sharded object."""
         self._name, self._rules = name, rules
         self._stopped = threading.Event()
-        self._table_seen = (-1, 0.0)  # the routing table's version, and when it was first seen
+        self._routing_version_first_seen = (-1, 0.0)  # the routing table's version, and when it was first seen
         self._balanced_machines: frozenset[Place] = frozenset()  # the machines that the current placement accounts for
         self._machines_seen: tuple[frozenset[Place], float] = frozenset(), 0.0
         threading.Thread(target=self._main, name="rayraft-balancer", daemon=True).start()
@@ -49,7 +49,7 @@ class Balancer:
         cluster = ShardedCluster(self._name)
         table = cluster.table()
         if not table.settled:
-            if self._is_abandoned(table, now):
+            if self._is_resharding_abandoned(table, now):
                 cluster.reshard(table.groups)
             return False
         shut_down_empty_shards(self._name)
@@ -63,8 +63,8 @@ class Balancer:
             self._balanced_machines = machines
         return machines == self._balanced_machines and len(table.joined) == table.groups
 
-    def _is_abandoned(self, table: Table, now: float) -> bool:
+    def _is_resharding_abandoned(self, table: Table, now: float) -> bool:
         """Return whether an unfinished resharding has stopped making progress."""
-        if table.version != self._table_seen[0]:
-            self._table_seen = table.version, now
-        return now - self._table_seen[1] >= ABANDONED_AFTER_SECONDS
+        if table.version != self._routing_version_first_seen[0]:
+            self._routing_version_first_seen = table.version, now
+        return now - self._routing_version_first_seen[1] >= RESHARDING_ABANDONED_AFTER_SECONDS

@@ -74,14 +74,14 @@ def _start_shards(name: str, numbers: Iterable[int]) -> None:
         try:
             running = list_groups()
             if missing := [number for number in numbers if shard_name(name, number) not in running]:
-                _start_like_first(name, missing)
+                _start_shards_like_first_shard(name, missing)
             return
         except NoQuorum:
             if attempt == MAX_START_ATTEMPTS or deadline_expired():
                 raise
 
 
-def _start_like_first(name: str, numbers: Iterable[int]) -> None:
+def _start_shards_like_first_shard(name: str, numbers: Iterable[int]) -> None:
     first = GroupActors(shard_name(name, 0))
     report, status = first.leader_report(seconds_left())
     leader = first.actor(report.node_id)

@@ -9,7 +9,7 @@ import pytest
 from rayraft.machine.routing_table import Table
 from rayraft.ray.placement import Place
 from rayraft.ray.spread import balancer
-from rayraft.ray.spread.balancer import ABANDONED_AFTER_SECONDS, REBALANCE_DELAY_SECONDS, Balancer
+from rayraft.ray.spread.balancer import REBALANCE_DELAY_SECONDS, RESHARDING_ABANDONED_AFTER_SECONDS, Balancer
 from rayraft.ray.supervision import Rules
 
 
@@ -48,9 +48,9 @@ def test_a_resharding_that_stands_still_is_finished(whole: Whole) -> None:
     whole.now = whole.now.resized(3)
     keeper.reconcile(0.0)
     whole.now = whole.now.with_groups([0])  # somebody is at it
-    keeper.reconcile(ABANDONED_AFTER_SECONDS)
+    keeper.reconcile(RESHARDING_ABANDONED_AFTER_SECONDS)
     assert whole.done == []
-    keeper.reconcile(2 * ABANDONED_AFTER_SECONDS)
+    keeper.reconcile(2 * RESHARDING_ABANDONED_AFTER_SECONDS)
     assert whole.done == ["reshard 3"]
 
 

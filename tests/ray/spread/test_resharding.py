@@ -175,7 +175,9 @@ def test_the_supervisor_finishes_what_was_interrupted(options: dict[str, Any], m
     mover.wait()
     assert kv.increment(KEYS[0]) == 1
     wait_until(
-        lambda: ShardedCluster("spread").table().settled, 6 * balancer.ABANDONED_AFTER_SECONDS, "that it is finished"
+        lambda: ShardedCluster("spread").table().settled,
+        6 * balancer.RESHARDING_ABANDONED_AFTER_SECONDS,
+        "that it is finished",
     )
     assert kv.count() == len(KEYS)
     assert Path(options["data_dir"], "shard-3").is_dir()
