@@ -87,7 +87,7 @@ def restore(
         check_reshardable(machine)
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
-    options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, plant=plant)
+    options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, seed_disks=plant)
     handle = start_object(options, len(files) if sharded else None)
     if not sharded and is_shard(header.group):
         with deadline(start_timeout_s):

@@ -115,7 +115,7 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
         if warning:
             warn_once(warning, warning)
     ensure_ray()
-    rules = options.template.placement
+    rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
     running = list_groups()
@@ -129,7 +129,7 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
             disks = survey_when_ready(options)
             if not disks.shard_count:
                 return _start_group(options, launch([options], [disks]).get(options.name))
-        if options.plant is not None:
+        if options.seed_disks is not None:
             raise directory_in_use_error(options.data_dir)
         existing = disks.shard_count
     return _start_sharded(options, shards, existing)
@@ -202,7 +202,7 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
             # Leaders are assigned once all shards exist, so a shard without disks has lost them and must not start
             # empty.
             options = replace(options, create=False)
-            abort_launches([launches.pop(part) for part in [*launches] if launches[part].plan.is_new])
+            abort_launches([launches.pop(part) for part in [*launches] if launches[part].plan.needs_bootstrap])
         create_actors(range(1, len(table.joined)))
         if wrong := {*map_concurrently(lambda number: start_shard(number, of), range(1, len(table.joined)))} - {of}:
             raise BadConfiguration(

@@ -177,7 +177,7 @@ def ran_on(directory: Path, node: int, group: str = "g") -> None:
 def plan_on_new_machine(monkeypatch: pytest.MonkeyPatch, data_dir: str, group: str = "g") -> list[str]:
     answers = {at("new"): examine_machine(data_dir, "new", group)}
     planned = decided(monkeypatch, answers, [machine("new")], data_dir, Placement(), 1, group)
-    return [] if planned.is_new else [spec.directory for spec in planned.specs]
+    return [] if planned.needs_bootstrap else [spec.directory for spec in planned.specs]
 
 
 @pytest.mark.parametrize("template", ["{machine}", "{machine}/kv", "raft-{machine}.d/[kv]", "{machine}/{machine}"])

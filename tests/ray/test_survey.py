@@ -106,8 +106,8 @@ def test_a_leftover_is_not_taken_for_the_voter_of_its_id(
     others = {"m1": [found(1, "m1")], "m2": [found(2, "m2")], "m4": [joined(4, "m4")]}
     order = {"m5": [leftover]} | others if seen == "first" else others | {"m5": [leftover]}
     homes = homes_of(monkeypatch, **order)
-    assert homes.places[4] == at("m4")
-    assert not homes.unfinished
+    assert homes.node_locations[4] == at("m4")
+    assert not homes.unfinished_join_directories
 
 
 @pytest.mark.parametrize("leftover", [removed(4, "m5", {4: "m5"}), unfinished(4, "m5")], ids=["removed", "unfinished"])
@@ -116,20 +116,20 @@ def test_a_voter_whose_machine_is_away_waits_for_it_though_a_leftover_has_its_id
 ) -> None:
     known = {1: "m1", 2: "m2", 4: "m4"}
     homes = homes_of(monkeypatch, m1=[found(1, "m1", known)], m2=[found(2, "m2", known)], m5=[leftover])
-    assert homes.places[4] == at("m4")
-    assert homes.absent[4] == "its machine m4 is down"
+    assert homes.node_locations[4] == at("m4")
+    assert homes.unavailable_nodes[4] == "its machine m4 is down"
 
 
 def test_what_an_interrupted_joining_left_is_not_brought_up_and_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     founders = {f"m{node}": [found(node, f"m{node}")] for node in FOUNDERS}
     homes = homes_of(monkeypatch, **founders, m4=[unfinished(4, "m4"), removed(5, "m4", {5: "m4"})])
-    assert set(homes.places) == set(FOUNDERS)
-    assert homes.unfinished == {4: "/m4/node-4"}
+    assert set(homes.node_locations) == set(FOUNDERS)
+    assert homes.unfinished_join_directories == {4: "/m4/node-4"}
 
 
 def test_a_founder_that_is_not_sealed_is_brought_up(monkeypatch: pytest.MonkeyPatch) -> None:
     homes = homes_of(monkeypatch, m1=[found(1, "m1")], m2=[found(2, "m2", sealed=False)], m3=[found(3, "m3")])
-    assert set(homes.places) == set(FOUNDERS)
+    assert set(homes.node_locations) == set(FOUNDERS)
 
 
 def test_two_disks_that_both_took_part_are_refused_with_what_tells_them_apart(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,9 +214,9 @@ def test_a_new_disk_where_an_old_one_was_is_that_of_its_own_node(
     if linked:
         create_symlink(str(tmp_path), at("m1"), 4, str(tmp_path / "node-3"))
     homes = resumed(monkeypatch, tmp_path)
-    assert set(homes.places) == {1, 2, 4}
+    assert set(homes.node_locations) == {1, 2, 4}
     assert misnamed(homes) == ({} if linked else {4: str(tmp_path / "node-3")})
-    assert homes.absent == {3: f"its disk is missing: {tmp_path / 'node-3'} contains the data of node 4"}
+    assert homes.unavailable_nodes == {3: f"its disk is missing: {tmp_path / 'node-3'} contains the data of node 4"}
 
 
 def test_a_path_may_get_a_new_disk_again_and_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -228,8 +228,8 @@ def test_a_path_may_get_a_new_disk_again_and_again(monkeypatch: pytest.MonkeyPat
     for node in (4, 5):
         (tmp_path / f"node-{node}").symlink_to(tmp_path / "node-3")
     homes = resumed(monkeypatch, tmp_path)
-    assert set(homes.places) == {1, 2, 5}
-    assert set(homes.absent) == {3, 4}
+    assert set(homes.node_locations) == {1, 2, 5}
+    assert set(homes.unavailable_nodes) == {3, 4}
 
 
 def test_a_link_to_the_disk_of_another_group_counts_for_nothing(
@@ -240,14 +240,14 @@ def test_a_link_to_the_disk_of_another_group_counts_for_nothing(
         founded(tmp_path / "data" / f"node-{node}", node)
     founded(tmp_path / "local", 1, "other")
     (tmp_path / "data" / "node-4").symlink_to(tmp_path / "local")
-    assert set(resumed(monkeypatch, tmp_path / "data").places) == set(FOUNDERS)
+    assert set(resumed(monkeypatch, tmp_path / "data").node_locations) == set(FOUNDERS)
 
 
 def test_folders_that_were_swapped_are_told_apart(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for folder, node in ((1, 2), (2, 1), (3, 3)):
         founded(tmp_path / f"node-{folder}", node)
     homes = resumed(monkeypatch, tmp_path)
-    assert set(homes.places) == set(FOUNDERS)
+    assert set(homes.node_locations) == set(FOUNDERS)
     assert misnamed(homes) == {1: str(tmp_path / "node-2"), 2: str(tmp_path / "node-1")}
 
 
@@ -258,8 +258,8 @@ def test_a_copy_beside_its_original_is_refused_unless_its_name_says_so(
         founded(tmp_path / f"node-{node}", node)
     shutil.copytree(tmp_path / "node-1", tmp_path / "node-01")
     homes = resumed(monkeypatch, tmp_path)
-    assert (set(homes.places), misnamed(homes)) == (set(FOUNDERS), {})
-    assert homes.aside == {1: str(tmp_path / "node-01")}
+    assert (set(homes.node_locations), misnamed(homes)) == (set(FOUNDERS), {})
+    assert homes.nonstandard_directories == {1: str(tmp_path / "node-01")}
     shutil.copytree(tmp_path / "node-1", tmp_path / "node-7")
     with pytest.raises(
         WrongDirectory, match=r"node 1 .* several directories on machine m1 .*node-1, .*node-7\).* Move those out"
@@ -274,7 +274,7 @@ def test_a_copy_of_the_disk_of_a_removed_node_does_not_bring_it_back(
         founded(tmp_path / f"node-{node}", node)
     shutil.copytree(tmp_path / "node-3", tmp_path / "node-9")
     retire(tmp_path / "node-3")
-    assert set(resumed(monkeypatch, tmp_path).places) == {1, 2}
+    assert set(resumed(monkeypatch, tmp_path).node_locations) == {1, 2}
 
 
 def test_the_directory_of_another_group_says_whose_it_is_and_how_to_copy_it(
@@ -332,25 +332,25 @@ def test_no_group_is_founded_in_the_folder_of_a_job(monkeypatch: pytest.MonkeyPa
         resumed(monkeypatch, data)
     for node in FOUNDERS:  # by a version of rayraft that allowed it
         founded(data / f"node-{node}", node)
-    assert set(resumed(monkeypatch, data).places) == set(FOUNDERS)
+    assert set(resumed(monkeypatch, data).node_locations) == set(FOUNDERS)
 
 
 def test_an_interrupted_founding_of_another_size_says_how_to_go_on(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     create_identity(tmp_path / "node-1", group="g", cluster_id="c", node_id=1, voters=FOUNDERS)
-    assert set(resumed(monkeypatch, tmp_path).places) == set(FOUNDERS)
+    assert set(resumed(monkeypatch, tmp_path).node_locations) == set(FOUNDERS)
     with pytest.raises(BadConfiguration, match=r"interrupted: start it with nodes=3, or delete"):
         resumed(monkeypatch, tmp_path, nodes=5)
 
 
 def test_a_disk_that_another_ray_cluster_uses_names_that_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """RocksDB's error about a lock file would not help the user."""
-    monkeypatch.setattr(plan, "RELEASE_SECONDS", 0.0)
+    monkeypatch.setattr(plan, "DISK_RELEASE_TIMEOUT_SECONDS", 0.0)
     disks = [found(node, f"m{node}") for node in FOUNDERS]
     held = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.9:6379", "another"))
     ours = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.1:6379", "session"))
-    assert set(homes_of(monkeypatch, m1=[ours], m2=[disks[1]], m3=[disks[2]]).places) == set(FOUNDERS)
+    assert set(homes_of(monkeypatch, m1=[ours], m2=[disks[1]], m3=[disks[2]]).node_locations) == set(FOUNDERS)
     with pytest.raises(DirectoryInUse, match=r'ray\.init\(address="10\.0\.0\.9:6379"\) and rayraft\.connect'):
         homes_of(monkeypatch, m1=[held], m2=[disks[1]], m3=[disks[2]])
 

@@ -32,8 +32,8 @@ from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.survey import alive_machines, machine_name_in
 
 log = logging.getLogger("rayraft")
-MAX_NAMES_SHOWN = 6  # maximum number of changed class members named in a message
-ATTACH_SECONDS = 2.0  # interval between checks that an unavailable group still exists
+MAX_CHANGED_NAMES_SHOWN = 6  # maximum number of changed class members named in a message
+GROUP_EXISTS_CHECK_SECONDS = 2.0  # interval between checks that an unavailable group still exists
 
 
 def attach(options: StartOptions) -> Cluster | None:
@@ -43,24 +43,24 @@ def attach(options: StartOptions) -> Cluster | None:
     ``options``, and NoQuorum if it does not become available in time.
     """
     with MachineRequest() as request:
-        return _attach(options, NodeRescuer(request))
+        return _attach(options, StrandedNodeRelocator(request))
 
 
-def _attach(options: StartOptions, rescue: NodeRescuer) -> Cluster | None:
+def _attach(options: StartOptions, rescue: StrandedNodeRelocator) -> Cluster | None:
     while True:
         try:
             cluster = Cluster(options.name)
         except NoSuchGroup:
             return None
-        if options.plant is not None:
+        if options.seed_disks is not None:
             raise GroupExists(
                 f"{options.name!r} is already running: a backup is restored as a new group, so choose an unused name"
             )
         try:
-            stuck = wait_for_leader(cluster, ATTACH_SECONDS)
+            stuck = wait_for_leader(cluster, GROUP_EXISTS_CHECK_SECONDS)
         except NoQuorum as error:
             if not deadline_expired():
-                rescue.attempt(cluster, cluster.reports(ATTACH_SECONDS))
+                rescue.attempt(cluster, cluster.reports(GROUP_EXISTS_CHECK_SECONDS))
                 continue
             raise NoQuorum(
                 f"{error}\nA group with this name is running but unavailable. If its startup was interrupted, stop "
@@ -74,13 +74,13 @@ def _attach(options: StartOptions, rescue: NodeRescuer) -> Cluster | None:
         return cluster
 
 
-class NodeRescuer:
+class StrandedNodeRelocator:
     """Relocates the nodes of a group whose machines were replaced, because the group may have no supervisor to
     do so.
     """
 
     def __init__(self, request: MachineRequest) -> None:
-        self._request, self._finder = request, DiskFinder()
+        self._machine_request, self._disk_finder = request, DiskFinder()
 
     def attempt(self, cluster: Cluster, reports: Reports) -> bool:
         """Move nodes to the machines that have their disks, and request more machines. Return whether any node
@@ -97,7 +97,7 @@ class NodeRescuer:
             for node in stranded_nodes(record.places, received_reports(reports), cluster.nodes, up)
             if node not in serving
         ]
-        moves = self._finder.find_moves(record, stranded, up)
+        moves = self._disk_finder.find_moves(record, stranded, up)
         for spec in moves.values():
             relocate(cluster, record, spec)
         down = [
@@ -105,8 +105,8 @@ class NodeRescuer:
             for node, home in record.places.items()
             if node not in moves and not any(each.is_at(home) for each in up)
         ]
-        if down and not self._request.count and serving_leader(reports) is None:
-            self._request.submit(MachineShortfall(desired_count=len(down), down_machines=down).selectors(rules))
+        if down and not self._machine_request.count and serving_leader(reports) is None:
+            self._machine_request.submit(MachineShortfall(desired_count=len(down), down_machines=down).selectors(rules))
         return bool(moves)
 
 
@@ -118,7 +118,7 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
             f"it with rayraft.connect({cluster.name!r}).cluster.scale({options.nodes}), or choose another name for a "
             "new group"
         )
-    name = options.founding.name
+    name = options.class_description.name
     methods = {method: mark.is_command for method, mark in marked_methods(options.cls).items()}
     if newest.machine != name and newest.methods != methods and not options.upgrade:
         raise GroupExists(
@@ -146,11 +146,11 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
     report = newest_class_report(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left())[0]
     may_upgrade = upgrade or (upgrade is None and (resumed or bool(stuck)))
     is_other = report.machine != name and not upgrade
-    changed = [] if is_other else code_differences(cluster, report.node_id, options.cls, options.template.machine)
+    changed = [] if is_other else code_differences(cluster, report.node_id, options.cls, options.spec_template.machine)
     if stuck and not (may_upgrade and changed):
         log.error(f"{cluster.name!r} is running but unavailable: {stuck}")
-    parts = ", ".join(changed[:MAX_NAMES_SHOWN]) + (
-        f" and {len(changed) - MAX_NAMES_SHOWN} more" if len(changed) > MAX_NAMES_SHOWN else ""
+    parts = ", ".join(changed[:MAX_CHANGED_NAMES_SHOWN]) + (
+        f" and {len(changed) - MAX_CHANGED_NAMES_SHOWN} more" if len(changed) > MAX_CHANGED_NAMES_SHOWN else ""
     )
     if is_other:
         log.warning(

@@ -14,10 +14,10 @@ def describe_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> str:
     """Describe where the group's data was and how to proceed. Return an empty string if there is no evidence of
     data.
     """
-    return next(_evidence(group, data_dir, survey), "")
+    return next(_evidence_of_earlier_data(group, data_dir, survey), "")
 
 
-def _evidence(group: str, data_dir: str, survey: DiskSurvey) -> Iterator[str]:
+def _evidence_of_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> Iterator[str]:
     if survey.copied_directories:
         yield (
             f"its data is in {', '.join(survey.copied_directories)}, which was copied or renamed and may be stale. To use it, "
@@ -30,7 +30,7 @@ def _evidence(group: str, data_dir: str, survey: DiskSurvey) -> Iterator[str]:
     )  # the first shard is bootstrapped before the others
     if is_first_shard and any(answer.other_shards for answer in survey.results_by_machine.values()):
         yield f"other shards have data next to {data_dir}. Bring back this shard's machines or volumes"
-    for record in _records(group, data_dir):
+    for record in _group_records(group, data_dir):
         if not _was_deleted(record, survey):
             where = ", ".join(
                 f"{directory_of(record.template.data_dir, place, node)} on {place}"
@@ -51,7 +51,7 @@ def _evidence(group: str, data_dir: str, survey: DiskSurvey) -> Iterator[str]:
             )
 
 
-def _records(group: str, data_dir: str) -> list[GroupRecord]:
+def _group_records(group: str, data_dir: str) -> list[GroupRecord]:
     """Return the records of the object that used this directory, whether or not it was sharded."""
     if not is_shard(group):
         keys = [(group, data_dir), (shard_name(group, 0), f"{data_dir}/{SHARD_DIRECTORY_PREFIX}0")]

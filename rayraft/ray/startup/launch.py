@@ -89,9 +89,11 @@ def launch(
         return {}
     for plan, disk_survey in zip(plans.values(), disks, strict=True):
         if plan.cluster_id:  # save now: with an older record, another driver would consider these actors stranded
-            save_record(make_record(plan.options.template, plan.cluster_id, plan.places, disk_survey.machines))
+            save_record(
+                make_record(plan.options.spec_template, plan.cluster_id, plan.node_locations, disk_survey.machines)
+            )
     return {
-        name: Launch(plan, Cluster(name, {node: actors[name, node] for node in plan.places}))
+        name: Launch(plan, Cluster(name, {node: actors[name, node] for node in plan.node_locations}))
         for name, plan in plans.items()
     }
 
@@ -125,29 +127,29 @@ def finish_launch(launched: Launch) -> Cluster:
     """Bootstrap the group, or resume it if it already has data. On failure, terminate its actors."""
     cluster, plan, options = launched.cluster, launched.plan, launched.plan.options
     try:
-        reports = _first_reports(cluster, plan)
+        reports = _wait_for_first_reports(cluster, plan)
         used = [report.directory for report in reports.values() if report.identity is not None]
-        if options.plant is not None and used:
+        if options.seed_disks is not None and used:
             raise directory_in_use_error(", ".join(used))
-        is_new, lost = plan.is_new and not any(map(_is_sealed, reports.values())), {}
+        is_new, lost = plan.needs_bootstrap and not any(map(_is_sealed, reports.values())), {}
         if is_new:
             _bootstrap(cluster, options, reports)
         else:
             lost = _resume(cluster, plan, reports)
         here = [cluster.actor(node) for node in reports]
-        calls = [here[0].campaign.remote(), *(actor.note_places.remote(plan.places) for actor in here)]
+        calls = [here[0].campaign.remote(), *(actor.note_places.remote(plan.node_locations) for actor in here)]
         gather(dict(enumerate(calls)), 5.0)  # best effort
         stuck = wait_for_leader(cluster)
         if not is_new and stuck is None:
-            _retire_non_members(cluster, plan.absent)
-        record_members(cluster, plan.places)
+            _retire_non_members(cluster, plan.unavailable_nodes)
+        record_members(cluster, plan.node_locations)
     except BaseException:
         with contextlib.suppress(Exception):
             cluster.shutdown()
         raise
-    places = {node: place for node, place in plan.places.items() if node in cluster.nodes}
+    places = {node: place for node, place in plan.node_locations.items() if node in cluster.nodes}
     origin = Origin.NEW if is_new else Origin.RESUMED
-    cluster.found = Found(origin, places, lost, plan.unfinished, options.data_dir, str(stuck or ""))
+    cluster.found = Found(origin, places, lost, plan.unfinished_join_directories, options.data_dir, str(stuck or ""))
     if not lost:  # otherwise a warning reports the same details
         announce(f"{options.name!r}: {cluster.found}")
     return cluster
@@ -164,16 +166,16 @@ def _bootstrap(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId,
     begun = (report.identity.cluster_id for report in reports.values() if report.identity is not None)
     cluster_id = next(begun, None) or new_cluster_id()
     formatted = _run_bootstrap_phase(
-        cluster, voters, "format", cluster_id, voters, witnesses, options.plant is not None
+        cluster, voters, "format", cluster_id, voters, witnesses, options.seed_disks is not None
     )
     for report in formatted.values():
         if report.error is not None:
             raise report.error
-    if options.plant is not None:
-        options.plant(cluster)
+    if options.seed_disks is not None:
+        options.seed_disks(cluster)
     elif options.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
         raise BadConfiguration(
-            f"{options.founding.name}.__init__ is not deterministic: the nodes created different objects, so the "
+            f"{options.class_description.name}.__init__ is not deterministic: the nodes created different objects, so the "
             "group was not bootstrapped. Make __init__ depend only on its arguments, and pass timestamps, random "
             "numbers and IDs in args or kwargs"
         )
@@ -187,7 +189,7 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
     over missing disks.
     """
     if not any(map(_is_sealed, reports.values())):
-        reasons = plan.absent | {
+        reasons = plan.unavailable_nodes | {
             node: f"its directory {report.directory} "
             f"{f'cannot be used ({report.error})' if report.error else 'is empty'}"
             for node, report in reports.items()
@@ -202,7 +204,7 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
     # left alone.
     unsealed = [node for node in formatted if (identity := reports[node].identity) and identity.voters]
     reports = {**reports, **_run_bootstrap_phase(cluster, unsealed, "seal")}
-    return _check_disks(cluster.name, plan.options.nodes, reports, plan.absent, plan.aside)
+    return _check_disks(cluster.name, plan.options.nodes, reports, plan.unavailable_nodes, plan.nonstandard_directories)
 
 
 @independent_deadline()
@@ -225,7 +227,7 @@ def _run_bootstrap_phase(
             f"{format_node_reasons(failed)}. Start it "
             "again to continue"
         )
-    _raise_fatal(cluster.name, answers.values())
+    _raise_fatal_node_errors(cluster.name, answers.values())
     return answers
 
 
@@ -245,7 +247,7 @@ def _check_disks(
     voters = configuration.all_voters()
     if nodes not in (len(first), len(voters)):
         raise _size_mismatch_error(group, len(voters), nodes)
-    lost = {node: absent.get(node) or _why_down(reports.get(node)) for node in sorted(voters - up.keys())}
+    lost = {node: absent.get(node) or _node_down_reason(reports.get(node)) for node in sorted(voters - up.keys())}
     blank = any(reports[node].state in _BLANK_STATES for node in lost.keys() & reports.keys())
     for node in lost.keys() & aside.keys():
         lost[node] += f" (if {aside[node]} is its renamed disk and not a copy, rename it back to node-{node})"
@@ -261,7 +263,7 @@ def _check_disks(
     return lost
 
 
-def _why_down(report: NodeReport | None) -> str:
+def _node_down_reason(report: NodeReport | None) -> str:
     if report is None:
         return "it has no directory under data_dir; if its directory is elsewhere, add a symlink to it"
     if report.state in _BLANK_STATES:
@@ -281,7 +283,7 @@ def _size_mismatch_error(group: str, actual: int, requested: int) -> BadConfigur
     )
 
 
-def _raise_fatal(group: str, reports: Iterable[NodeReport]) -> None:
+def _raise_fatal_node_errors(group: str, reports: Iterable[NodeReport]) -> None:
     """Raise errors that need an operator. Lost or corrupt disks are fatal only if no majority remains.
 
     A node that is stuck on a command counts as started, because it must be running to be repaired.
@@ -301,16 +303,18 @@ def _raise_fatal(group: str, reports: Iterable[NodeReport]) -> None:
         raise failed[0]
 
 
-def _first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport]:
+def _wait_for_first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport]:
     """Wait for all new actors to start, except those on machines that are down, and return their reports."""
-    here = [node for node in cluster.nodes if node not in plan.absent]
+    here = [node for node in cluster.nodes if node not in plan.unavailable_nodes]
     answers = gather({node: cluster.actor(node).report.remote() for node in here})
     if failed := errors_by_node(answers):
-        check_installed(home for node, home in plan.places.items() if isinstance(answers.get(node), ActorDiedError))
+        check_installed(
+            home for node, home in plan.node_locations.items() if isinstance(answers.get(node), ActorDiedError)
+        )
         raise NoQuorum(
             f"some nodes of {cluster.name!r} did not start in time: {format_node_reasons(failed)}. If their "
             "machines are slow or "
             "overloaded, pass a larger start_timeout_s"
         )
-    _raise_fatal(cluster.name, answers.values())
+    _raise_fatal_node_errors(cluster.name, answers.values())
     return answers

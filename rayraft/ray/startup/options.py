@@ -30,9 +30,9 @@ from rayraft.storage.identity import IDENTITY_FILE, FoundingClass
 class StartOptions:
     """The validated arguments of `start`."""
 
-    template: NodeSpec  # shared by all nodes, except for the ID, machine and directory
+    spec_template: NodeSpec  # shared by all nodes, except for the ID, machine and directory
     cls: type
-    founding: FoundingClass  # describes ``cls``
+    class_description: FoundingClass  # describes ``cls``
     nodes: int
     witnesses: int
     settings: Settings = field(default_factory=Settings)
@@ -41,18 +41,18 @@ class StartOptions:
     start_timeout_s: float = 120.0
     upgrade: bool | None = None
     create: bool = True  # whether the group may be bootstrapped
-    plant: Callable[[Cluster], None] | None = None  # seeds new nodes with their initial state (`restore`)
+    seed_disks: Callable[[Cluster], None] | None = None  # seeds new nodes with their initial state (`restore`)
 
     @property
     def name(self) -> str:
-        return self.template.group
+        return self.spec_template.group
 
     @property
     def data_dir(self) -> str:
-        return self.template.data_dir
+        return self.spec_template.data_dir
 
     def with_template(self, **changes: Any) -> StartOptions:
-        return replace(self, template=replace(self.template, **changes))
+        return replace(self, spec_template=replace(self.spec_template, **changes))
 
     def for_shard(self, number: int) -> StartOptions:
         """Return the options for one shard of this object."""

@@ -40,8 +40,8 @@ from rayraft.ray.survey import Disk, DiskKind, DiskSurvey, alive_machines
 from rayraft.ray.survey_tasks import survey
 from rayraft.storage.identity import Identity, created_at
 
-RELEASE_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
-OUTSIDE_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
+DISK_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
+OUTSIDE_PLACEMENT_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +49,15 @@ class StartPlan:
     """Which nodes to start, and where."""
 
     options: StartOptions
-    is_new: bool  # whether to bootstrap: no disk shows that the group existed
+    needs_bootstrap: bool  # whether to bootstrap: no disk shows that the group existed
     specs: list[NodeSpec]
-    absent: dict[NodeId, str]  # the nodes that cannot start now, each with the reason
-    unfinished: dict[NodeId, str]  # directories of nodes that never became members and are not started
-    aside: Mapping[NodeId, str]  # see `Answer`
+    unavailable_nodes: dict[NodeId, str]  # the nodes that cannot start now, each with the reason
+    unfinished_join_directories: dict[NodeId, str]  # directories of nodes that never became members and are not started
+    nonstandard_directories: Mapping[NodeId, str]  # see `Answer`
     cluster_id: str = ""  # set only for a group that resumes
 
     @property
-    def places(self) -> dict[NodeId, Place]:
+    def node_locations(self) -> dict[NodeId, Place]:
         return {spec.node_id: spec.home for spec in self.specs}
 
 
@@ -67,9 +67,9 @@ def survey_when_ready(options: StartOptions) -> DiskSurvey:
 
     def check() -> MachineShortfall:
         surveys[:] = [survey_disks(options)]
-        return _shortfall(options, surveys[0])
+        return _machine_shortfall(options, surveys[0])
 
-    wait_for_machines(object_name_of(options.name), options.template.placement, check)
+    wait_for_machines(object_name_of(options.name), options.spec_template.placement, check)
     return surveys[0]
 
 
@@ -78,16 +78,20 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
 
     Raises DirectoryInUse if the group is running in another Ray cluster, and NoQuorum.
     """
-    session, name, rules = session_name(), options.name, options.template.placement
-    for _ in poll(RELEASE_SECONDS, pause=0.5):
+    session, name, rules = session_name(), options.name, options.spec_template.placement
+    for _ in poll(DISK_RELEASE_TIMEOUT_SECONDS, pause=0.5):
         machines = alive_machines(rules.label)
         inside = eligible_machines(machines, rules)
         disk_survey = survey(options.data_dir, inside, seconds_left(), group=name)
-        if (outside := [machine for machine in machines if machine not in inside]) and not _is_complete(
+        if (outside := [machine for machine in machines if machine not in inside]) and not _all_disks_located(
             options, disk_survey
         ):
             disk_survey |= survey(
-                options.data_dir, outside, min(OUTSIDE_SURVEY_SECONDS, seconds_left() / 2), strict=False, group=name
+                options.data_dir,
+                outside,
+                min(OUTSIDE_PLACEMENT_SURVEY_SECONDS, seconds_left() / 2),
+                strict=False,
+                group=name,
             )
         own = [
             disk for disk in disk_survey.disks_of_kind(DiskKind.MEMBER) if disk.identity and disk.identity.group == name
@@ -103,20 +107,20 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
     )
 
 
-def _is_complete(options: StartOptions, disk_survey: DiskSurvey) -> bool:
+def _all_disks_located(options: StartOptions, disk_survey: DiskSurvey) -> bool:
     """Return whether every node listed on the disks has been found and has a machine."""
     if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
         return False
     nodes = _nodes_to_resume(disk_survey)
-    places = assign_machines(options.template, nodes, disk_survey, disk_survey.recorded_locations())
+    places = assign_machines(options.spec_template, nodes, disk_survey, disk_survey.recorded_locations())
     return {*nodes} <= {disk.node for disk in disk_survey.preferred_disks} & places.keys() and not _down_machines(
         places.values(), disk_survey
     )
 
 
-def _shortfall(options: StartOptions, disk_survey: DiskSurvey) -> MachineShortfall:
+def _machine_shortfall(options: StartOptions, disk_survey: DiskSurvey) -> MachineShortfall:
     """Return the machines that the group still needs in order to bootstrap, or to resume with a majority."""
-    rules, record = options.template.placement, find_record(options.name, options.data_dir)
+    rules, record = options.spec_template.placement, find_record(options.name, options.data_dir)
     if disk_survey.shard_count and not is_shard(options.name):
         return MachineShortfall()  # each shard waits for its own machines
     if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
@@ -128,7 +132,7 @@ def _shortfall(options: StartOptions, disk_survey: DiskSurvey) -> MachineShortfa
             )
         return lack
     nodes = _nodes_to_resume(disk_survey)
-    places = assign_machines(options.template, nodes, disk_survey, disk_survey.recorded_locations())
+    places = assign_machines(options.spec_template, nodes, disk_survey, disk_survey.recorded_locations())
     down = _down_machines(places.values(), disk_survey)
     present = len(places) - len(down)
     size = len(record.places) if record is not None else options.nodes
@@ -152,7 +156,7 @@ def plan_start(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
         planned = (_plan_resume if disk_survey.preferred_disks_of_kind(DiskKind.MEMBER) else _plan_bootstrap)(
             options, disk_survey
         )
-    warn_about_machines(options, disk_survey, planned.places.values())
+    warn_about_machines(options, disk_survey, planned.node_locations.values())
     return planned
 
 
@@ -194,8 +198,8 @@ def _initial_class(options: StartOptions, disk_survey: DiskSurvey) -> bytes:
     disks = disk_survey.disks_of_kind(DiskKind.MEMBER)
     founded = [disk.identity.founding for disk in disks if disk.identity and disk.identity.founding]
     is_upgraded = any(disk.keeps_class for disk in disk_survey.disks_of_kind(DiskKind.MEMBER, DiskKind.REMOVED))
-    if is_upgraded or check_initial_class(options.name, options.founding, founded):
-        return options.template.machine
+    if is_upgraded or check_initial_class(options.name, options.class_description, founded):
+        return options.spec_template.machine
     for disk in disks:
         if disk.identity and disk.identity.founding and disk.identity.founding.kept:
             task = ray.remote(num_cpus=0)(founding_machine).options(**disk.place.options())
@@ -209,7 +213,7 @@ def _initial_class(options: StartOptions, disk_survey: DiskSurvey) -> bytes:
 
 def _earlier_data(options: StartOptions, disk_survey: DiskSurvey) -> str:
     """Return evidence that the group existed although none of its disks was found, or an empty string."""
-    return "" if options.plant is not None else describe_earlier_data(options.name, options.data_dir, disk_survey)
+    return "" if options.seed_disks is not None else describe_earlier_data(options.name, options.data_dir, disk_survey)
 
 
 def _plan_bootstrap(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
@@ -246,20 +250,20 @@ def _plan_bootstrap(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan
     }
     if leftovers:
         raise NoQuorum(f"cannot bootstrap {options.name!r}: {format_node_reasons(leftovers)}")
-    places = assign_machines(options.template, sorted(begun), disk_survey, {})
+    places = assign_machines(options.spec_template, sorted(begun), disk_survey, {})
     if homeless := sorted(begun.keys() - places.keys()):
         raise _no_machine_error(options, homeless, disk_survey)
     rest = [node for node in founders if node not in places]
-    places |= plan(options.name, rest, disk_survey.machines, options.template.placement, places)
-    specs = [_node_spec(options.template, node, places[node], disk_survey) for node in founders]
+    places |= plan(options.name, rest, disk_survey.machines, options.spec_template.placement, places)
+    specs = [_node_spec(options.spec_template, node, places[node], disk_survey) for node in founders]
     return StartPlan(options, True, specs, {}, _unfinished_joins(disk_survey, founders), {})
 
 
 def _plan_resume(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     """Place each node of an existing group on the machine that has its disk."""
-    if options.plant is not None:
+    if options.seed_disks is not None:
         raise directory_in_use_error(options.data_dir)
-    template = replace(options.template, machine=_initial_class(options, disk_survey))
+    template = replace(options.spec_template, machine=_initial_class(options, disk_survey))
     nodes = _nodes_to_resume(disk_survey)
     places = assign_machines(template, nodes, disk_survey, disk_survey.recorded_locations())
     present = [node for node, place in places.items() if not _down_machines([place], disk_survey)]
@@ -310,7 +314,7 @@ def _node_spec(template: NodeSpec, node: NodeId, place: Place, disk_survey: Disk
 
 def _no_machine_error(options: StartOptions, nodes: Collection[NodeId], disk_survey: DiskSurvey) -> NotEnoughMachines:
     seen_by = sorted({str(disk.place) for disk in disk_survey.preferred_disks if disk.node in nodes})
-    allowed = [machine.name for machine in eligible_machines(disk_survey.machines, options.template.placement)]
+    allowed = [machine.name for machine in eligible_machines(disk_survey.machines, options.spec_template.placement)]
     return NotEnoughMachines(
         f"{options.name!r} has no machine for node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}: the data is "
         f"visible on {', '.join(seen_by)}, and placement allows {', '.join(allowed) or 'no machine that is up'}. Add "

@@ -274,7 +274,7 @@ def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again
 ) -> None:
     """An empty group would take its place, and say that it was resumed."""
     blank = replace(report(1, "a", NodeState.BLANK), directory="/data/node-1")
-    monkeypatch.setattr(launch, "_first_reports", lambda *_: {1: blank})
+    monkeypatch.setattr(launch, "_wait_for_first_reports", lambda *_: {1: blank})
     with pytest.raises(LostDisk, match=r"'g' existed before.*node 1: its directory /data/node-1 is empty"):
         launch.finish_launch(launched(is_new=False))
 
@@ -282,7 +282,7 @@ def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again
 def test_a_backup_is_not_restored_over_disks_that_were_not_seen_before(monkeypatch: pytest.MonkeyPatch) -> None:
     identity = Identity(group="g", cluster_id="c", node_id=1, disk_id="d", voters=(1,), sealed=True)
     found = replace(report(1, "a"), identity=identity, directory="/data/node-1")
-    monkeypatch.setattr(launch, "_first_reports", lambda *_: {1: found})
+    monkeypatch.setattr(launch, "_wait_for_first_reports", lambda *_: {1: found})
     with pytest.raises(WrongDirectory, match="restored to empty directories, and these are in use: /data/node-1"):
         launch.finish_launch(launched(is_new=True, plant=print))
 
