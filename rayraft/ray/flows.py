@@ -42,8 +42,8 @@ from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.scheduling import colocation_options, is_misplaced
 from rayraft.ray.workflows.actors import create_actors, has_pools, pool_actors, serve_group
 from rayraft.ray.workflows.dispatching import PoolReconciler
-from rayraft.ray.workflows.environment import Environment, find_environment, preserve
-from rayraft.ray.workflows.tasks import block, externalize, launch
+from rayraft.ray.workflows.environment import Environment, find_environment, preserve_environment
+from rayraft.ray.workflows.tasks import externalize, launch, wait_releasing_cpus
 
 log = logging.getLogger("rayraft")
 
@@ -216,7 +216,7 @@ class PoolWorker(FlowWorker):
         Return whether the environment can be recreated.
         """
         ensure_dispatcher(coordinator)
-        return preserve(self._group, self._pool, self._environment)
+        return preserve_environment(self._group, self._pool, self._environment)
 
 
 def work_apart(group: str, ticket: str) -> None:
@@ -310,7 +310,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
     pool = environment.key(group) + (POOL_KEY_SEPARATOR + modules if modules else "")
     generation = coordinator.open_pool(pool, time.time(), [*replaces])
     if not {*pool_actors(group, pool, generation)} <= {*actor_names()}:
-        preserve(group, pool, environment)
+        preserve_environment(group, pool, environment)
         create_workers(group, pool, generation)
     ensure_dispatcher(coordinator)
     return pool
@@ -390,7 +390,7 @@ class WorkflowActorReconciler:
     ray_is_up,
     launch,
     externalize,
-    block,
+    wait_releasing_cpus,
 )
 workflow_runtime.ensure_workers, workflow_runtime.restore_workers = ensure_workers, restore_workers
 workflow_runtime.reference_types = ray.ObjectRef, ray.actor.ActorHandle

@@ -20,8 +20,8 @@ from rayraft.ray.workflows.environment import (
     create_in_environment,
     discard_environment,
     find_environment,
-    preserve,
-    preserved_pools,
+    pools_with_saved_environment,
+    preserve_environment,
 )
 
 log = logging.getLogger("rayraft")
@@ -30,13 +30,13 @@ CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, 
 MAX_CONCURRENT_LAUNCHES = 4  # the number of pools whose workers are created concurrently
 MAX_ATTEMPTS, BACKOFF_SECONDS = 3, 2.0  # failed launches before the runs fail, and the initial backoff
 MAX_BACKOFF_SECONDS = 60.0
-ABANDONED_SECONDS = 10.0  # time for the client that opens a pool to create its workers
-NO_WORKERS = (
+CLIENT_LAUNCH_GRACE_SECONDS = 10.0  # time for the client that opens a pool to create its workers
+NO_WORKERS_MESSAGE = (
     "no worker can be started in the runtime environment of this run: {}. Call start() on rayraft.Flow(coordinator, "
     "name, function, ...) to resume it in the caller's environment, or fix the cause and call retry()"
 )
-ENVIRONMENT_LOST = "this Ray cluster does not have the environment or one of its packages"
-ENVIRONMENT_BROKEN = (
+ENVIRONMENT_LOST_REASON = "this Ray cluster does not have the environment or one of its packages"
+ENVIRONMENT_BROKEN_REASON = (
     "Ray cannot set it up, or rayraft is not installed in it (see runtime_env_setup-*.log in Ray's logs)"
 )
 
@@ -45,9 +45,9 @@ ENVIRONMENT_BROKEN = (
 class LaunchAttempts:
     """The attempts to create a pool's workers since they were last all seen serving."""
 
-    last: Future[None] | None = None
+    latest_launch: Future[None] | None = None
     count: int = 0
-    not_before: float = 0.0
+    next_attempt_at: float = 0.0
 
 
 class PoolReconciler:
@@ -59,15 +59,16 @@ class PoolReconciler:
 
     def __init__(self, coordinator: Handle, create_workers: CreateWorkers) -> None:
         self._coordinator, self._group, self._create_workers = coordinator, coordinator.name, create_workers
-        self._launchers = ThreadPoolExecutor(MAX_CONCURRENT_LAUNCHES, "rayraft-launcher")
-        self._launches: dict[str, LaunchAttempts] = {}
+        self._launch_executor = ThreadPoolExecutor(MAX_CONCURRENT_LAUNCHES, "rayraft-launcher")
+        self._launch_attempts_by_pool: dict[str, LaunchAttempts] = {}
 
     def reconcile(self, pools: Mapping[str, Mapping[str, int]]) -> None:
         """Launch or close pools according to a result of the ``worker_pools`` query."""
-        self._launches = {
+        self._launch_attempts_by_pool = {
             key: launches
-            for key, launches in self._launches.items()
-            if key in pools and (pools[key]["generation"] or (launches.last and not launches.last.done()))
+            for key, launches in self._launch_attempts_by_pool.items()
+            if key in pools
+            and (pools[key]["generation"] or (launches.latest_launch and not launches.latest_launch.done()))
         }
         active = {
             key: pool for key, pool in pools.items() if key != DISPATCHER and (pool["generation"] or pool["waiting"])
@@ -77,39 +78,45 @@ class PoolReconciler:
             alive = [name in actors for name in pool_actors(self._group, key, pool["generation"])]
             if all(alive):
                 if pool["idle"] or pool["working"]:
-                    self._launches.pop(key, None)
+                    self._launch_attempts_by_pool.pop(key, None)
             elif pool["waiting"] or pool["working"]:
                 self._launch(key, has_actors=any(alive))
             elif not any(alive):
-                self._coordinator.close_pool(key, pool["generation"], ABANDONED_SECONDS)
+                self._coordinator.close_pool(key, pool["generation"], CLIENT_LAUNCH_GRACE_SECONDS)
 
     def _launch(self, key: str, *, has_actors: bool) -> None:
-        launches = self._launches.setdefault(key, LaunchAttempts())
-        if time.monotonic() < launches.not_before or (launches.last and not launches.last.done()):
+        launches = self._launch_attempts_by_pool.setdefault(key, LaunchAttempts())
+        if time.monotonic() < launches.next_attempt_at or (
+            launches.latest_launch and not launches.latest_launch.done()
+        ):
             return
-        if launches.last and (error := launches.last.exception()):
+        if launches.latest_launch and (error := launches.latest_launch.exception()):
             log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
         environment = find_environment(self._group, key)
         if launches.count >= MAX_ATTEMPTS and not has_actors:
-            reason = NO_WORKERS.format(ENVIRONMENT_LOST if environment is None else ENVIRONMENT_BROKEN)
+            reason = NO_WORKERS_MESSAGE.format(
+                ENVIRONMENT_LOST_REASON if environment is None else ENVIRONMENT_BROKEN_REASON
+            )
             if self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason):
-                del self._launches[key]
+                del self._launch_attempts_by_pool[key]
                 return
         generation = self._coordinator.open_pool(key, time.time())
-        launches.not_before = time.monotonic() + min(
+        launches.next_attempt_at = time.monotonic() + min(
             MAX_BACKOFF_SECONDS, BACKOFF_SECONDS * 2 ** min(launches.count, 10)
         )
         launches.count += 1
         if environment is not None:
             create = partial(self._create_workers, self._group, key, generation)
-            launches.last = self._launchers.submit(create_in_environment, environment, create)
+            launches.latest_launch = self._launch_executor.submit(create_in_environment, environment, create)
 
     def maintain_environments(self) -> None:
         """Renew the pins of the environments that runs still need, and discard the others."""
-        preserved = preserved_pools(self._group)  # read first, because a pool is opened before its environment is saved
+        preserved = pools_with_saved_environment(
+            self._group
+        )  # read first, because a pool is opened before its environment is saved
         needed = self._coordinator.worker_pools()
         for key in preserved:
             if key not in needed:
                 discard_environment(self._group, key)
             elif (environment := find_environment(self._group, key)) is not None:
-                preserve(self._group, key, environment)
+                preserve_environment(self._group, key, environment)

@@ -27,12 +27,12 @@ from ray.job_config import JobConfig
 log = logging.getLogger("rayraft")
 
 KV_NAMESPACE: Final = "rayraft-environments"  # a namespace in Ray's key-value store
-PIN_SECONDS: Final = 900  # how long Ray keeps a package that no job or actor refers to
+PACKAGE_PIN_SECONDS: Final = 900  # how long Ray keeps a package that no job or actor refers to
 HASH_ROUNDS: Final = 20_000  # the key is stored on disk, and must not make a secret easy to guess
-LAUNCH_SECONDS: Final = 120.0
-ROOT: Final = os.sep  # the launcher's working directory, which Ray adds to the job's import path
-SETUP_FUNCTION: Final = "ray_runtime_env_func::"  # marks a setup hook that Ray deletes together with its job
-SESSION_DIRECTORY: Final = re.compile(rb'(?<=")[^"]*/runtime_resources/')  # differs between Ray clusters
+LAUNCHER_JOB_TIMEOUT_SECONDS: Final = 120.0
+LAUNCHER_WORKING_DIR: Final = os.sep  # the launcher's working directory, which Ray adds to the job's import path
+SETUP_HOOK_PREFIX: Final = "ray_runtime_env_func::"  # marks a setup hook that Ray deletes together with its job
+SESSION_DIRECTORY_PATTERN: Final = re.compile(rb'(?<=")[^"]*/runtime_resources/')  # differs between Ray clusters
 # These make `ray.init` add to the runtime environment.
 INHERITED_VARIABLES: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK", "RAY_NAMESPACE")
 
@@ -55,7 +55,7 @@ class Environment:
 
     def key(self, group: str) -> str:
         """Return the key of this environment's worker pool, which is the same in every job and Ray cluster."""
-        return _hash(SESSION_DIRECTORY.sub(b"", self.serialize()), group)
+        return _hash(SESSION_DIRECTORY_PATTERN.sub(b"", self.serialize()), group)
 
     @property
     def packages(self) -> list[str]:
@@ -65,7 +65,7 @@ class Environment:
 
     @property
     def outlives_job(self) -> bool:
-        return not any(value.startswith(SETUP_FUNCTION) for value in self.runtime_env.get("env_vars", {}).values())
+        return not any(value.startswith(SETUP_HOOK_PREFIX) for value in self.runtime_env.get("env_vars", {}).values())
 
 
 @lru_cache(maxsize=16)
@@ -86,26 +86,26 @@ def _driver_import_path() -> list[str]:
         paths = ray._private.worker.global_worker.core_worker.get_job_config().py_driver_sys_path
     except Exception:  # Ray Client has none, and the API is private
         return []
-    return [path for path in dict.fromkeys(paths) if path != ROOT]
+    return [path for path in dict.fromkeys(paths) if path != LAUNCHER_WORKING_DIR]
 
 
 # --- preserving -------------------------------------------------------------------------------------------------------
 
 
-def _store() -> Any:
+def _ray_kv_store() -> Any:
     from ray.experimental import internal_kv
 
     return internal_kv
 
 
-def preserve(group: str, pool: str, environment: Environment) -> bool:
-    """Save an environment and pin its packages for `PIN_SECONDS`. Return whether it can be recreated."""
+def preserve_environment(group: str, pool: str, environment: Environment) -> bool:
+    """Save an environment and pin its packages for `PACKAGE_PIN_SECONDS`. Return whether it can be recreated."""
     if not environment.outlives_job:
         return False
     try:
         for uri in environment.packages:
-            _store()._pin_runtime_env_uri(uri, expiration_s=PIN_SECONDS)
-        _store()._internal_kv_put(f"{group}:{pool}".encode(), environment.serialize(), namespace=KV_NAMESPACE)
+            _ray_kv_store()._pin_runtime_env_uri(uri, expiration_s=PACKAGE_PIN_SECONDS)
+        _ray_kv_store()._internal_kv_put(f"{group}:{pool}".encode(), environment.serialize(), namespace=KV_NAMESPACE)
     except Exception as error:
         log.debug("cannot preserve a runtime environment: %s", type(error).__name__)
         return False
@@ -118,23 +118,25 @@ def find_environment(group: str, pool: str) -> Environment | None:
     A failure to reach the Ray head is raised, because it does not mean that the environment is lost.
     """
     try:
-        data = _store()._internal_kv_get(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
+        data = _ray_kv_store()._internal_kv_get(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
         environment = Environment(**json.loads(data)) if data else None
-        return environment if environment and all(map(_store()._internal_kv_exists, environment.packages)) else None
+        return (
+            environment if environment and all(map(_ray_kv_store()._internal_kv_exists, environment.packages)) else None
+        )
     except (ImportError, AttributeError, TypeError):
         return None
 
 
-def preserved_pools(group: str) -> set[str]:
+def pools_with_saved_environment(group: str) -> set[str]:
     try:
-        keys = _store()._internal_kv_list(f"{group}:".encode(), namespace=KV_NAMESPACE)
+        keys = _ray_kv_store()._internal_kv_list(f"{group}:".encode(), namespace=KV_NAMESPACE)
     except (ImportError, AttributeError, TypeError):
         return set()
     return {key.decode().rpartition(":")[2] for key in keys}
 
 
 def discard_environment(group: str, pool: str) -> None:
-    _store()._internal_kv_del(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
+    _ray_kv_store()._internal_kv_del(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
 
 
 # --- recreating -------------------------------------------------------------------------------------------------------
@@ -155,7 +157,13 @@ def create_in_environment(environment: Environment, create: Callable[[dict[str, 
     command = [sys.executable, "-c", f"import {__name__} as module; module.launcher_main()"]
     try:  # discard the output, because Ray's errors quote the environment
         subprocess.run(
-            command, input=payload, env=variables, cwd=ROOT, capture_output=True, timeout=LAUNCH_SECONDS, check=True
+            command,
+            input=payload,
+            env=variables,
+            cwd=LAUNCHER_WORKING_DIR,
+            capture_output=True,
+            timeout=LAUNCHER_JOB_TIMEOUT_SECONDS,
+            check=True,
         )
     except subprocess.SubprocessError as error:
         raise ChildProcessError(f"the Ray job that creates workflow workers failed: {error}") from None

@@ -28,7 +28,7 @@ from rayraft.coordination.replay.remote import Boxed, RemoteCall, attempt_in_thi
 from rayraft.errors import FlowStopped
 
 OBJECT_STORE_THRESHOLD: Final = 100 << 10  # a function or array this large is put in the object store once
-KILL_SECONDS: Final = 2.0  # time for a step to unwind after its timeout, before its process exits
+TIMED_OUT_STEP_GRACE_SECONDS: Final = 2.0  # time for a step to unwind after its timeout, before its process exits
 POLL_SECONDS: Final = 0.05
 _in_flight: dict[Any, None] = {}  # the tasks that this process has launched
 
@@ -55,16 +55,18 @@ def externalize(value: Any, is_argument: bool) -> Any:
 
 
 @lru_cache(maxsize=16)
-def _put(value: Any, job: str) -> Any:
+def _put_in_object_store(value: Any, job: str) -> Any:
     return ray.put(value)
 
 
 def _put_if_large(value: Any, size: int) -> Any:
-    return value if size < OBJECT_STORE_THRESHOLD else _put(value, ray.get_runtime_context().get_job_id())
+    return (
+        value if size < OBJECT_STORE_THRESHOLD else _put_in_object_store(value, ray.get_runtime_context().get_job_id())
+    )
 
 
 @lru_cache(maxsize=1024)
-def _task(name: str, max_calls: int | None) -> Any:
+def _remote_function_for_step(name: str, max_calls: int | None) -> Any:
     """Return one Ray function per step name, because Ray exports each new function to the whole cluster."""
 
     def task(*args: Any) -> tuple[bytes, str]:
@@ -86,7 +88,7 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
         _put_if_large(code.active_shipped_modules, len(code.active_shipped_modules.sources)),
     )
     try:
-        remote = _task(step.name, max_calls)
+        remote = _remote_function_for_step(step.name, max_calls)
         about = this, function, call.arguments, modules, step.spill_dir, step.timeout, boxed
         task = (remote.options(**options) if options else remote).remote(*about, *externals)
     except Exception as error:
@@ -101,7 +103,7 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
     except RayTaskError as error:  # raised by a reference among the arguments
         return Outcome(error=error.cause)
     except RayError as error:
-        if step.timeout is not None and time.monotonic() - began >= step.timeout + KILL_SECONDS:
+        if step.timeout is not None and time.monotonic() - began >= step.timeout + TIMED_OUT_STEP_GRACE_SECONDS:
             return Outcome(error=timed_out(this, step.timeout))
         return Outcome(error=FlowStopped(f"the process running {this.call} exited: {error}"))
     except Exception as error:  # the outcome cannot be deserialized here
@@ -110,9 +112,9 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
         del _in_flight[task]
 
 
-def block(wait: Callable[[float], bool], seconds: float) -> bool:
+def wait_releasing_cpus(wait: Callable[[float], bool], seconds: float) -> bool:
     """Wait for remote steps. A task releases its CPUs while waiting, which Ray does only inside a Ray call."""
-    if threading.current_thread() is not threading.main_thread() or not _is_task():
+    if threading.current_thread() is not threading.main_thread() or not _is_in_ray_task():
         return wait_for(wait, seconds)
     deadline = time.monotonic() + seconds
     while not wait(0.001 if _in_flight else min(POLL_SECONDS, seconds)):
@@ -123,7 +125,7 @@ def block(wait: Callable[[float], bool], seconds: float) -> bool:
     return True
 
 
-def _is_task() -> bool:
+def _is_in_ray_task() -> bool:
     context = ray.get_runtime_context() if ray.is_initialized() else None
     with suppress(Exception):
         return context is not None and context.worker.mode == ray.WORKER_MODE and context.get_actor_id() is None
@@ -167,7 +169,7 @@ def _attempt(timeout: float | None, function: Any, args: Any, kwargs: Any, this:
     def expire(*_: object) -> None:
         raise _StepTimeout
 
-    killer = threading.Timer(timeout + KILL_SECONDS, _exit)
+    killer = threading.Timer(timeout + TIMED_OUT_STEP_GRACE_SECONDS, _exit_on_hung_step)
     handler = signal.signal(signal.SIGALRM, expire)
     try:
         killer.start()
@@ -192,7 +194,7 @@ def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Out
 
     done = run_in_thread(partial(attempt_in_this_thread, call, (), {}, this))
     try:
-        block(done.wait_done, threading.TIMEOUT_MAX)
+        wait_releasing_cpus(done.wait_done, threading.TIMEOUT_MAX)
     except BaseException:  # a timeout, or the task was canceled
         for task in filter(None, running):
             with suppress(RuntimeError):  # its loop is closed
@@ -203,6 +205,6 @@ def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Out
     return outcome
 
 
-def _exit() -> None:
+def _exit_on_hung_step() -> None:
     print("rayraft: a step did not stop at its timeout, so its process is exiting", file=sys.stderr, flush=True)
     os._exit(1)

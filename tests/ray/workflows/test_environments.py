@@ -25,7 +25,12 @@ from rayraft.ray.names import NAMESPACE
 from rayraft.ray.placement import MACHINE_LABEL
 from rayraft.ray.workflows import environment
 from rayraft.ray.workflows.actors import live_workers
-from rayraft.ray.workflows.environment import Environment, discard_environment, preserve, preserved_pools
+from rayraft.ray.workflows.environment import (
+    Environment,
+    discard_environment,
+    pools_with_saved_environment,
+    preserve_environment,
+)
 from tests.ray.machines import alone, machines
 from tests.ray.support import wait_until
 from tests.ray.workflows.test_flows import PATIENCE, die_until, workflow_actors
@@ -102,7 +107,7 @@ def test_each_run_wakes_in_the_environment_of_its_job(start_group: Start, tmp_pa
     assert finish(coord, "first") == ("first", True, "first", ["first_module"])
     assert not any(run["environment"] for run in coord.runs().values()), "finished runs hold no pool"
     wait_until(lambda: not workflow_actors(), timeout_s=PATIENCE, what="the exit of the dispatcher")
-    assert not preserved_pools("coord")
+    assert not pools_with_saved_environment("coord")
     stored = [path for path in (tmp_path / "coord").rglob("*") if path.is_file()]
     assert not any(SECRET.encode() in path.read_bytes() for path in stored)
 
@@ -154,7 +159,7 @@ def test_workers_hold_an_environment_that_cannot_be_recreated(start_group: Start
 def test_a_run_fails_if_its_environment_cannot_be_set_up(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     runtime_env = {"working_dir": f"file://{tmp_path}/missing.zip", "env_vars": {"TOKEN": SECRET}}
-    assert preserve("coord", "broken", Environment(runtime_env, [], None))
+    assert preserve_environment("coord", "broken", Environment(runtime_env, [], None))
     coord.open_pool("broken", time.time())
     coord.begin_run("run", b"code", time.time(), 0.0, "broken")
     start_group(rayraft.Coordinator, "coord", nodes=1)
@@ -231,10 +236,10 @@ def test_the_key_of_an_environment_is_the_same_in_every_cluster() -> None:
 
 
 def test_nothing_is_preserved_without_rays_private_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "_store", object)
-    assert not preserve("coord", "a", Environment({}, [], None))
+    monkeypatch.setattr(environment, "_ray_kv_store", object)
+    assert not preserve_environment("coord", "a", Environment({}, [], None))
     assert environment.find_environment("coord", "a") is None
-    assert not preserved_pools("coord")
+    assert not pools_with_saved_environment("coord")
 
 
 @pytest.mark.parametrize("setting", ["0", "-1", "soon", "nan", "inf"])
