@@ -15,7 +15,7 @@ from rayraft.cli.groups import GroupStatus
 from rayraft.cli.top import render_group, render_shards
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Replica
-from rayraft.replica.durations import BOUNDS, quantile
+from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, quantile
 from tests.bench.test_sections import text
 from tests.replica.support import Caller, Group
 
@@ -95,14 +95,14 @@ def line_of(group: str, shown: str) -> str:
 @pytest.mark.parametrize(
     ("counts", "share", "seconds"),
     [
-        ({0: 10}, 0.5, BOUNDS[0] / 2),
-        ({0: 50, 2: 50}, 0.5, BOUNDS[0]),
-        ({0: 50, 2: 50}, 0.75, (BOUNDS[1] + BOUNDS[2]) / 2),
-        ({len(BOUNDS): 1}, 0.99, BOUNDS[-1]),
+        ({0: 10}, 0.5, BUCKET_BOUNDS_SECONDS[0] / 2),
+        ({0: 50, 2: 50}, 0.5, BUCKET_BOUNDS_SECONDS[0]),
+        ({0: 50, 2: 50}, 0.75, (BUCKET_BOUNDS_SECONDS[1] + BUCKET_BOUNDS_SECONDS[2]) / 2),
+        ({len(BUCKET_BOUNDS_SECONDS): 1}, 0.99, BUCKET_BOUNDS_SECONDS[-1]),
     ],
 )
 def test_a_quantile_lies_in_its_bucket(counts: dict[int, int], share: float, seconds: float) -> None:
-    whole = [counts.get(place, 0) for place in range(len(BOUNDS) + 1)]
+    whole = [counts.get(place, 0) for place in range(len(BUCKET_BOUNDS_SECONDS) + 1)]
     assert quantile(whole, share) == pytest.approx(seconds)
 
 

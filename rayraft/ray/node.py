@@ -34,8 +34,8 @@ from rayraft.ray.process.runtime import RayRuntime, Runtime
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
-from rayraft.replica.forked import POLL_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork, fork_fits
-from rayraft.replica.headroom import headroom, megabytes, memo_bytes, state_bytes
+from rayraft.replica.forked import POLL_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork, has_memory_to_fork
+from rayraft.replica.headroom import estimate_pickle_memo_bytes, format_megabytes, headroom, state_bytes
 from rayraft.replica.pausing import StateReaderThread
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.event_log import read_events
@@ -320,11 +320,14 @@ def _check_memory_for_upgrade(node: Node, pickled: int) -> None:
     witnesses = node._identity.witnesses if node._identity is not None else ()
     here = sum(place == node._spec.home and other not in witnesses for other, place in node._locations.items())
     # Until the pickle exists, use the object's size as an estimate for both pickles.
-    needed, free = max(1, here) * (size + (2 * pickled or size) + 2 * memo_bytes()), headroom() + pickled
+    needed, free = (
+        max(1, here) * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes()),
+        headroom() + pickled,
+    )
     if needed > free:
         raise UpgradeFailed(
             f"node {node._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
-            f"needs about {megabytes(needed)} free and has {megabytes(free)}. Nothing was changed. Add memory, or "
+            f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. Add memory, or "
             "shrink the object first"
         )
 
@@ -335,7 +338,9 @@ def _run_when_state_is_idle(node: Node, function: Callable[[Replica], Result]) -
     Loading a class would interfere with such a reader.
     """
     while True:
-        done: list[Result] = node._running().run(lambda replica: [] if replica.pause.readers else [function(replica)])
+        done: list[Result] = node._running().run(
+            lambda replica: [] if replica.apply_pause.readers else [function(replica)]
+        )
         if done:
             return done[0]
         time.sleep(POLL_SECONDS)
@@ -354,9 +359,9 @@ def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, ForkedChild
     index, digest = replica.raft.log.applied, replica.machine.machine.digest
     if replica.raft.is_witness:
         return index, None
-    if may_fork and fork_fits():
+    if may_fork and has_memory_to_fork():
         with contextlib.suppress(OSError):
             return index, fork(digest)
     reader = StateReaderThread(digest)
-    replica.pause.pause_for(reader, index)
+    replica.apply_pause.pause_for_reader(reader, index)
     return index, reader

@@ -61,8 +61,8 @@ def encode_admin_request(request: AdminRequest) -> bytes:
 @dataclass(slots=True)
 class PendingAdminRequest:
     request: AdminRequest
-    index: int  # index of the entry that the request appended, or 0
-    answer: ReplyCallback
+    entry_index: int  # index of the entry that the request appended, or 0
+    reply_callback: ReplyCallback
 
 
 class AdminRequestHandler:
@@ -75,14 +75,14 @@ class AdminRequestHandler:
 
     def __init__(self, raft: Raft, applying: EntryApplier, health: StateHealth) -> None:
         self._raft, self._health = raft, health
-        self._applying = applying
-        self.pending: list[PendingAdminRequest] = []
+        self._applier = applying
+        self.pending_requests: list[PendingAdminRequest] = []
 
     def submit(self, data: bytes, answer: ReplyCallback) -> None:
         raft = self._raft
         try:
             request = _decoder.decode(data)
-            index = self._begin(request)
+            index = self._start_request(request)
         except NotLeader as error:
             answer(not_leader_reply(error.leader, raft.term))
         except (ChangePending, TransferInProgress):
@@ -90,9 +90,9 @@ class AdminRequestHandler:
         except (ProposalRefused, msgspec.DecodeError) as error:
             answer(reply(Status.REFUSED, str(error).encode()))
         else:
-            self.pending.append(PendingAdminRequest(request, index, answer))
+            self.pending_requests.append(PendingAdminRequest(request, index, answer))
 
-    def _begin(self, request: AdminRequest) -> int:
+    def _start_request(self, request: AdminRequest) -> int:
         if isinstance(request, ChangeMembers):
             if missing := set(request.members) - set(self._raft.log.configurations.newest.members()):
                 raise ProposalRefused(
@@ -103,22 +103,22 @@ class AdminRequestHandler:
         if isinstance(request, PreferLeaders):
             return self._raft.propose_preferred_leaders(request.nodes)
         if isinstance(request, RepairEntry):
-            return self._repair(request.repair)
+            return self._propose_repair(request.repair)
         if isinstance(request, TryAgain):
-            if not self._applying.allow_retry(request.index):
+            if not self._applier.allow_retry(request.index):
                 raise ProposalRefused(f"this node is not stuck at entry {request.index}")
             return 0
         self._raft.transfer_leadership(request.target)
         return 0
 
-    def _repair(self, repair: Repair) -> int:
+    def _propose_repair(self, repair: Repair) -> int:
         """Propose a repair. Only one may be uncommitted, and its target must not be applied on this leader."""
         stuck, log, leads = self._health.stuck, self._raft.log, self._raft.is_leader
         if leads and (stuck is None or stuck.index > repair.index):
             raise ProposalRefused(f"the leader has applied entry {repair.index}, so there is nothing to repair")
         if log.repairs.last_repair_up_to(repair.index) > log.commit:
             raise ChangePending(f"a repair of entry {repair.index} is not committed yet. Try again shortly")
-        if leads and repair in self._applying.repairs_of(repair.index):
+        if leads and repair in self._applier.repairs_for_entry(repair.index):
             # Do not append a duplicate. If a snapshot fell between the two, the second would invalidate its state.
             return log.commit
         return self._raft.propose_repair(repair)
@@ -126,15 +126,15 @@ class AdminRequestHandler:
     def reply_to_finished(self) -> None:
         """Reply to the requests that have finished. Call this after every turn while any are pending."""
         still_open = []
-        for item in self.pending:
-            data = self._outcome(item)
+        for item in self.pending_requests:
+            data = self._reply_if_finished(item)
             if data is None:
                 still_open.append(item)
             else:
-                item.answer(data)
-        self.pending = still_open
+                item.reply_callback(data)
+        self.pending_requests = still_open
 
-    def _outcome(self, item: PendingAdminRequest) -> bytes | None:
+    def _reply_if_finished(self, item: PendingAdminRequest) -> bytes | None:
         raft = self._raft
         if isinstance(item.request, TryAgain):
             return reply(Status.OK)
@@ -147,12 +147,12 @@ class AdminRequestHandler:
         if not raft.is_leader:
             return not_leader_reply(raft.leader, raft.term)
         if isinstance(item.request, RepairEntry):
-            return reply(Status.OK) if item.index <= raft.log.commit else None
+            return reply(Status.OK) if item.entry_index <= raft.log.commit else None
         configurations = raft.log.configurations
         joint = configurations.newest.is_joint and configurations.newest.auto_leave
         return reply(Status.OK) if configurations.newest_index <= raft.log.commit and not joint else None
 
     def reject_all(self, data: bytes) -> None:
-        refused, self.pending = self.pending, []
+        refused, self.pending_requests = self.pending_requests, []
         for item in refused:
-            item.answer(data)
+            item.reply_callback(data)

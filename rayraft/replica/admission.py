@@ -19,7 +19,7 @@ from rayraft.machine.sessions import SessionTable
 
 ReplyCallback: TypeAlias = Callable[[bytes], None]
 
-MAX_OUT_OF_ORDER = 64  # out-of-order requests held per session; more than any client keeps in flight
+MAX_OUT_OF_ORDER_REQUESTS = 64  # out-of-order requests held per session; more than any client keeps in flight
 
 
 class Admission:
@@ -27,20 +27,20 @@ class Admission:
 
     1. A session's requests enter the log in sequence order, each at most once per leadership term.
     2. All callers with the same key get the same reply, exactly once. After `reject_all`, no caller is waiting.
-    3. At most `MAX_OUT_OF_ORDER` requests per session wait for an earlier one.
+    3. At most `MAX_OUT_OF_ORDER_REQUESTS` requests per session wait for an earlier one.
 
     The `SessionTable` is authoritative. This class only keeps requests that the table would reject out of the log.
     """
 
     def __init__(self, sessions: SessionTable) -> None:
         self._sessions = sessions
-        self.waiting: dict[RequestKey, list[ReplyCallback]] = {}  # empty on a follower
-        self._proposed: dict[int, int] = {}  # session -> highest sequence number proposed in this term
-        self._out_of_order: dict[int, dict[int, tuple[bytes, ReplyCallback]]] = {}
+        self.reply_callbacks: dict[RequestKey, list[ReplyCallback]] = {}  # empty on a follower
+        self._last_proposed_by_session: dict[int, int] = {}  # session -> highest sequence number proposed in this term
+        self._out_of_order_requests: dict[int, dict[int, tuple[bytes, ReplyCallback]]] = {}
 
     @property
     def pending_requests(self) -> int:
-        return len(self.waiting)
+        return len(self.reply_callbacks)
 
     def admit(self, request: bytes, answer: ReplyCallback) -> list[bytes]:
         """Return the requests that may be proposed now, in session order.
@@ -53,7 +53,7 @@ class Admission:
             answer(reply(Status.FAILED, b"a malformed request"))
             return []
         session, number, _ = header
-        waiting = self.waiting.get((session, number))
+        waiting = self.reply_callbacks.get((session, number))
         if waiting is not None:  # a retry of an in-flight request
             waiting.append(answer)
             return []
@@ -61,22 +61,24 @@ class Admission:
         if applied is None or session == NEW_SESSION or number == CLOSE_SESSION:
             # Only the log can prove that a session has expired, because a deposed leader may not know the newest
             # sessions.
-            self.waiting[session, number] = [answer]
+            self.reply_callbacks[session, number] = [answer]
             return [request]
-        last = max(applied, self._proposed.get(session, 0))  # the highest number known to be in the log
+        last = max(applied, self._last_proposed_by_session.get(session, 0))  # the highest number known to be in the log
         if number <= last:
             answer(self._sessions.reply_without_applying(header) or reply(Status.BUSY))
             return []
         if number > last + 1:
-            self._hold(header, request, answer)
+            self._hold_out_of_order_request(header, request, answer)
             return []
-        self.waiting[session, number] = [answer]
-        self._proposed[session] = number
-        return [request, *self._admit_successors(session, number)] if session in self._out_of_order else [request]
+        self.reply_callbacks[session, number] = [answer]
+        self._last_proposed_by_session[session] = number
+        return (
+            [request, *self._admit_successors(session, number)] if session in self._out_of_order_requests else [request]
+        )
 
-    def _hold(self, header: RequestHeader, request: bytes, answer: ReplyCallback) -> None:
-        early = self._out_of_order.setdefault(header.session, {})
-        if len(early) >= MAX_OUT_OF_ORDER:
+    def _hold_out_of_order_request(self, header: RequestHeader, request: bytes, answer: ReplyCallback) -> None:
+        early = self._out_of_order_requests.setdefault(header.session, {})
+        if len(early) >= MAX_OUT_OF_ORDER_REQUESTS:
             answer(reply(Status.BUSY))
             return
         replaced = early.get(header.number)
@@ -86,25 +88,25 @@ class Admission:
 
     def _admit_successors(self, session: int, number: int) -> Iterator[bytes]:
         """Admit the held requests that directly follow request ``number``."""
-        early = self._out_of_order[session]
+        early = self._out_of_order_requests[session]
         while number + 1 in early:
             number += 1
             request, answer = early.pop(number)
-            self.waiting[session, number] = [answer]
-            self._proposed[session] = number
+            self.reply_callbacks[session, number] = [answer]
+            self._last_proposed_by_session[session] = number
             yield request
         if not early:
-            del self._out_of_order[session]
+            del self._out_of_order_requests[session]
 
     def deliver_reply(self, key: RequestKey, data: bytes) -> None:
         """Send the reply to every caller waiting for the applied request ``key``."""
-        for answer in self.waiting.pop(key, ()):
+        for answer in self.reply_callbacks.pop(key, ()):
             answer(data)
 
     def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to all waiting callers, who must retry because leadership has changed."""
-        waiting, early = self.waiting, self._out_of_order
-        self.waiting, self._out_of_order, self._proposed = {}, {}, {}
+        waiting, early = self.reply_callbacks, self._out_of_order_requests
+        self.reply_callbacks, self._out_of_order_requests, self._last_proposed_by_session = {}, {}, {}
         for answers in waiting.values():
             for answer in answers:
                 answer(data)
@@ -112,18 +114,20 @@ class Admission:
             for _, answer in held.values():
                 answer(data)
 
-    def prune(self) -> None:
+    def prune_idle_sessions(self) -> None:
         """Drop the sequence numbers of sessions with nothing in flight, since the session table has them.
 
         Held requests are rejected if their session has expired.
         """
         done = [
             session
-            for session, number in self._proposed.items()
+            for session, number in self._last_proposed_by_session.items()
             if self._sessions.last_applied_request(session) in (None, number)
         ]
         for session in done:
-            del self._proposed[session]
-        gone = [session for session in self._out_of_order if self._sessions.last_applied_request(session) is None]
-        for _, answer in [held for session in gone for held in self._out_of_order.pop(session).values()]:
+            del self._last_proposed_by_session[session]
+        gone = [
+            session for session in self._out_of_order_requests if self._sessions.last_applied_request(session) is None
+        ]
+        for _, answer in [held for session in gone for held in self._out_of_order_requests.pop(session).values()]:
             answer(reply(Status.BUSY))

@@ -10,22 +10,22 @@ from rayraft.machine.requests import RequestKey
 from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
+from rayraft.replica.call_by_call import apply_call_by_call, encoded_call_at, format_call, upgrade_class
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.status import RepairKey, Stuck, repair_key
-from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call, upgrade
 from rayraft.storage.crash_marker import CrashMarker
 
 Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
-_DIGEST = EntryKind.DIGEST  # an enum member lookup costs a function call in Python 3.11
-MAX_CRASHES = 3  # process crashes allowed per entry; the second one identifies the poison call
+_DIGEST_ENTRY_KIND = EntryKind.DIGEST  # an enum member lookup costs a function call in Python 3.11
+MAX_CRASHES_PER_ENTRY = 3  # process crashes allowed per entry; the second one identifies the poison call
 
 
 class EntryApplier:
     """Applies log entries to the replicated object.
 
-    1. An entry that has crashed the process `MAX_CRASHES` times is not applied again until it is repaired, an operator
+    1. An entry that has crashed the process `MAX_CRASHES_PER_ENTRY` times is not applied again until it is repaired, an operator
        requests a retry, or a later state arrives from another node.
     2. An entry is applied as all its repairs in the log specify. The core holds it back until they are committed.
     3. If a node reaches a repair after applying its target without it, the node's state is incorrect.
@@ -42,7 +42,7 @@ class EntryApplier:
         halt: Callable[[HaltReason, int], None],
     ) -> None:
         self._log, self._machine, self._health = log, machine, health
-        self._state_check, self._halt = state_check, halt
+        self._divergence_check, self._halt = state_check, halt
         self._crash_marker = crash_marker
         self._applied_repairs: set[Repair] = set()  # repairs applied since the state was restored
 
@@ -57,8 +57,8 @@ class EntryApplier:
     def apply(self, entry: Entry) -> Replies:
         """Process the next committed entry, even on a halted node. Return the replies to its requests."""
         replies = self.execute(entry) if self._health.halted is None else []
-        if entry.kind is _DIGEST:
-            self._state_check.on_entry(entry)
+        if entry.kind is _DIGEST_ENTRY_KIND:
+            self._divergence_check.on_digest_entry(entry)
         return replies
 
     def execute(self, entry: Entry) -> Replies:
@@ -67,7 +67,7 @@ class EntryApplier:
         notes.applying = index
         try:
             usual = index != notes.suspect and index < self._log.repairs.lowest_target_index
-            outcome = self._machine.apply(entry) if usual else self._apply_suspect_or_repaired(entry)
+            outcome = self._machine.apply(entry) if usual else self._apply_crashed_or_repaired_entry(entry)
         except Exception:  # the process survived, so this does not count as a crash
             self._crash_marker.record_handled_error()
             raise
@@ -78,22 +78,22 @@ class EntryApplier:
         notes.applied = index
         return outcome
 
-    def _apply_suspect_or_repaired(self, entry: Entry) -> Replies | HaltReason:
+    def _apply_crashed_or_repaired_entry(self, entry: Entry) -> Replies | HaltReason:
         if entry.kind is EntryKind.REPAIR and entry.data:
             if decode_repair(entry.data) not in self._applied_repairs:
                 return HaltReason.OVERRULED
             return self._machine.apply(entry)
-        repairs, is_suspect = self.repairs_of(entry.index), entry.index == self._crash_marker.suspect
+        repairs, is_suspect = self.repairs_for_entry(entry.index), entry.index == self._crash_marker.suspect
         if entry.kind is not EntryKind.COMMAND or not entry.data or not (repairs or is_suspect):
             return self._machine.apply(entry)
         if is_suspect:
             self._crash_marker.record_repairs(len(repairs))
-            if self._crash_marker.count >= MAX_CRASHES:
-                self._health.stuck = self._describe_stuck(entry)
+            if self._crash_marker.count >= MAX_CRASHES_PER_ENTRY:
+                self._health.stuck = self._describe_poison_entry(entry)
                 return HaltReason.STUCK
         for repair in repairs:
             if repair.upgrade:
-                upgrade(self._machine.machine, repair.upgrade)
+                upgrade_class(self._machine.machine, repair.upgrade)
         skipped = {repair.skipped for repair in repairs if repair.skipped is not None}
         replies = apply_call_by_call(self._machine, entry, skipped, self._crash_marker.begin_call)
         self._crash_marker.end_calls()
@@ -102,7 +102,7 @@ class EntryApplier:
             self._crash_marker.clear_suspect()
         return replies
 
-    def repairs_of(self, index: int) -> list[Repair]:
+    def repairs_for_entry(self, index: int) -> list[Repair]:
         """Return the operator's repairs of the entry at ``index``, without duplicates from repeated requests."""
         indexes = self._log.repairs.committed_repair_indexes(index, self._log.commit)
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
@@ -111,9 +111,9 @@ class EntryApplier:
     def applied_repairs(self) -> tuple[RepairKey, ...]:
         return tuple(map(repair_key, self._applied_repairs))
 
-    def _describe_stuck(self, entry: Entry) -> Stuck:
+    def _describe_poison_entry(self, entry: Entry) -> Stuck:
         position = self._crash_marker.position
-        command = "an unidentified command" if position is None else format_call(call_at(entry, position))
+        command = "an unidentified command" if position is None else format_call(encoded_call_at(entry, position))
         return Stuck(entry.index, position, command, self._crash_marker.count, self._crash_marker.highest_applied)
 
     # --- resuming -----------------------------------------------------------------------------------------------------
@@ -128,7 +128,9 @@ class EntryApplier:
         index, commit = self._health.stuck.index, self._log.commit
         if self._log.repairs.safe_commit_index(commit, commit) < index:  # a repair is not committed yet
             return False
-        if self._crash_marker.count < MAX_CRASHES or self._crash_marker.has_new_repair(len(self.repairs_of(index))):
+        if self._crash_marker.count < MAX_CRASHES_PER_ENTRY or self._crash_marker.has_new_repair(
+            len(self.repairs_for_entry(index))
+        ):
             self._health.stuck = None
         return self._health.stuck is None
 

@@ -57,21 +57,28 @@ class Compaction:
     ) -> None:
         self._config, self._raft, self._machine = config, raft, machine
         self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
-        self._health, self._pause, self._applier, self._divergence_check = health, pause, applier, divergence_check
-        self._sender, self._admission, self._counters = sender, admission, counters
+        self._health, self._apply_pause, self._applier, self._divergence_check = (
+            health,
+            pause,
+            applier,
+            divergence_check,
+        )
+        self._snapshot_sender, self._admission, self._counters = sender, admission, counters
         # The sizes of the most recently applied entries, in log order.
         self._recent_entry_sizes = deque[int](maxlen=config.snapshot_trailing)
-        self._due_after_entries, self._bytes_since_snapshot = self._staggered_start()
+        self._entries_between_snapshots, self._bytes_since_snapshot = self._staggered_first_snapshot_schedule()
         # The index of the last snapshot attempt, or of the snapshot that the state was restored from.
-        self._last_attempt_index = store.snapshot().index
+        self._last_snapshot_attempt_index = store.snapshot().index
         self._snapshot_requested = False
-        self._transfer_attempted = False  # whether a leadership transfer was attempted for the snapshot that is due
-        self._keep_from = 0  # the first log index to keep once the snapshot in progress is durable
+        self._leadership_transfer_attempted = (
+            False  # whether a leadership transfer was attempted for the snapshot that is due
+        )
+        self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
         self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
         self.has_work = True  # whether `compact_if_due` may have work to do
-        self.error = ""  # why the last snapshot could not be saved or received
+        self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
 
-    def _staggered_start(self) -> tuple[int, int]:
+    def _staggered_first_snapshot_schedule(self) -> tuple[int, int]:
         """Return the number of entries until the first snapshot, and the byte count to start from.
 
         Each member starts at a different point in the interval, so that members do not all take snapshots at once.
@@ -90,15 +97,15 @@ class Compaction:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
             self._bytes_since_snapshot += size
             self._recent_entry_sizes.append(size)
-        applied = entries[-1].index - self._last_attempt_index
-        if applied >= self._due_after_entries or self._bytes_since_snapshot >= self._config.snapshot_bytes:
+        applied = entries[-1].index - self._last_snapshot_attempt_index
+        if applied >= self._entries_between_snapshots or self._bytes_since_snapshot >= self._config.snapshot_bytes:
             self.has_work = True
 
     def on_state_replaced(self, index: int) -> None:
         """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
-        self._last_attempt_index, self.has_work = max(self._last_attempt_index, index), True
+        self._last_snapshot_attempt_index, self.has_work = max(self._last_snapshot_attempt_index, index), True
 
-    def drop_unrecorded(self) -> None:
+    def drop_pending_snapshot(self) -> None:
         """Drop any snapshot that is requested or not yet recorded in the log store, because the state is incorrect."""
         self._pending_snapshot, self._snapshot_requested = None, False
 
@@ -108,14 +115,14 @@ class Compaction:
         """Restore the state from the recorded ``snapshot``, and delete all other snapshots."""
         if snapshot.index:
             state = self._snapshots.load(snapshot)
-            self._pause.wait()
+            self._apply_pause.wait()
             if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:
                 self._machine.machine.discard_state()
                 gc.collect()
             self._applier.restore(state, snapshot.index)
         self._snapshots.discard_except(snapshot)
 
-    def adopt(self, snapshot: SnapshotMeta) -> None:
+    def restore_from_peer_snapshot(self, snapshot: SnapshotMeta) -> None:
         """Restore the state from another node's ``snapshot``. The log already covers it and is kept."""
         keep_from = snapshot.index + 1 - self._config.snapshot_trailing
         self._store.compact(snapshot, max(self._store.first_index(), keep_from))
@@ -132,14 +139,14 @@ class Compaction:
             self._snapshots.discard_except(snapshot)
         else:
             self.load(snapshot)
-        self._pending_snapshot, self._bytes_since_snapshot, self.error = None, 0, ""
+        self._pending_snapshot, self._bytes_since_snapshot, self.last_snapshot_error = None, 0, ""
         self._recent_entry_sizes.clear()
         self._counters.snapshots_installed += 1
 
     # --- deciding when to take a snapshot -----------------------------------------------------------------------------
 
     @property
-    def saving(self) -> bool:
+    def is_saving_snapshot(self) -> bool:
         return self._snapshotter.busy or self._snapshot_requested
 
     @property
@@ -148,38 +155,38 @@ class Compaction:
         return self.has_work and (self._snapshotter.busy or self._needs_snapshot())
 
     @property
-    def unverified_index(self) -> int:
+    def unverified_snapshot_index(self) -> int:
         """Return the index of the snapshot that is waiting to be verified against other replicas, or 0."""
         return self._pending_snapshot.index if self._pending_snapshot is not None else 0
 
     def _snapshot_due(self) -> bool:
-        entries = self._raft.log.applied - self._last_attempt_index
-        return entries >= self._due_after_entries or (
+        entries = self._raft.log.applied - self._last_snapshot_attempt_index
+        return entries >= self._entries_between_snapshots or (
             entries > 0 and self._bytes_since_snapshot >= self._config.snapshot_bytes
         )
 
     def _needs_snapshot(self) -> bool:
         return self._health.halted is None and (self._snapshot_requested or self._snapshot_due())
 
-    def _may_save(self) -> bool:
+    def _may_start_snapshot(self) -> bool:
         """Return whether a snapshot can start. A leader first prepares its memory, because forking stalls clients."""
         free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED_INDEX
         return free and (
-            not self._raft.is_leader or (not self._transfer_before_pause() and self._snapshotter.prepare())
+            not self._raft.is_leader or (not self._transfer_leadership_before_pause() and self._snapshotter.prepare())
         )
 
-    def _transfer_before_pause(self) -> bool:
+    def _transfer_leadership_before_pause(self) -> bool:
         """Transfer leadership before a long pause, once per snapshot. Return whether a transfer is in progress.
 
         Requested snapshots are exempt, because a node may be waiting for the leader's snapshot, and every node may have
         received the same request.
         """
         snapshotter = self._snapshotter
-        may = not (self._transfer_attempted or self._snapshot_requested)
+        may = not (self._leadership_transfer_attempted or self._snapshot_requested)
         if may and isinstance(snapshotter, ForkSnapshotter) and snapshotter.would_pause_long():
-            self._transfer_attempted = True
+            self._leadership_transfer_attempted = True
             self._raft.transfer_to_best_follower()
-        return self._transfer_attempted and bool(self._raft.transferring)
+        return self._leadership_transfer_attempted and bool(self._raft.transferring)
 
     # --- taking and recording snapshots -------------------------------------------------------------------------------
 
@@ -191,17 +198,17 @@ class Compaction:
         """Take a snapshot if one is due, and compact the log once it is complete."""
         try:
             if self._snapshotter.busy or self._pending_snapshot is not None:
-                self._record_if_verified()
-            if self._needs_snapshot() and self._may_save():
+                self._record_snapshot_if_verified()
+            if self._needs_snapshot() and self._may_start_snapshot():
                 if self._snapshot_due():
-                    self._record()  # there is still no verdict, and the log must not grow forever
+                    self._record_snapshot_and_compact()  # there is still no verdict, and the log must not grow forever
                 self.begin_snapshot()
         except RetryWithoutFork:
-            self._last_attempt_index, self._due_after_entries = self._store.snapshot().index, 1
+            self._last_snapshot_attempt_index, self._entries_between_snapshots = self._store.snapshot().index, 1
         except SnapshotNotSaved as error:  # the log is still complete, so retry when the next snapshot is due
-            if not self.error:
+            if not self.last_snapshot_error:
                 log.warning("node %d: %s", self._raft.id, error)
-            self.error = str(error)
+            self.last_snapshot_error = str(error)
         self.has_work = (
             self._snapshot_requested
             or self._pending_snapshot is not None
@@ -211,22 +218,22 @@ class Compaction:
 
     def begin_snapshot(self) -> None:
         """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
-        self._snapshot_requested, self._transfer_attempted, self.has_work = False, False, True
+        self._snapshot_requested, self._leadership_transfer_attempted, self.has_work = False, False, True
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.in_effect_at(index)
         if self._snapshotter.busy or self._health.halted is not None:
             return
-        if term is None or index <= self._store.snapshot().index or index == self.unverified_index:
+        if term is None or index <= self._store.snapshot().index or index == self.unverified_snapshot_index:
             return
         if not members.voters:  # a node that has just joined must first learn the membership from the log
             return
         self._pending_snapshot = None
-        self._bytes_since_snapshot, self._last_attempt_index = 0, index
-        self._due_after_entries = self._config.snapshot_entries
-        self._keep_from = index + 1 - self._trailing_entry_count()
+        self._bytes_since_snapshot, self._last_snapshot_attempt_index = 0, index
+        self._entries_between_snapshots = self._config.snapshot_entries
+        self._first_index_to_keep = index + 1 - self._trailing_entry_count()
         reader = self._snapshotter.begin(SnapshotMeta(index, term, members), self._machine.save)
-        self._pause.pause_for(reader, index)
+        self._apply_pause.pause_for_reader(reader, index)
 
     def _trailing_entry_count(self) -> int:
         """Return how many entries to keep in the log, so that a slightly lagging follower needs no snapshot."""
@@ -238,34 +245,36 @@ class Compaction:
             count += 1
         return count
 
-    def _record_if_verified(self) -> None:
+    def _record_snapshot_if_verified(self) -> None:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
         done = self._snapshotter.poll() if self._snapshotter.busy else None
         if done is not None and self._health.halted is None:
             self._pending_snapshot = done
-        if not self._config.digest_entries or self.unverified_index <= self._divergence_check.verified_index:
-            self._record()
+        if not self._config.digest_entries or self.unverified_snapshot_index <= self._divergence_check.verified_index:
+            self._record_snapshot_and_compact()
 
-    def record_for_recovery(self, index: int) -> None:
+    def record_snapshot_for_halted_peer(self, index: int) -> None:
         """Record the pending snapshot for a node that needs one at ``index`` or later.
 
         This applies when the comparison had too few matching states to confirm the snapshot, but did not show this node
         to be incorrect.
         """
-        if index <= self.unverified_index <= self._divergence_check.verdict_index:
-            self._record()
+        if index <= self.unverified_snapshot_index <= self._divergence_check.last_decided_index:
+            self._record_snapshot_and_compact()
 
-    def _record(self) -> None:
+    def _record_snapshot_and_compact(self) -> None:
         """Record the pending snapshot and compact the log."""
         done, self._pending_snapshot = self._pending_snapshot, None
         if done is None or done.index <= self._store.snapshot().index:
             return
-        self._store.compact(done, max(self._store.first_index(), min(self._keep_from, done.index + 1)))
-        if not self._sender.outgoing:  # otherwise a slow follower might never receive a complete snapshot
+        self._store.compact(done, max(self._store.first_index(), min(self._first_index_to_keep, done.index + 1)))
+        if (
+            not self._snapshot_sender.transfers_by_follower
+        ):  # otherwise a slow follower might never receive a complete snapshot
             self._snapshots.discard_except(done)
         self._counters.snapshots += 1
-        self._admission.prune()
-        self.error = ""
+        self._admission.prune_idle_sessions()
+        self.last_snapshot_error = ""
 
     def close(self) -> None:
         self._snapshotter.close()

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from rayraft.replica.forked import ChildFailed, ForkedChild, fork, fork_fits
+from rayraft.replica.forked import ChildFailed, ForkedChild, fork, has_memory_to_fork
 from rayraft.replica.headroom import headroom, state_bytes
 from rayraft.replica.hugepages import HugePageCollapser
 from rayraft.replica.pausing import StateReaderThread
 
-QUERY_SEARCH_INDEX = 0  # a pseudo-index that identifies the search for queries that modify the state
+MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for queries that modify the state
 
 
 class Digester:
@@ -70,15 +70,15 @@ class ForkDigester(Digester):
         super().__init__()
         self._timeout = timeout
         self._child: ForkedChild | None = None
-        self._reader: StateReaderThread | None = None
+        self._reader_thread: StateReaderThread | None = None
         self._deadline = 0.0
-        self._pages = HugePageCollapser()
+        self._huge_page_collapser = HugePageCollapser()
 
     def prepare(self) -> bool:
-        return self.would_pause() or self._pages.prepare()
+        return self.would_pause() or self._huge_page_collapser.prepare()
 
     def would_pause(self) -> bool:
-        return not fork_fits()
+        return not has_memory_to_fork()
 
     def has_headroom(self, copies: int, extra: int) -> bool:
         return copies * state_bytes() + extra <= headroom()
@@ -86,16 +86,16 @@ class ForkDigester(Digester):
     def begin(self, index: int, digest: Callable[[], bytes]) -> StateReaderThread | None:
         self.close()
         self.busy, self._index, self._digest = True, index, b""
-        if fork_fits():
+        if has_memory_to_fork():
             with suppress(OSError):
                 self._child = fork(digest)
-        elif index != QUERY_SEARCH_INDEX:  # that search modifies the state, so it requires a fork
-            self._reader = StateReaderThread(digest)
+        elif index != MUTATING_QUERY_SEARCH_ID:  # that search modifies the state, so it requires a fork
+            self._reader_thread = StateReaderThread(digest)
         self._deadline = time.monotonic() + self._timeout
-        return self._reader
+        return self._reader_thread
 
     def poll(self) -> tuple[int, bytes] | None:
-        if (worker := self._child or self._reader) is not None:
+        if (worker := self._child or self._reader_thread) is not None:
             with suppress(ChildFailed):
                 digest = worker.result()
                 if digest is None and time.monotonic() < self._deadline:
@@ -105,7 +105,7 @@ class ForkDigester(Digester):
 
     def close(self) -> None:
         super().close()
-        self._reader = None
+        self._reader_thread = None
         if self._child is not None:
             self._child.kill()
             self._child = None

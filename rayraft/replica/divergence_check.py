@@ -20,21 +20,21 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, total_entry_size
 from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.digester import QUERY_SEARCH_INDEX, Digester
+from rayraft.replica.digester import MUTATING_QUERY_SEARCH_ID, Digester
 from rayraft.replica.divergence import Divergence, Verdict
 from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.status import Counters
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
-MAX_EVIDENCE_BYTES = (
+MAX_REPLAY_ENTRY_BYTES = (
     256 << 20
 )  # size limit for the snapshot, and for the entries after it, when searching for the cause
-REPORT_GRACE_TIMEOUTS = 10  # election timeouts that the leader waits for the digest of a responsive node
+DIGEST_WAIT_ELECTION_TIMEOUTS = 10  # election timeouts that the leader waits for the digest of a responsive node
 # Seconds between the nodes' digests. Forking 400 MB stalls a node for 30 ms, or 60 ms if two fork on two cores.
-STAGGER_SECONDS = 0.15
+DIGEST_STAGGER_SECONDS = 0.15
 FAR_BEHIND_ENTRIES = 100  # entries; a node this far behind reaches a digest point late anyway, so it does not wait
-EARLY_CHECK_BASE = 10  # a new group compares states at each power of this number of entries
+EARLY_CHECK_GROWTH_FACTOR = 10  # a new group compares states at each power of this number of entries
 CHECK_INTERVAL_SECONDS = 60.0  # seconds between comparisons while the state keeps changing
 MAX_DIGEST_TIME_SHARE = 0.002  # maximum fraction of a node's time spent on digests triggered by that interval
 # Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
@@ -46,17 +46,17 @@ _decoder = msgspec.msgpack.Decoder(Verdict)
 
 
 @dataclass(slots=True)
-class Comparison:
+class DigestComparison:
     """One node's progress in comparing the replicas' state digests at log ``index``."""
 
     index: int
-    began: float
+    started_at: float
     digest_start_at: float | None = None  # when this node may start its digest; None once started, or without a state
     # This node's digest and, on the leader, the reported ones. None means that the node has no digest.
     digests: dict[NodeId, bytes | None] = field(default_factory=dict)
-    ready_at: float | None = None  # when the leader's own digest finished
-    verdict: tuple[int, Verdict] | None = None  # a verdict that arrived before this node's digest, with its index
-    reported: tuple[NodeId, float] | None = None  # the leader that this node last sent its digest to, and when
+    leader_digest_finished_at: float | None = None  # when the leader's own digest finished
+    early_verdict: tuple[int, Verdict] | None = None  # a verdict that arrived before this node's digest, with its index
+    last_report_sent: tuple[NodeId, float] | None = None  # the leader that this node last sent its digest to, and when
 
 
 class DivergenceCheck:
@@ -87,23 +87,23 @@ class DivergenceCheck:
         on_divergence: Callable[[Evidence], None] | None,
     ) -> None:
         self._raft, self._machine, self._store, self._snapshots = raft, machine, store, snapshots
-        self._health, self._pause, self._counters = health, pause, counters
+        self._health, self._apply_pause, self._counters = health, pause, counters
         self._send, self._halt = send, halt
         self.digester = digester
         self._on_divergence = on_divergence
         self._interval_entries = config.digest_entries  # entries between digest points; 0 disables them
         snapshot_index = store.snapshot().index
         self._last_digest_seconds = 0.0  # duration of this node's last digest as the leader, in seconds
-        self._paused = False  # whether this node paused for its last digest
-        self._comparison = Comparison(snapshot_index, raft.now)
-        self._proposed = (0, 0)  # (term, index) of the last DIGEST entry that this node proposed
-        self.verdict_index = snapshot_index  # digest points up to this index have a verdict
+        self._paused_for_last_digest = False  # whether this node paused for its last digest
+        self._comparison = DigestComparison(snapshot_index, raft.now)
+        self._last_proposed_digest_entry = (0, 0)  # (term, index) of the last DIGEST entry that this node proposed
+        self.last_decided_index = snapshot_index  # digest points up to this index have a verdict
         self.has_work = False  # whether a comparison or report is in progress
-        self.due_index = UNBOUNDED_INDEX  # the applied index at which the next digest point is due
-        self.due_time = FOREVER  # the time at which the next digest point is due
-        self._schedule_next(snapshot_index)
+        self.next_check_index = UNBOUNDED_INDEX  # the applied index at which the next digest point is due
+        self.next_check_time = FOREVER  # the time at which the next digest point is due
+        self._schedule_next_check(snapshot_index)
         self.verified_index = snapshot_index
-        self._investigated = 0  # index of the last divergence that was investigated
+        self._last_investigated_index = 0  # index of the last divergence that was investigated
 
     @property
     def divergence(self) -> Divergence | None:
@@ -111,80 +111,80 @@ class DivergenceCheck:
         return self._health.divergence
 
     @property
-    def digest_point(self) -> int:
+    def latest_digest_index(self) -> int:
         """Return the latest log index at which the replicas compute state digests."""
         return self._comparison.index
 
     @property
     def apply_limit(self) -> int:
         """Return the last index that may be applied until this node has started its digest."""
-        return UNBOUNDED_INDEX if self._comparison.digest_start_at is None else self.digest_point
+        return UNBOUNDED_INDEX if self._comparison.digest_start_at is None else self.latest_digest_index
 
     def compare(self) -> None:
         """Collect this node's finished state digest. On the leader, also investigate a mismatch with no majority."""
-        self._poll()
+        self._poll_digester()
         divergence = self._health.divergence
         if divergence is not None and not divergence.by_majority and not divergence.culprit and self._raft.is_leader:
-            self._investigate(divergence)
+            self._investigate_divergence(divergence)
 
     def send_digest(self) -> None:
         """Start or report this node's digest, and update ``has_work``."""
         self._start_digest_if_due()
-        if (report := self._report()) is not None:
+        if (report := self._due_digest_report()) is not None:
             self._send([report])
         waits = (
-            self._comparison.digest_start_at is not None or self.digest_point > self.verdict_index
+            self._comparison.digest_start_at is not None or self.latest_digest_index > self.last_decided_index
         )  # for this node's slot or for the verdict
         self.has_work = waits or self.digester.busy or self._health.divergence is not None
 
-    def _schedule_next(self, index: int) -> None:
+    def _schedule_next_check(self, index: int) -> None:
         """Schedule the next state comparison, counting from the last DIGEST entry at ``index``.
 
         A new group compares early, because one with few commands could take months to reach `_interval_entries`
         entries.
         """
-        early = EARLY_CHECK_BASE ** len(str(index))  # the next power of ten
-        self._counted_from = index
+        early = EARLY_CHECK_GROWTH_FACTOR ** len(str(index))  # the next power of ten
+        self._interval_start_index = index
         if self._interval_entries:
-            self.due_index = min(
+            self.next_check_index = min(
                 index + self._interval_entries, early if early < self._interval_entries else UNBOUNDED_INDEX
             )
-            self.due_time = self._comparison.began + max(
+            self.next_check_time = self._comparison.started_at + max(
                 CHECK_INTERVAL_SECONDS, self._last_digest_seconds / MAX_DIGEST_TIME_SHARE
             )
 
     # --- log entries --------------------------------------------------------------------------------------------------
 
-    def on_entry(self, entry: Entry) -> None:
+    def on_digest_entry(self, entry: Entry) -> None:
         """Process a committed DIGEST entry."""
         if self._raft.is_witness:
             return
         self.has_work = True
         if entry.data:
-            self._schedule_next(entry.index)
+            self._schedule_next_check(entry.index)
             verdict = _decoder.decode(entry.data)
             if (
-                verdict.index > self.verdict_index
+                verdict.index > self.last_decided_index
             ):  # otherwise a second leader has appended a verdict for the same point
-                self.verdict_index = verdict.index
+                self.last_decided_index = verdict.index
                 self._evaluate_verdict(entry.index, verdict)
             return
-        self._comparison = Comparison(entry.index, self._raft.now)
-        self._schedule_next(entry.index)
+        self._comparison = DigestComparison(entry.index, self._raft.now)
+        self._schedule_next_check(entry.index)
         # A node that paused at every digest point in a backlog might never catch up.
         skips = self._raft.log.commit - entry.index > self._interval_entries and self.digester.would_pause()
         if self._health.halted is None and not skips:
-            self._delay_digest(self._stagger_slot() * STAGGER_SECONDS)
+            self._delay_digest(self._digest_start_position() * DIGEST_STAGGER_SECONDS)
             self._start_digest_if_due()
         else:
             self._comparison.digests[self._raft.id] = None
 
-    def _stagger_slot(self) -> int:
+    def _digest_start_position(self) -> int:
         """Return this node's position in the order in which the nodes start computing their state digests."""
         raft, configuration = self._raft, self._raft.configuration
         if raft.leader in (NO_NODE, raft.id) or raft.id not in configuration.members():
             return 0
-        if raft.log.commit - self.digest_point > FAR_BEHIND_ENTRIES:
+        if raft.log.commit - self.latest_digest_index > FAR_BEHIND_ENTRIES:
             return 0
         followers = sorted(configuration.all_voters() - {raft.leader, *configuration.witnesses})
         halves = [len(half) for half in (configuration.voters, configuration.outgoing) if half]
@@ -192,37 +192,37 @@ class DivergenceCheck:
         return 1 + (followers.index(raft.id) // at_once if raft.id in followers else 0)
 
     def _delay_digest(self, seconds: float) -> None:
-        self._comparison.digest_start_at, self._raft.apply_limit = self._raft.now + seconds, self.digest_point
+        self._comparison.digest_start_at, self._raft.apply_limit = self._raft.now + seconds, self.latest_digest_index
 
-    def _release_apply(self) -> None:
-        self._comparison.digest_start_at, self._raft.apply_limit = None, self._pause.limit
+    def _lift_apply_limit(self) -> None:
+        self._comparison.digest_start_at, self._raft.apply_limit = None, self._apply_pause.last_applicable_index
 
     def _start_digest_if_due(self) -> None:
         """Start the state digest once this node's start time has come. A newly elected leader does not wait."""
         turn = self._comparison.digest_start_at
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
-            self._release_apply()
-            reader = self.digester.begin(self.digest_point, self._machine.digest)
-            self._paused = reader is not None
-            self._pause.pause_for(reader, self.digest_point)
+            self._lift_apply_limit()
+            reader = self.digester.begin(self.latest_digest_index, self._machine.digest)
+            self._paused_for_last_digest = reader is not None
+            self._apply_pause.pause_for_reader(reader, self.latest_digest_index)
 
-    def _poll(self) -> None:
+    def _poll_digester(self) -> None:
         """Collect this node's finished state digest, and compare it with the other digests if they have arrived."""
         if (done := self.digester.poll()) is None:
             return
         index, digest = done
-        if index == QUERY_SEARCH_INDEX:
-            self._on_query_search_result(digest)
+        if index == MUTATING_QUERY_SEARCH_ID:
+            self._on_mutating_query_search_done(digest)
             return
         self._counters.digests += bool(digest)
         newest = self._comparison
         if index == newest.index:
             newest.digests[self._raft.id] = digest or None
-            waiting, newest.verdict = newest.verdict, None
+            waiting, newest.early_verdict = newest.early_verdict, None
             if waiting is not None:
                 self._evaluate_verdict(*waiting)
 
-    def _on_query_search_result(self, result: bytes) -> None:
+    def _on_mutating_query_search_done(self, result: bytes) -> None:
         guard = self._machine.guard
         cause = guard.flag_mutating_queries(result) if result and guard is not None else ""
         if cause and self._health.divergence is not None:
@@ -234,7 +234,7 @@ class DivergenceCheck:
         own = None
         if verdict.index == newest.index and id in self._raft.configuration.members():
             if id not in newest.digests and self.digester.busy:
-                newest.verdict = (index, verdict)
+                newest.early_verdict = (index, verdict)
                 return
             own = newest.digests.get(id)
         agreed = verdict.majority_digest()
@@ -245,7 +245,7 @@ class DivergenceCheck:
         if is_wrong:
             self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, id})), True)
             self._halt(HaltReason.DIVERGED, index)
-            self._investigate(self._health.divergence)
+            self._investigate_divergence(self._health.divergence)
         elif suspects:
             known, by_majority = self._health.divergence, agreed is not None
             # That divergence was repaired, so this one has a new cause.
@@ -263,35 +263,35 @@ class DivergenceCheck:
     def reset(self, index: int) -> None:
         """Start over after the state was replaced from a snapshot at ``index`` that other nodes have verified."""
         self.digester.close()
-        self._release_apply()
+        self._lift_apply_limit()
         newest = self._comparison
         if newest.index <= index:
-            self._comparison, self.verdict_index = Comparison(index, newest.began), index
+            self._comparison, self.last_decided_index = DigestComparison(index, newest.started_at), index
         else:
-            newest.digests[self._raft.id] = newest.verdict = None
+            newest.digests[self._raft.id] = newest.early_verdict = None
         self.verified_index = max(self.verified_index, index)
         if self._health.halted is not None and self._machine.guard is not None:
-            self.digester.begin(QUERY_SEARCH_INDEX, self._machine.guard.find_mutating_queries)
+            self.digester.begin(MUTATING_QUERY_SEARCH_ID, self._machine.guard.find_mutating_queries)
         self.has_work = True
 
     # --- finding the cause --------------------------------------------------------------------------------------------
 
-    def _investigate(self, divergence: Divergence) -> None:
+    def _investigate_divergence(self, divergence: Divergence) -> None:
         """Pass the last verified state and later entries to the callback that finds the cause, once per divergence.
 
-        Entries beyond `MAX_EVIDENCE_BYTES` are omitted. Everything is read immediately, because the rebuild replaces
+        Entries beyond `MAX_REPLAY_ENTRY_BYTES` are omitted. Everything is read immediately, because the rebuild replaces
         it.
         """
-        if self._on_divergence is None or divergence.index == self._investigated:
+        if self._on_divergence is None or divergence.index == self._last_investigated_index:
             return
-        self._investigated = divergence.index
+        self._last_investigated_index = divergence.index
         snapshots, snapshot = self._snapshots, self._store.snapshot()
         stored = snapshots.size(snapshot) if snapshot.index else 0
-        if stored > MAX_EVIDENCE_BYTES:
+        if stored > MAX_REPLAY_ENTRY_BYTES:
             self.record_cause("the state is too large to search for the command")
             return
         entries, size = list[Entry](), 0
-        while (low := snapshot.index + 1 + len(entries)) <= divergence.index and size < MAX_EVIDENCE_BYTES:
+        while (low := snapshot.index + 1 + len(entries)) <= divergence.index and size < MAX_REPLAY_ENTRY_BYTES:
             # Two processes replay the state. Each holds the evidence, and this process holds it twice.
             if not self.digester.has_headroom(copies=2, extra=4 * (stored + size)):
                 self.record_cause(
@@ -317,47 +317,49 @@ class DivergenceCheck:
         comparison, or 0.
         """
         raft, newest = self._raft, self._comparison
-        term, index = self._proposed
+        term, index = self._last_proposed_digest_entry
         if term == raft.term and index > raft.log.applied:  # the previous entry is still in flight
             return False
-        if newest.index > self.verdict_index:
-            if not self._has_enough_reports():
+        if newest.index > self.last_decided_index:
+            if not self._has_enough_digests():
                 return False
             voters = tuple(sorted(raft.configuration.all_voters() - set(raft.configuration.witnesses)))
             known = {node: digest for node, digest in sorted(newest.digests.items()) if digest is not None}
             data = _encoder.encode(Verdict(newest.index, voters, known))
-        elif self._digest_point_due(unchecked) and self.digester.prepare():  # the leader's fork stalls every client
+        elif self._is_check_due(unchecked) and self.digester.prepare():  # the leader's fork stalls every client
             data = b""
         else:
             return False
-        self._proposed = (raft.term, raft.propose_digest(data))
+        self._last_proposed_digest_entry = (raft.term, raft.propose_digest(data))
         return True
 
-    def _digest_point_due(self, unchecked: int) -> bool:
+    def _is_check_due(self, unchecked: int) -> bool:
         if not self._interval_entries:
             return False
         applied = self._raft.log.applied
         if unchecked > max(self.verified_index, self._comparison.index):
             return True
-        if applied >= self.due_index:
+        if applied >= self.next_check_index:
             return (
-                not self._paused
-                or self._raft.now >= self._comparison.began + self._last_digest_seconds / MAX_PAUSED_TIME_SHARE
+                not self._paused_for_last_digest
+                or self._raft.now >= self._comparison.started_at + self._last_digest_seconds / MAX_PAUSED_TIME_SHARE
             )
-        return self._raft.now >= self.due_time and applied > self._counted_from
+        return self._raft.now >= self.next_check_time and applied > self._interval_start_index
 
-    def _has_enough_reports(self) -> bool:
+    def _has_enough_digests(self) -> bool:
         """Return whether every responsive node has reported its state digest, or the grace period has passed."""
         raft = self._raft
         now, timeout = raft.now, raft.config.election_timeout
         newest = self._comparison
-        if newest.ready_at is None:
+        if newest.leader_digest_finished_at is None:
             if self.digester.busy:
                 return False
-            newest.ready_at = now
-            self._last_digest_seconds = now - newest.began
-        grace_period = max(REPORT_GRACE_TIMEOUTS * timeout, 2 * (newest.ready_at - newest.began))
-        if now - newest.ready_at >= grace_period:
+            newest.leader_digest_finished_at = now
+            self._last_digest_seconds = now - newest.started_at
+        grace_period = max(
+            DIGEST_WAIT_ELECTION_TIMEOUTS * timeout, 2 * (newest.leader_digest_finished_at - newest.started_at)
+        )
+        if now - newest.leader_digest_finished_at >= grace_period:
             return True
         witnesses = raft.configuration.witnesses
         voters = raft.configuration.all_voters() - set(witnesses)
@@ -369,21 +371,25 @@ class DivergenceCheck:
             if node not in witnesses
         )
 
-    def on_report(self, message: StateDigest) -> None:
+    def on_digest_report(self, message: StateDigest) -> None:
         progress = self._raft.progress.get(message.src)
-        if message.index == self.digest_point and progress is not None and not progress.witness:
+        if message.index == self.latest_digest_index and progress is not None and not progress.witness:
             self._comparison.digests[message.src] = message.digest or None
 
     # --- follower -----------------------------------------------------------------------------------------------------
 
-    def _report(self) -> StateDigest | None:
+    def _due_digest_report(self) -> StateDigest | None:
         """Return this node's state digest message if it is due. It is resent until the comparison is decided."""
         raft, newest = self._raft, self._comparison
-        if newest.index <= self.verdict_index or raft.leader in (NO_NODE, raft.id) or raft.id not in newest.digests:
+        if (
+            newest.index <= self.last_decided_index
+            or raft.leader in (NO_NODE, raft.id)
+            or raft.id not in newest.digests
+        ):
             return None
-        if newest.reported is not None:
-            leader, at = newest.reported
+        if newest.last_report_sent is not None:
+            leader, at = newest.last_report_sent
             if leader == raft.leader and raft.now - at < raft.config.election_timeout / 2:
                 return None
-        newest.reported = (raft.leader, raft.now)
+        newest.last_report_sent = (raft.leader, raft.now)
         return StateDigest(raft.term, raft.id, raft.leader, newest.index, newest.digests[raft.id] or b"")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from math import nan
 from typing import Final
 
-BOUNDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)  # seconds
+BUCKET_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)  # seconds
 
 
 class LatencyHistogram:
@@ -20,11 +20,11 @@ class LatencyHistogram:
     __slots__ = ("counts", "sum")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(BOUNDS) + 1)
+        self.counts = [0] * (len(BUCKET_BOUNDS_SECONDS) + 1)
         self.sum = 0.0
 
     def add(self, seconds: float, times: int = 1) -> None:
-        self.counts[bisect_left(BOUNDS, seconds)] += times
+        self.counts[bisect_left(BUCKET_BOUNDS_SECONDS, seconds)] += times
         self.sum += seconds * times
 
 
@@ -32,7 +32,7 @@ def quantile(counts: Sequence[int], share: float) -> float:
     """Estimate the ``share`` quantile in seconds from the bucket counts. Return NaN if they are all zero."""
     rank = share * sum(counts)
     below = 0.0
-    for bound, count in zip((*BOUNDS, BOUNDS[-1]), counts, strict=True):
+    for bound, count in zip((*BUCKET_BOUNDS_SECONDS, BUCKET_BOUNDS_SECONDS[-1]), counts, strict=True):
         if count and rank <= count:
             return below + (bound - below) * rank / count
         rank -= count
@@ -47,23 +47,23 @@ class ReplicaLatencies:
        were in flight when leadership was lost are not counted.
     """
 
-    __slots__ = ("_clock", "apply", "commit", "in_flight", "sync")
+    __slots__ = ("_clock", "apply", "commit", "in_flight_proposals", "sync")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.commit, self.sync, self.apply = LatencyHistogram(), LatencyHistogram(), LatencyHistogram()
         # Proposals that are not applied yet, as (last index, time proposed, request count).
-        self.in_flight: deque[tuple[int, float, int]] = deque()
+        self.in_flight_proposals: deque[tuple[int, float, int]] = deque()
 
     def on_applied(self, index: int, begin: float) -> None:
         """Record that the entries up to ``index`` have been applied, starting at time ``begin``."""
         now = self._clock()
         self.apply.add(now - begin)
-        waiting = self.in_flight
+        waiting = self.in_flight_proposals
         while waiting and waiting[0][0] <= index:
             _, since, requests = waiting.popleft()
             self.commit.add(now - since, requests)
 
     def drop_in_flight(self) -> None:
         """Discard the in-flight requests."""
-        self.in_flight.clear()
+        self.in_flight_proposals.clear()

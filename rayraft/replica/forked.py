@@ -29,22 +29,24 @@ from typing import Final
 
 from rayraft.replica.headroom import headroom, heap_bytes
 
-NICENESS = 5  # added to the parent's; under contention the child gets a third of its share, enough to finish in time
+CHILD_NICE_INCREMENT = (
+    5  # added to the parent's; under contention the child gets a third of its share, enough to finish in time
+)
 MAX_LOCK_WAIT_SECONDS = 60.0  # seconds to wait for other children on the machine, so a hung one cannot block the rest
 POLL_SECONDS = 0.02  # seconds
 MAX_PAGE_COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks
-MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_DONE`, this fits in a pipe without blocking
+MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_RESULT_PREFIX`, this fits in a pipe without blocking
 
-_DONE: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
-_FAILED: Final = b"-"
-_NO_HEADROOM: Final = b"m"
+_RESULT_PREFIX: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
+_FAILURE_PREFIX: Final = b"-"
+_OUT_OF_MEMORY_PREFIX: Final = b"m"
 _children: set[ForkedChild] = set()  # children that may still be running
 _fork_count = 0
 _SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
 _prctl = getattr(ctypes.CDLL(None), "prctl", None)  # resolved early, since a child must not wait for the loader lock
 
 
-class Orphaned(Exception):
+class ParentExited(Exception):
     """The node has exited, so the child's work is no longer needed."""
 
 
@@ -72,14 +74,14 @@ class ForkedChild:
         """Return the child's result, or None while it is running. Raise ChildFailed if it failed."""
         ended = self.has_ended()  # checked before reading, so a finished child's result is complete
         try:
-            output = os.read(self.pipe, len(_DONE) + MAX_RESULT_BYTES)
+            output = os.read(self.pipe, len(_RESULT_PREFIX) + MAX_RESULT_BYTES)
         except BlockingIOError:
             if not ended:
                 return None
             output = b""  # another process has inherited the pipe
-        if output[:1] == _NO_HEADROOM:
+        if output[:1] == _OUT_OF_MEMORY_PREFIX:
             raise OutOfHeadroom("memory ran low, so its forked process aborted")
-        if output[:1] != _DONE:
+        if output[:1] != _RESULT_PREFIX:
             raise ChildFailed(
                 output[1:].decode(errors="replace") or "its process exited without a result and may have been killed"
             )
@@ -135,7 +137,7 @@ class ForkedChild:
         return os.waitid(os.P_PID, self.pid, options) is not None
 
 
-def fork_fits(extra: int = 0) -> bool:
+def has_memory_to_fork(extra: int = 0) -> bool:
     """Return whether there is enough free memory to fork a child that allocates ``extra`` bytes.
 
     Reading a Python object updates its reference count, so a pass over the state may duplicate every page.
@@ -171,14 +173,14 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
 
         try:
             _exit_with_parent(node)
-            _close_all_but({pipe_end} if keep is None else {pipe_end, keep})
+            _close_descriptors_except({pipe_end} if keep is None else {pipe_end, keep})
             gc.disable()  # a collection writes to every object it visits, which copies shared pages
-            os.nice(NICENESS if background else 0)
-            _guard_headroom(lambda: answer(_NO_HEADROOM))
-            with machine_wide_lock(lambda: _check_parent(node)) if background else contextlib.nullcontext():
-                answer(_DONE + work())  # exit while holding the lock, since the next child needs this memory
+            os.nice(CHILD_NICE_INCREMENT if background else 0)
+            _abort_child_on_low_memory(lambda: answer(_OUT_OF_MEMORY_PREFIX))
+            with machine_wide_lock(lambda: _raise_if_parent_exited(node)) if background else contextlib.nullcontext():
+                answer(_RESULT_PREFIX + work())  # exit while holding the lock, since the next child needs this memory
         except BaseException as error:
-            answer(_FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT_BYTES])
+            answer(_FAILURE_PREFIX + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT_BYTES])
         finally:
             os._exit(0)
     os.close(pipe_end)
@@ -208,7 +210,7 @@ def _exit_with_parent(node: int) -> None:
         _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
     else:
         threading.Thread(target=_exit_when_orphaned, args=(node,), name="rayraft-orphan", daemon=True).start()
-    _check_parent(node)  # the parent may have exited before that took effect
+    _raise_if_parent_exited(node)  # the parent may have exited before that took effect
 
 
 def _exit_when_orphaned(node: int) -> None:
@@ -217,12 +219,12 @@ def _exit_when_orphaned(node: int) -> None:
     os._exit(0)
 
 
-def _check_parent(node: int) -> None:
+def _raise_if_parent_exited(node: int) -> None:
     if os.getppid() != node:
-        raise Orphaned
+        raise ParentExited
 
 
-def _guard_headroom(abort: Callable[[], None]) -> None:
+def _abort_child_on_low_memory(abort: Callable[[], None]) -> None:
     """Abort this forked child when free memory runs low, because other processes may grow after the fork."""
 
     def watch() -> None:
@@ -236,7 +238,7 @@ def _guard_headroom(abort: Callable[[], None]) -> None:
         threading.Thread(target=watch, name="rayraft-headroom", daemon=True).start()
 
 
-def _close_all_but(keep: set[int]) -> None:
+def _close_descriptors_except(keep: set[int]) -> None:
     """Close every descriptor, such as sockets and database files, except ``keep`` and the standard streams."""
     highest = max(map(int, os.listdir("/dev/fd")))
     for below, above in itertools.pairwise([2, *sorted(keep), highest + 1]):

@@ -14,10 +14,12 @@ from rayraft.replica.applying import EntryApplier
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 
-STUCK_LEADER_WAIT_TIMEOUTS = 3  # election timeouts that a stuck leader waits to learn which other nodes are stuck
+STUCK_LEADER_WAIT_ELECTION_TIMEOUTS = (
+    3  # election timeouts that a stuck leader waits to learn which other nodes are stuck
+)
 
 
-class Recovery:
+class HaltedNodeRecovery:
     """Rebuilds the state of a halted node, which stopped serving because its state is incorrect or stuck.
 
     1. Nothing is applied to an incorrect state, and no snapshot is taken of it. A state that is correct but stuck at
@@ -43,33 +45,36 @@ class Recovery:
         if self._raft.is_leader:
             self._transfer_to_healthy_node(halt)
         if halt.reason is HaltReason.STUCK and self._applier.try_resume():  # unless it has since diverged
-            halt.reason, halt.resumed = HaltReason.BEHIND, True
+            halt.reason, halt.keeps_existing_state = HaltReason.BEHIND, True
         if halt.reason is not HaltReason.BEHIND:
-            if halt.source is None:
+            if halt.rebuild_snapshot is None:
                 self._request_snapshot(halt)
                 return False
-            if self._raft.log.applied < halt.source.index:
+            if self._raft.log.applied < halt.rebuild_snapshot.index:
                 return False
-            self._compaction.adopt(halt.source)
-            halt.reason, halt.next_index = HaltReason.BEHIND, halt.source.index + 1
+            self._compaction.restore_from_peer_snapshot(halt.rebuild_snapshot)
+            halt.reason, halt.next_index_to_apply = HaltReason.BEHIND, halt.rebuild_snapshot.index + 1
         return self._catch_up(halt)
 
     def _request_snapshot(self, halt: Halt) -> None:
         """Request a snapshot from the leader, at most once per election timeout."""
         raft = self._raft
-        if raft.now - halt.requested_at >= raft.config.election_timeout and raft.leader not in (NO_NODE, raft.id):
-            halt.requested_at = raft.now
+        if raft.now - halt.snapshot_requested_at >= raft.config.election_timeout and raft.leader not in (
+            NO_NODE,
+            raft.id,
+        ):
+            halt.snapshot_requested_at = raft.now
             self._send([SnapshotRequest(raft.term, raft.id, raft.leader, halt.index)])
 
     def _catch_up(self, halt: Halt) -> bool:
         """Apply the next batch of entries. Return whether the state has caught up with the log."""
         log = self._raft.log
-        for entry in log.entries(halt.next_index, self._raft.config.max_apply_bytes, log.applied + 1):
+        for entry in log.entries(halt.next_index_to_apply, self._raft.config.max_apply_bytes, log.applied + 1):
             self._applier.execute(entry)  # the replies are unused, since the halt rejected all callers
             if self._health.halted is not halt:  # the entry has halted the node again
                 return False
-            halt.next_index = entry.index + 1
-        return halt.next_index == log.applied + 1
+            halt.next_index_to_apply = entry.index + 1
+        return halt.next_index_to_apply == log.applied + 1
 
     def _transfer_to_healthy_node(self, halt: Halt) -> None:
         """Transfer leadership to a healthy node. The log is sound, so this node may lead until then.
@@ -79,8 +84,8 @@ class Recovery:
         raft, divergence = self._raft, self._health.divergence
         unfit = set(divergence.nodes if divergence is not None else ())
         if halt.reason is HaltReason.STUCK:
-            grace_period = STUCK_LEADER_WAIT_TIMEOUTS * raft.config.election_timeout
-            if raft.now - halt.since < grace_period:
+            grace_period = STUCK_LEADER_WAIT_ELECTION_TIMEOUTS * raft.config.election_timeout
+            if raft.now - halt.halted_since < grace_period:
                 return
             unfit |= {node for node, at in halt.snapshot_requesters.items() if raft.now - at < grace_period}
         raft.transfer_to_best_follower(avoid=unfit)

@@ -14,14 +14,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-PROC = Path("/proc")
-CGROUPS = Path("/sys/fs/cgroup")
-RAY_THRESHOLD: Final = 0.95  # the default of RAY_memory_usage_threshold
+PROC_ROOT = Path("/proc")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+RAY_MEMORY_KILL_THRESHOLD: Final = 0.95  # the default of RAY_memory_usage_threshold
 RESERVE_FRACTION: Final = 0.02  # fraction of the limit reserved for commands and connections
-MIN_RESERVE: Final = 32 << 20
-MAX_RESERVE: Final = 512 << 20
-UNLIMITED: Final = sys.maxsize
-MEMO_SLOT_BYTES: Final = 16  # bytes per slot in the C pickler's memo table
+MIN_RESERVE_BYTES: Final = 32 << 20
+MAX_RESERVE_BYTES: Final = 512 << 20
+UNLIMITED_BYTES: Final = sys.maxsize
+PICKLE_MEMO_SLOT_BYTES: Final = 16  # bytes per slot in the C pickler's memo table
 
 
 class MemoryUsage(NamedTuple):
@@ -31,38 +31,42 @@ class MemoryUsage(NamedTuple):
     limit: int
 
     @property
-    def threshold(self) -> int:
+    def ray_kill_threshold(self) -> int:
         """The usage at which Ray's memory monitor kills workers, which inherit its settings from the raylet."""
-        by_share = int(self.limit * min(1.0, _env_float("RAY_memory_usage_threshold", RAY_THRESHOLD)))
+        by_share = int(self.limit * min(1.0, _env_float("RAY_memory_usage_threshold", RAY_MEMORY_KILL_THRESHOLD)))
         free = int(_env_float("RAY_min_memory_free_bytes", -1))
         return by_share if free < 0 else max(by_share, self.limit - free)
 
     @property
     def headroom(self) -> int:
         """The bytes that can still be allocated. It is negative once the reserve below the threshold is in use."""
-        return self.threshold - self.used - min(max(int(self.limit * RESERVE_FRACTION), MIN_RESERVE), MAX_RESERVE)
+        return (
+            self.ray_kill_threshold
+            - self.used
+            - min(max(int(self.limit * RESERVE_FRACTION), MIN_RESERVE_BYTES), MAX_RESERVE_BYTES)
+        )
 
 
 def usage() -> MemoryUsage | None:
     """Return the limit with the least headroom, or None if the system reports no limit."""
-    machine = _read_counters(PROC / "meminfo")
-    total = machine.get("MemTotal:", UNLIMITED >> 10) << 10
+    machine = _read_counters(PROC_ROOT / "meminfo")
+    total = machine.get("MemTotal:", UNLIMITED_BYTES >> 10) << 10
     usages = [MemoryUsage(total - (machine["MemAvailable:"] << 10), total)] if "MemAvailable:" in machine else []
     for cgroup in _cgroups():
-        if (limited := _usage_of(cgroup, total)) is not None:
+        if (limited := _cgroup_memory_usage(cgroup, total)) is not None:
             usages.append(limited)
     return min(usages, key=lambda each: each.headroom, default=None)
 
 
 def headroom() -> int:
     tightest = usage()
-    return UNLIMITED if tightest is None else tightest.headroom
+    return UNLIMITED_BYTES if tightest is None else tightest.headroom
 
 
 def heap_bytes() -> int:
     """Return this process's anonymous resident memory, which is the most that copy-on-write can duplicate."""
     try:
-        _, resident, shared, *_ = map(int, (PROC / "self/statm").read_text().split())
+        _, resident, shared, *_ = map(int, (PROC_ROOT / "self/statm").read_text().split())
     except (OSError, ValueError):
         return 0
     return (resident - shared) * mmap.PAGESIZE
@@ -76,23 +80,23 @@ def state_bytes() -> int:
     return max(0, heap_bytes() - _HEAP_BYTES_AT_IMPORT)
 
 
-def memo_bytes() -> int:
+def estimate_pickle_memo_bytes() -> int:
     """Estimate the peak size of the C pickler's memo if it visits every object in this process.
 
     The table is at most two-thirds full and grows by doubling, during which the old table is still allocated.
     """
     slots = 1 << (sys.getallocatedblocks() * 3 // 2).bit_length()
-    return MEMO_SLOT_BYTES * slots * 3 // 2
+    return PICKLE_MEMO_SLOT_BYTES * slots * 3 // 2
 
 
 def oom_kills() -> int:
     """Return how many processes the kernel's OOM killer has killed in this cgroup, or else on this machine."""
     files = [cgroup / name for cgroup in _cgroups() for name in ("memory.events", "memory.oom_control")]
-    counts = (_read_counters(file).get("oom_kill") for file in (*files, PROC / "vmstat"))
+    counts = (_read_counters(file).get("oom_kill") for file in (*files, PROC_ROOT / "vmstat"))
     return next((count for count in counts if count is not None), 0)
 
 
-def megabytes(size: float) -> str:
+def format_megabytes(size: float) -> str:
     return f"{max(0, round(size / 1e6)):,} MB"
 
 
@@ -103,16 +107,16 @@ def _cgroups() -> Iterator[Path]:
     """
     paths = {"": "", "memory": ""}  # by mount: v2, v1
     with contextlib.suppress(OSError, ValueError):
-        for line in (PROC / "self/cgroup").read_text().splitlines():
+        for line in (PROC_ROOT / "self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             for mount in paths.keys() & controllers.split(","):
                 paths[mount] = path
     for mount, path in paths.items():
         inner = Path(path.lstrip("/"))
-        yield from (CGROUPS / mount / each for each in (inner, *inner.parents))
+        yield from (CGROUP_ROOT / mount / each for each in (inner, *inner.parents))
 
 
-def _usage_of(cgroup: Path, total: int) -> MemoryUsage | None:
+def _cgroup_memory_usage(cgroup: Path, total: int) -> MemoryUsage | None:
     """Return the usage of a cgroup, or None unless its limit is below the machine's ``total``."""
     if (used := _read_int(cgroup / "memory.current")) is not None:
         limits, prefix = [_read_int(cgroup / "memory.max"), _read_int(cgroup / "memory.high")], ""

@@ -29,16 +29,18 @@ class Halt:
 
     reason: HaltReason
     index: int
-    since: float  # when the node halted or became leader, whichever is later
-    next_index: int  # the next entry to apply while the reason is BEHIND
-    source: SnapshotMeta | None = None  # the snapshot to rebuild from, once it is complete and durable on this node
-    resumed: bool = False  # whether the node continues with its existing state
-    requested_at: float = NEVER  # when this node last requested a snapshot
+    halted_since: float  # when the node halted or became leader, whichever is later
+    next_index_to_apply: int  # the next entry to apply while the reason is BEHIND
+    rebuild_snapshot: SnapshotMeta | None = (
+        None  # the snapshot to rebuild from, once it is complete and durable on this node
+    )
+    keeps_existing_state: bool = False  # whether the node continues with its existing state
+    snapshot_requested_at: float = NEVER  # when this node last requested a snapshot
     # The nodes that have requested a snapshot from this node during the halt, and when.
     snapshot_requesters: dict[NodeId, float] = field(default_factory=dict)
 
     def can_rebuild_from(self, snapshot: SnapshotMeta) -> bool:
-        return self.source is None and self.reason is not HaltReason.BEHIND and snapshot.index >= self.index
+        return self.rebuild_snapshot is None and self.reason is not HaltReason.BEHIND and snapshot.index >= self.index
 
 
 @dataclass(slots=True)

@@ -21,17 +21,19 @@ from rayraft.replica.forked import fork_count, has_live_child
 
 HUGE_PAGE_BYTES: Final = 2 << 20
 MIN_RESIDENT_FRACTION: Final = 15 / 16  # Python leaves the end of each 1 MiB arena unused
-NICENESS: Final = 10
-PAUSE_SECONDS: Final = (
+COLLAPSE_THREAD_NICENESS: Final = 10
+COLLAPSE_PAUSE_SECONDS: Final = (
     0.001  # seconds to sleep after each page, since page faults in other threads block during a collapse
 )
 MAX_CONSECUTIVE_FAILURES: Final = 16  # consecutive failures after which the rest of a region is skipped
-STALE_AFTER_SECONDS: Final = 10.0  # seconds between calls to `prepare` after which memory is collapsed again
+RECOLLAPSE_AFTER_SECONDS: Final = 10.0  # seconds between calls to `prepare` after which memory is collapsed again
 THP_SETTING_FILE: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 
 _MADV_COLLAPSE: Final = 25  # requires Linux 6.1
 # Matches a private anonymous mapping and its resident size.
-_REGION: Final = re.compile(rb"^(\w+)-(\w+) rw-p \w+ \w+:\w+ 0 *(?:\[heap\])?\n(?:.*\n)*?Rss: +(\d+) kB$", re.MULTILINE)
+_SMAPS_REGION_PATTERN: Final = re.compile(
+    rb"^(\w+)-(\w+) rw-p \w+ \w+:\w+ 0 *(?:\[heap\])?\n(?:.*\n)*?Rss: +(\d+) kB$", re.MULTILINE
+)
 _libc = ctypes.CDLL(None)
 
 
@@ -58,7 +60,7 @@ class HugePageCollapser:
     def prepare(self) -> bool:
         """Start collapsing memory unless that was done recently. Return whether it has finished."""
         now = time.monotonic()
-        stale = self._fork_count != fork_count() or now - self._last_prepare_at > STALE_AFTER_SECONDS
+        stale = self._fork_count != fork_count() or now - self._last_prepare_at > RECOLLAPSE_AFTER_SECONDS
         self._last_prepare_at = now
         if self._thread is None or (stale and not self._thread.is_alive()):
             self._fork_count = fork_count()
@@ -76,8 +78,10 @@ def collapse_memory() -> None:
     with contextlib.suppress(OSError):
         if "[never]" in THP_SETTING_FILE.read_text():
             return
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
-        for region in list(_regions()):
+        os.setpriority(
+            os.PRIO_PROCESS, threading.get_native_id(), os.getpriority(os.PRIO_PROCESS, 0) + COLLAPSE_THREAD_NICENESS
+        )
+        for region in list(_anonymous_memory_regions()):
             _collapse_region(region)
 
 
@@ -86,15 +90,15 @@ def _collapse_region(region: Region) -> None:
     for page in _resident_huge_pages(region):
         if has_live_child() or refused == MAX_CONSECUTIVE_FAILURES:
             return
-        if _collapse(page):
+        if _collapse_address_range(page):
             refused = 0
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(COLLAPSE_PAUSE_SECONDS)
         else:
             refused += 1
 
 
-def _regions() -> Iterator[Region]:
-    for start, end, kilobytes in _REGION.findall(Path("/proc/self/smaps").read_bytes()):
+def _anonymous_memory_regions() -> Iterator[Region]:
+    for start, end, kilobytes in _SMAPS_REGION_PATTERN.findall(Path("/proc/self/smaps").read_bytes()):
         yield Region(int(start, 16), int(end, 16), int(kilobytes) * 1024)
 
 
@@ -116,5 +120,5 @@ def _resident_huge_pages(region: Region) -> Iterator[int]:
             yield first + number * HUGE_PAGE_BYTES
 
 
-def _collapse(page: int) -> bool:
+def _collapse_address_range(page: int) -> bool:
     return bool(_libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(HUGE_PAGE_BYTES), _MADV_COLLAPSE) == 0)

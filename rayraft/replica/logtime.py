@@ -35,9 +35,9 @@ class LogTime:
         self._raft, self._machine, self._health, self._clock = raft, machine, health, clock
         self.bootstrap_time = founded  # the bootstrap time (see `created_at`), stored next to the time in each entry
         self._wall_clock = time_of_day
-        self._term = 0  # the term in which the log time was ``_time``
-        self._time = 0
-        self._local_time = 0.0  # the local clock reading that corresponds to ``_time``
+        self._term = 0  # the term in which the log time was ``_base_log_time``
+        self._base_log_time = 0
+        self._base_local_time = 0.0  # the local clock reading that corresponds to ``_base_log_time``
 
     def read(self, now: float) -> int:
         """Return the timestamp for an entry proposed at local time ``now``, or 0 if this leader is halted.
@@ -48,15 +48,17 @@ class LogTime:
             if self._health.halted is not None:
                 return 0
             self._begin_term(now)
-        return self._time + int((now - self._local_time) * 1000)
+        return self._base_log_time + int((now - self._base_local_time) * 1000)
 
     def _begin_term(self, now: float) -> None:
         continued = (
-            self._time + int((now - self._local_time) * 1000) if self._time and self._has_latest_leader_time() else 0
+            self._base_log_time + int((now - self._base_local_time) * 1000)
+            if self._base_log_time and self._has_latest_leader_time()
+            else 0
         )
         self._term = self._raft.term
         if continued < self._machine.time or not continued:  # otherwise keep the base, to avoid rounding again
-            self._time, self._local_time = self._machine.time or int(self._wall_clock() * 1000), now
+            self._base_log_time, self._base_local_time = self._machine.time or int(self._wall_clock() * 1000), now
 
     def _has_latest_leader_time(self) -> bool:
         """Return whether this log has no time from a leader later than the one whose heartbeat was last received.
@@ -74,4 +76,4 @@ class LogTime:
     def on_heartbeat(self, time: int) -> None:
         """Adopt the time from the leader's heartbeat, if this log is known to be a prefix of the leader's."""
         if self._raft.log.last_term() == self._raft.term:
-            self._term, self._time, self._local_time = self._raft.term, time, self._clock()
+            self._term, self._base_log_time, self._base_local_time = self._raft.term, time, self._clock()

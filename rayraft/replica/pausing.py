@@ -15,7 +15,7 @@ from rayraft.replica.forked import ChildFailed
 
 
 class StateReaderThread:
-    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.pause_for` at
+    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.pause_for_reader` at
     once.
     """
 
@@ -64,22 +64,22 @@ class ApplyPause:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self.readers: list[StateReaderThread] = []
-        self.limit = UNBOUNDED_INDEX  # the last index that may be applied
-        self.count = 0  # number of pauses so far
+        self.last_applicable_index = UNBOUNDED_INDEX  # the last index that may be applied
+        self.pause_count = 0  # number of pauses so far
 
-    def pause_for(self, reader: StateReaderThread | None, index: int) -> None:
+    def pause_for_reader(self, reader: StateReaderThread | None, index: int) -> None:
         """Hold the state at entry ``index`` until ``reader`` has finished. Do nothing if it is None."""
         if reader is not None:
             self.readers.append(reader)
-            self.limit = self._raft.apply_limit = index
-            self.count += 1
+            self.last_applicable_index = self._raft.apply_limit = index
+            self.pause_count += 1
 
-    def end_if_done(self, apply_limit: int) -> bool:
+    def resume_if_readers_done(self, apply_limit: int) -> bool:
         """Resume applying entries, up to ``apply_limit``, if all readers have finished. Return whether they have."""
         self.readers = [reader for reader in self.readers if not reader.has_ended()]
         if self.readers:
             return False
-        self.limit, self._raft.apply_limit = UNBOUNDED_INDEX, apply_limit
+        self.last_applicable_index, self._raft.apply_limit = UNBOUNDED_INDEX, apply_limit
         return True
 
     def wait(self) -> None:

@@ -30,7 +30,7 @@ from rayraft.replica.status import Counters
 @dataclass(slots=True, eq=False)
 class PendingRead:
     queries: bytes
-    answer: ReplyCallback
+    reply_callback: ReplyCallback
 
 
 class ReadHandler:
@@ -46,15 +46,15 @@ class ReadHandler:
     def __init__(
         self, raft: Raft, querying: QueryRunner, health: StateHealth, pause: ApplyPause, counters: Counters
     ) -> None:
-        self._raft, self._querying, self._health = raft, querying, health
-        self._pause, self._counters = pause, counters
-        self.arrived: list[PendingRead] = []  # not yet passed to the core
-        self.confirmed: list[ReadState] = []  # confirmed at an index that may not be applied yet
+        self._raft, self._query_runner, self._health = raft, querying, health
+        self._apply_pause, self._counters = pause, counters
+        self.new_reads: list[PendingRead] = []  # not yet passed to the core
+        self.confirmed_reads: list[ReadState] = []  # confirmed at an index that may not be applied yet
         self._pending: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
 
-    def is_ready(self, queries: bytes, now: float) -> bool:
+    def can_serve_now(self, queries: bytes, now: float) -> bool:
         """Return whether the queries can be served now. If so, `run` them; otherwise `submit` them."""
-        if self._health.halted is not None or self._pause.readers:
+        if self._health.halted is not None or self._apply_pause.readers:
             return False
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
@@ -64,13 +64,13 @@ class ReadHandler:
     def submit(self, queries: bytes, answer: ReplyCallback) -> None:
         pending = PendingRead(queries, answer)
         self._pending[pending] = None
-        self.arrived.append(pending)
+        self.new_reads.append(pending)
 
-    def begin(self) -> None:
+    def start_new_reads(self) -> None:
         """Pass newly arrived reads to the core. Stale reads get their reply immediately."""
         if self._health.halted is not None:
             self.reject_all(self._health.rejection_reply())
-        arrived, self.arrived = self.arrived, []
+        arrived, self.new_reads = self.new_reads, []
         handlers: dict[Consistency, Callable[[PendingRead], None]] = {
             Consistency.LINEARIZABLE: self._raft.read_index,
             Consistency.LEASE: self._raft.lease_read,
@@ -80,7 +80,7 @@ class ReadHandler:
             try:
                 header = query_header(pending.queries)
                 if header.consistency is Consistency.STALE:
-                    self._serve_stale(pending)
+                    self._serve_stale_read(pending)
                 else:
                     handlers[header.consistency](pending)
             except NotLeader as error:
@@ -88,11 +88,11 @@ class ReadHandler:
             except ValueError as error:
                 self._reply(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
-    def _serve_stale(self, pending: PendingRead) -> None:
-        if self._pause.readers and self._raft.is_leader:  # no other node is fresher, so wait here
+    def _serve_stale_read(self, pending: PendingRead) -> None:
+        if self._apply_pause.readers and self._raft.is_leader:  # no other node is fresher, so wait here
             self._raft.read_index(pending)
             return
-        if self.is_ready(pending.queries, self._raft.now):
+        if self.can_serve_now(pending.queries, self._raft.now):
             self._run_pending(pending)
         else:
             self._raft.wake()  # heartbeats tighten the staleness bound
@@ -104,11 +104,11 @@ class ReadHandler:
 
     def serve_confirmed(self) -> None:
         """Serve the reads whose index has been applied."""
-        if self._pause.readers:
+        if self._apply_pause.readers:
             return
         applied = self._raft.log.applied
-        waiting = self.confirmed
-        self.confirmed = [state for state in waiting if state.index > applied]
+        waiting = self.confirmed_reads
+        self.confirmed_reads = [state for state in waiting if state.index > applied]
         for state in waiting:
             if state.index <= applied:
                 for pending in state.tokens:
@@ -117,13 +117,13 @@ class ReadHandler:
     def _run_pending(self, pending: PendingRead) -> None:
         if pending in self._pending:  # otherwise it was rejected while the core was confirming it
             del self._pending[pending]
-            self.run(pending.queries, pending.answer)
+            self.run(pending.queries, pending.reply_callback)
 
     def run(self, queries: bytes, answer: ReplyCallback) -> None:
         """Serve the queries from the current state, or from a later one if they are deferred."""
         self._counters.reads += not is_monitoring_read(queries)  # monitoring queries are not counted
         ask = partial(self._prepare_query, queries)
-        self._querying.run(ask, answer, pieces=accepts_chunked_reply(queries), resent=is_resent_query(queries))
+        self._query_runner.run(ask, answer, pieces=accepts_chunked_reply(queries), resent=is_resent_query(queries))
 
     def _prepare_query(self, queries: bytes) -> PreparedQuery | bytes:
         raft = self._raft
@@ -136,9 +136,9 @@ class ReadHandler:
     def _reply(self, pending: PendingRead, data: bytes) -> None:
         if pending in self._pending:  # otherwise it was rejected while the core was confirming it
             del self._pending[pending]
-            pending.answer(data)
+            pending.reply_callback(data)
 
     def reject_all(self, data: bytes) -> None:
-        self.arrived, self.confirmed = [], []
+        self.new_reads, self.confirmed_reads = [], []
         for pending in list(self._pending):
             self._reply(pending, data)

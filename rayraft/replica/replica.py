@@ -38,9 +38,9 @@ from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.digester import Digester
 from rayraft.replica.divergence_check import DivergenceCheck
-from rayraft.replica.due import DueTimers
+from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.durations import ReplicaLatencies
-from rayraft.replica.halting import Recovery
+from rayraft.replica.halting import HaltedNodeRecovery
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
@@ -52,7 +52,7 @@ from rayraft.replica.snapshotter import Snapshotter
 from rayraft.replica.status import Counters, ReplicaStatus, Stuck
 from rayraft.replica.tracing import Tracing
 from rayraft.replica.transfer import SnapshotSender
-from rayraft.replica.watchdog import Watchdog
+from rayraft.replica.watchdog import SlowLeaderWatchdog
 from rayraft.replica.watching import WatchHandler
 from rayraft.storage.crash_marker import CrashMarker
 from rayraft.storage.identity import created_at
@@ -117,15 +117,15 @@ class Replica:
         self._turn_clock = turn_clock = TurnClock(clock, now)
         self._health = health = StateHealth(raft.id)
         self.counters = counters = Counters()
-        self.timing = ReplicaLatencies(clock)
+        self.latencies = ReplicaLatencies(clock)
         self._store = store
-        self._requests: list[tuple[bytes, ReplyCallback]] = []  # queued for the next turn
-        self._upgrade_index = 0  # index of the last class upgrade that this leader proposed
+        self._queued_requests: list[tuple[bytes, ReplyCallback]] = []  # queued for the next turn
+        self._last_class_upgrade_index = 0  # index of the last class upgrade that this leader proposed
         self._was_leader = False
 
-        self.pause = pause = ApplyPause(raft)
+        self.apply_pause = pause = ApplyPause(raft)
         self.admission = admission = Admission(machine.sessions)
-        self.sender = sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
+        self.snapshot_sender = sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
         digester, send = digester or Digester(), transport.send
         self.divergence_check = check = DivergenceCheck(
             config, raft, machine, store, snapshots, digester, health, pause, counters, send, self.halt, on_divergence
@@ -146,28 +146,30 @@ class Replica:
             admission,
             counters,
         )
-        self._exchange = SnapshotExchange(raft, sender, self.compaction, store, snapshots, health, counters, send)
-        self._recovery = Recovery(raft, health, applying, self.compaction, send)
-        self._administration = AdminRequestHandler(raft, applying, health)
+        self._snapshot_exchange = SnapshotExchange(
+            raft, sender, self.compaction, store, snapshots, health, counters, send
+        )
+        self._recovery = HaltedNodeRecovery(raft, health, applying, self.compaction, send)
+        self._admin_handler = AdminRequestHandler(raft, applying, health)
 
         self.log_time = raft.log_time = LogTime(raft, machine, health, clock, wall_clock, created_at(cluster_id))
         self.liveness = Liveness(config.silence)
-        self._due_timers = DueTimers(raft, machine, turn_clock, self.log_time, self.liveness)
+        self._scheduled_call_proposer = ScheduledCallProposer(raft, machine, turn_clock, self.log_time, self.liveness)
         self.query_runner = QueryRunner(raft, machine, turn_clock, health, pause, forks=fork_queries)
-        self._reading = ReadHandler(raft, self.query_runner, health, pause, counters)
-        self._watching = WatchHandler(
-            raft, machine, turn_clock, self.query_runner, self._due_timers, self.liveness, cluster_id
+        self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters)
+        self._watch_handler = WatchHandler(
+            raft, machine, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
         )
         self._tracing = Tracing(raft, store, clock, send)
         timeout = config.raft.election_timeout
-        self._watchdog = Watchdog(slow=config.slow_turn * timeout, window=10 * timeout)
-        self._handlers: dict[type, Callable[[Any], None]] = {
-            InstallSnapshot: self._exchange.on_chunk,
-            InstallSnapshotResponse: self._exchange.on_response,
-            SnapshotRequest: self._exchange.on_request,
-            StateDigest: self.divergence_check.on_report,
-            StepsRequest: self._tracing.on_request,
-            StepsReport: self._tracing.on_report,
+        self._watchdog = SlowLeaderWatchdog(slow=config.slow_turn * timeout, window=10 * timeout)
+        self._message_handlers: dict[type, Callable[[Any], None]] = {
+            InstallSnapshot: self._snapshot_exchange.on_chunk,
+            InstallSnapshotResponse: self._snapshot_exchange.on_response,
+            SnapshotRequest: self._snapshot_exchange.on_snapshot_request,
+            StateDigest: self.divergence_check.on_digest_report,
+            StepsRequest: self._tracing.on_span_request,
+            StepsReport: self._tracing.on_span_report,
         }
         self.compaction.load(store.snapshot())
 
@@ -178,19 +180,19 @@ class Replica:
         """Return when the next `turn` is due if there is no input, on the clock that `turn` uses."""
         raft, leading, compaction = self.raft, self.raft.leading, self.compaction
         deadline = raft.next_deadline if leading is None else leading.next_deadline
-        deadline = min(deadline, self._due_timers.next_due, self._watching.next_expiry)
+        deadline = min(deadline, self._scheduled_call_proposer.next_proposal_at, self._watch_handler.next_expiry)
         compares = self.divergence_check.digester.busy or raft.apply_limit < UNBOUNDED_INDEX
-        if compares or (compaction.has_work and compaction.busy) or self.sender.outgoing:
-            deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.sender.next_chunk)
-        if self.query_runner.jobs:
+        if compares or (compaction.has_work and compaction.busy) or self.snapshot_sender.transfers_by_follower:
+            deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.snapshot_sender.next_chunk_due_at)
+        if self.query_runner.deferred_queries:
             deadline = min(deadline, self.query_runner.next_due)
         halt = self._health.halted
-        behind = halt is not None and halt.reason is HaltReason.BEHIND and not self.pause.readers
+        behind = halt is not None and halt.reason is HaltReason.BEHIND and not self.apply_pause.readers
         return self._turn_clock.turn_start if behind else deadline
 
     def status(self) -> ReplicaStatus:
         raft, stuck = self.raft, self.stuck
-        self.counters.commits = tuple(self.timing.commit.counts)
+        self.counters.commits = tuple(self.latencies.commit.counts)
         return ReplicaStatus(
             role=raft.role.value,
             term=raft.term,
@@ -207,8 +209,8 @@ class Replica:
             configuration=raft.configuration,
             configuration_committed=raft.log.configurations.newest_index <= raft.log.commit,
             removed=raft.removed,
-            saving=self.compaction.saving,
-            snapshot_error=self.compaction.error,
+            saving=self.compaction.is_saving_snapshot,
+            snapshot_error=self.compaction.last_snapshot_error,
             diverged=self._health.halted is not None and stuck is None,
             divergence=self._health.divergence,
             checked=self.divergence_check.verified_index,
@@ -228,9 +230,9 @@ class Replica:
         """Return the poison entry that this node has stopped applying after repeated crashes, if any."""
         return self._health.stuck
 
-    def sample_spans(self, every_s: float) -> None:
+    def enable_latency_sampling(self, every_s: float) -> None:
         """Trace one request every ``every_s`` seconds while leading, for the latency spans in the status."""
-        self._tracing.sample_every, self._tracing.next_sample = every_s, 0.0
+        self._tracing.sample_interval, self._tracing.next_sample_at = every_s, 0.0
 
     @property
     def recorded_snapshot(self) -> SnapshotMeta:
@@ -239,25 +241,25 @@ class Replica:
 
     def submit(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue an encoded request (`rayraft.machine.requests`). ``answer`` gets the reply in a later `turn`."""
-        if self._turn_clock.turn_start >= self._tracing.next_sample and self.may_propose:
+        if self._turn_clock.turn_start >= self._tracing.next_sample_at and self.may_propose:
             answer = self._tracing.trace(answer, sample=True)
-        self._requests.append((request, answer))
+        self._queued_requests.append((request, answer))
 
     def submit_traced(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.steps`)."""
-        self._requests.append((request, self._tracing.trace(answer)))
+        self._queued_requests.append((request, self._tracing.trace(answer)))
 
     def query(self, queries: bytes, answer: ReplyCallback) -> None:
         """Accept encoded queries, which specify their consistency. The reply may come before this returns."""
         if is_chunk_request(queries):
             self.query_runner.fetch(queries, answer)
-        elif self._reading.is_ready(queries, max(self._turn_clock.turn_start, self.clock())):
-            self._reading.run(queries, answer)
+        elif self._read_handler.can_serve_now(queries, max(self._turn_clock.turn_start, self.clock())):
+            self._read_handler.run(queries, answer)
         else:
-            self._reading.submit(queries, answer)
+            self._read_handler.submit(queries, answer)
 
     def watch(self, poll: bytes, answer: ReplyCallback, link: object = None) -> None:
-        """Accept a client's encoded long poll for events. ``link`` identifies its connection for `forget_link`."""
+        """Accept a client's encoded long poll for events. ``link`` identifies its connection for `drop_polls_for_link`."""
         if self._must_hold_requests():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
@@ -265,11 +267,11 @@ class Replica:
         elif self._health.halted is not None:
             answer(self._health.rejection_reply())
         else:
-            self._watching.subscribe(poll, answer, link)
+            self._watch_handler.subscribe(poll, answer, link)
 
-    def forget_link(self, link: object) -> None:
+    def drop_polls_for_link(self, link: object) -> None:
         """Drop the polls that arrived over a connection that has closed."""
-        self._watching.forget(link)
+        self._watch_handler.drop_polls_for_link(link)
 
     @property
     def pending_requests(self) -> int:
@@ -279,12 +281,12 @@ class Replica:
     @property
     def pending_polls(self) -> int:
         """The number of clients waiting for feed events."""
-        return self._watching.count
+        return self._watch_handler.poll_count
 
     @property
     def awaited_processes(self) -> list[str]:
         """The processes that have a `rayraft.on_process_exit` callback."""
-        return self._due_timers.awaited_processes
+        return self._scheduled_call_proposer.awaited_processes
 
     def processes_ended(self, processes: Collection[str]) -> None:
         """Record that the named processes are confirmed to have exited (`rayraft.client.identity`)."""
@@ -292,43 +294,43 @@ class Replica:
 
     def record_keepalive(self, process: str, *, polling: bool = False) -> None:
         """Record a keepalive from the named process. ``polling`` is whether it came with a long poll."""
-        self._due_timers.record_keepalive(process, polling=polling)
+        self._scheduled_call_proposer.record_keepalive(process, polling=polling)
 
     def order(self, request: bytes, answer: ReplyCallback) -> None:
         """Accept an encoded admin request (`rayraft.replica.administration`). The event loop calls this by name."""
-        self._administration.submit(request, answer)
+        self._admin_handler.submit(request, answer)
 
     def receive(self, message: AnyMessage) -> None:
         """Process a message from another node. Most messages go to the Raft core."""
-        self._handlers.get(type(message), self.raft.step)(message)
+        self._message_handlers.get(type(message), self.raft.step)(message)
 
     # --- the event-loop iteration -------------------------------------------------------------------------------------
 
     def turn(self, now: float) -> None:
         """Run one event-loop iteration: propose, write, send, apply and reply. Raise DiskFailed if the disk fails."""
-        raft, due_calls, clock = self.raft, self._due_timers, self._turn_clock
+        raft, due_calls, clock = self.raft, self._scheduled_call_proposer, self._turn_clock
         if now > clock.turn_start:
             clock.turn_start = now
         raft.tick(clock.turn_start)
-        due_calls.next_due = FOREVER  # a leader has a turn at every heartbeat anyway
+        due_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
         if raft.leading is not None and due_calls.timers.pending_calls and self.may_propose:
             due_calls.propose()
-        self._serve()
+        self._process_pending_work()
         self._housekeeping()
 
-    def _serve(self) -> None:
+    def _process_pending_work(self) -> None:
         """Process all pending requests, queries and messages."""
-        reading, more = self._reading, True
-        while more or self._requests or reading.arrived:
-            if self._requests:
+        reading, more = self._read_handler, True
+        while more or self._queued_requests or reading.new_reads:
+            if self._queued_requests:
                 self._propose_requests()
-            if reading.arrived:
-                reading.begin()
+            if reading.new_reads:
+                reading.start_new_reads()
             ready = self.raft.ready()
             if ready is None:
                 return
             usual = ready.snapshot is None and not self._tracing.active
-            more = self._process(ready, self._store) if usual else self._process_slow_path(ready)
+            more = self._process_ready(ready, self._store) if usual else self._process_ready_slow_path(ready)
 
     def _propose_requests(self) -> None:
         """Propose the queued requests."""
@@ -336,7 +338,7 @@ class Replica:
         if leading is None or not self.may_propose:
             self._hold_or_reject_requests()
             return
-        requests, self._requests = self._requests, []
+        requests, self._queued_requests = self._queued_requests, []
         admitted: list[bytes] = []
         for taken, (request, answer) in enumerate(requests, 1):
             for entering in self.admission.admit(request, answer):
@@ -344,15 +346,15 @@ class Replica:
                     self.machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
                 )
             if self.machine.upgrade_proposed:
-                self._requests = requests[taken:]
+                self._queued_requests = requests[taken:]
                 break
         if admitted:
-            leading.propose(self._batches(admitted))
-            self.timing.in_flight.append((self.raft.log.last, self.clock(), len(admitted)))
+            leading.propose(self._batch_requests(admitted))
+            self.latencies.in_flight_proposals.append((self.raft.log.last, self.clock(), len(admitted)))
             if self.machine.upgrade_proposed:
-                self.machine.upgrade_proposed, self._upgrade_index = False, self.raft.log.last
+                self.machine.upgrade_proposed, self._last_class_upgrade_index = False, self.raft.log.last
 
-    def _batches(self, requests: list[bytes]) -> list[bytes]:
+    def _batch_requests(self, requests: list[bytes]) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows."""
         time, founded = self.log_time.read(self.clock()), self.log_time.bootstrap_time
         batches: list[bytes] = []
@@ -367,7 +369,7 @@ class Replica:
         batches.append(encode_batch(CommandBatch(time, batch, founded, opened=True)))
         return batches
 
-    def _process(self, ready: Ready, store: LogStore | Tracing) -> bool:
+    def _process_ready(self, ready: Ready, store: LogStore | Tracing) -> bool:
         """Carry out ``ready`` in order. Return whether the core has more work."""
         if ready.messages:
             self._send(ready.messages)
@@ -377,7 +379,7 @@ class Replica:
             begin = self.clock()
 
             def synced() -> None:
-                self.timing.sync.add(self.clock() - begin)
+                self.latencies.sync.add(self.clock() - begin)
                 if ready.messages_after:
                     self._send(ready.messages_after)
 
@@ -388,16 +390,16 @@ class Replica:
         if ready.committed:
             self._apply(ready.committed)
         more = self.raft.advance(ready)
-        self._reading.confirmed += ready.reads
-        if self._reading.confirmed:
-            self._reading.serve_confirmed()
+        self._read_handler.confirmed_reads += ready.reads
+        if self._read_handler.confirmed_reads:
+            self._read_handler.serve_confirmed()
         if ready.refused_reads:
-            self._reading.reject_reads(ready.refused_reads)
+            self._read_handler.reject_reads(ready.refused_reads)
         return more
 
     def _send(self, messages: list[AnyMessage]) -> None:
         if InstallSnapshot in map(type, messages):
-            messages = self._exchange.start_requested_transfers(messages)
+            messages = self._snapshot_exchange.start_requested_transfers(messages)
         if messages:
             self.transport.send(messages)
 
@@ -406,24 +408,24 @@ class Replica:
         begin = self.clock()
         for entry in entries:
             replies = self.applier.apply(entry)
-            if self.admission.waiting:
+            if self.admission.reply_callbacks:
                 for key, data in replies:
                     self.admission.deliver_reply(key, data)
             self.counters.requests += len(replies)
         self.counters.entries += len(entries)
         self.compaction.on_applied(entries)
-        if self._watching.waiting:
-            self._watching.publish()
-        self.timing.on_applied(entries[-1].index, begin)
+        if self._watch_handler.waiting_polls:
+            self._watch_handler.publish()
+        self.latencies.on_applied(entries[-1].index, begin)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------
 
-    def _process_slow_path(self, ready: Ready) -> bool:
+    def _process_ready_slow_path(self, ready: Ready) -> bool:
         """Run `_process` when there is a snapshot to install or requests are being traced."""
         if ready.snapshot is not None:  # it must be installed before any message is sent
-            self._exchange.install(ready)
+            self._snapshot_exchange.install(ready)
             self.on_state_replaced(ready.snapshot.index)
-        return self._process(ready, self._tracing.store_for(ready))
+        return self._process_ready(ready, self._tracing.traced_log_store(ready))
 
     @property
     def may_propose(self) -> bool:
@@ -445,7 +447,7 @@ class Replica:
         return leading is not None and (
             log.applied < leading.noop_index
             or leading.transfer is not None
-            or log.applied < self._upgrade_index <= log.last
+            or log.applied < self._last_class_upgrade_index <= log.last
         )
 
     def _hold_or_reject_requests(self) -> None:
@@ -461,14 +463,14 @@ class Replica:
         self._reject_requests(refusal)
 
     def _reject_requests(self, data: bytes) -> None:
-        requests, self._requests = self._requests, []
+        requests, self._queued_requests = self._queued_requests, []
         for _, answer in requests:
             answer(data)
 
     def halt(self, reason: HaltReason, index: int) -> None:
         """Stop serving clients until the state is rebuilt at ``index`` or later. Log replication continues."""
-        self._health.halted = Halt(reason, index, since=self.raft.now, next_index=index)
-        self.compaction.drop_unrecorded()
+        self._health.halted = Halt(reason, index, halted_since=self.raft.now, next_index_to_apply=index)
+        self.compaction.drop_pending_snapshot()
         self.reject_all(self._health.rejection_reply())
 
     def on_state_replaced(self, index: int) -> None:
@@ -476,7 +478,7 @@ class Replica:
         self.divergence_check.reset(index)
         self.compaction.on_state_replaced(index)
         if self._health.halted is not None:
-            self.counters.rebuilt += not self._health.halted.resumed
+            self.counters.rebuilt += not self._health.halted.keeps_existing_state
             self._health.halted = None
 
     # --- housekeeping -------------------------------------------------------------------------------------------------
@@ -487,34 +489,38 @@ class Replica:
         Idle components are not called at all, because each call costs about 0.1% of a command's latency.
         """
         raft, check, compaction = self.raft, self.divergence_check, self.compaction
-        if self.pause.readers and self.pause.end_if_done(check.apply_limit):
-            self._reading.serve_confirmed()
-            self._serve()
-        if self.query_runner.jobs:
+        if self.apply_pause.readers and self.apply_pause.resume_if_readers_done(check.apply_limit):
+            self._read_handler.serve_confirmed()
+            self._process_pending_work()
+        if self.query_runner.deferred_queries:
             self.query_runner.advance()
         compares = (
-            check.has_work or raft.log.applied >= check.due_index or self._turn_clock.turn_start >= check.due_time
+            check.has_work
+            or raft.log.applied >= check.next_check_index
+            or self._turn_clock.turn_start >= check.next_check_time
         )
-        compares = compares or (compaction.has_work and compaction.unverified_index > 0)
+        compares = compares or (compaction.has_work and compaction.unverified_snapshot_index > 0)
         if compares:
             check.compare()
-            if self.may_propose and check.propose(compaction.unverified_index):
-                self._serve()
-        if self._administration.pending:
-            self._administration.reply_to_finished()
+            if self.may_propose and check.propose(compaction.unverified_snapshot_index):
+                self._process_pending_work()
+        if self._admin_handler.pending_requests:
+            self._admin_handler.reply_to_finished()
         if (raft.leading is not None) is not self._was_leader:
             self._on_role_change()
         if compares:
             check.send_digest()
-        if (halt := self._health.halted) is not None and not self.pause.readers and self._recovery.advance(halt):
-            self.on_state_replaced(check.verified_index if halt.source is None else halt.source.index)
-        if (compaction.has_work or self.sender.outgoing) and self.applier.may_snapshot:
+        if (halt := self._health.halted) is not None and not self.apply_pause.readers and self._recovery.advance(halt):
+            self.on_state_replaced(
+                check.verified_index if halt.rebuild_snapshot is None else halt.rebuild_snapshot.index
+            )
+        if (compaction.has_work or self.snapshot_sender.transfers_by_follower) and self.applier.may_snapshot:
             compaction.compact_if_due()
-        if self.sender.outgoing:
-            self._exchange.send_chunks(self._turn_clock.turn_start)
-        if self._watching.next_expiry <= self._turn_clock.turn_start:
-            self._watching.expire_polls(self._turn_clock.turn_start)
-        if self.clock() - self._turn_clock.turn_start > self._watchdog.slow or self._watchdog.slow_turns:
+        if self.snapshot_sender.transfers_by_follower:
+            self._snapshot_exchange.send_chunks(self._turn_clock.turn_start)
+        if self._watch_handler.next_expiry <= self._turn_clock.turn_start:
+            self._watch_handler.expire_polls(self._turn_clock.turn_start)
+        if self.clock() - self._turn_clock.turn_start > self._watchdog.slow_turn_seconds or self._watchdog.slow_turns:
             self._run_watchdog()
 
     def _on_role_change(self) -> None:
@@ -522,12 +528,12 @@ class Replica:
         self._was_leader = self.raft.is_leader
         if self._was_leader:
             if self._health.halted is not None:
-                self._health.halted.since = self.raft.now
+                self._health.halted.halted_since = self.raft.now
             self._watchdog.on_became_leader(self.clock(), handed_over=self.raft.elections.last_campaign_was_transfer)
         else:
-            self.timing.drop_in_flight()
+            self.latencies.drop_in_flight()
             self.reject_all(not_leader_reply(self.raft.leader, self.raft.term))
-            self.sender.stop_all()
+            self.snapshot_sender.stop_all()
 
     def _run_watchdog(self) -> None:
         """Transfer leadership if this leader's disk or machine is too slow."""
@@ -540,9 +546,9 @@ class Replica:
     def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to every waiting caller."""
         self.admission.reject_all(data)
-        self._administration.reject_all(data)
-        self._reading.reject_all(data)
-        self._watching.reject_all(data)
+        self._admin_handler.reject_all(data)
+        self._read_handler.reject_all(data)
+        self._watch_handler.reject_all(data)
         self.query_runner.reject_all(data)
         self._reject_requests(data)
 

@@ -32,7 +32,7 @@ class SnapshotExchange:
         self._raft, self._sender, self._compaction = raft, sender, compaction
         self._store, self._snapshots = store, snapshots
         self._health, self._counters, self._send = health, counters, send
-        self._bare_snapshot: SnapshotMeta | None = None  # the last snapshot received without data
+        self._last_witness_snapshot: SnapshotMeta | None = None  # the last snapshot received without data
 
     # --- leader -------------------------------------------------------------------------------------------------------
 
@@ -40,10 +40,10 @@ class SnapshotExchange:
         """Start a transfer for each InstallSnapshot from the core, and return the remaining messages."""
         for message in messages:
             if type(message) is InstallSnapshot:
-                self._begin(message)
+                self._start_transfer(message)
         return [message for message in messages if type(message) is not InstallSnapshot]
 
-    def _begin(self, request: InstallSnapshot) -> None:
+    def _start_transfer(self, request: InstallSnapshot) -> None:
         """Start sending the snapshot that the core requested. Its chunks are sent at the end of the turn."""
         progress = self._raft.progress.get(request.dst)
         if progress is None:  # this node has lost leadership since the request
@@ -54,19 +54,21 @@ class SnapshotExchange:
         elif not self._sender.start(request):
             self._raft.report_snapshot(request.dst, delivered=False)
 
-    def on_request(self, message: SnapshotRequest) -> None:
+    def on_snapshot_request(self, message: SnapshotRequest) -> None:
         """Send a halted node a snapshot that is recent enough, or request one if there is none."""
         raft, halted = self._raft, self._health.halted
         if halted is not None:
             halted.snapshot_requesters[message.src] = raft.now
             return
-        if message.src not in raft.progress or message.src in self._sender.outgoing:
+        if message.src not in raft.progress or message.src in self._sender.transfers_by_follower:
             return
-        self._compaction.record_for_recovery(message.index)
+        self._compaction.record_snapshot_for_halted_peer(message.index)
         snapshot = self._store.snapshot()
         if snapshot.index >= message.index:
             self._sender.start(InstallSnapshot(raft.term, raft.id, message.src, snapshot))
-        elif raft.log.applied >= message.index > self._compaction.unverified_index:  # a pending snapshot may be too old
+        elif (
+            raft.log.applied >= message.index > self._compaction.unverified_snapshot_index
+        ):  # a pending snapshot may be too old
             self._compaction.request_snapshot()
 
     def send_chunks(self, now: float) -> None:
@@ -92,21 +94,23 @@ class SnapshotExchange:
         known = message.snapshot.index <= self._raft.log.commit and not needed
         held, whole = message.total, message.snapshot if known else None
         if whole is None and message.total == 0:  # sent only to witnesses, which may not know their role yet
-            self._bare_snapshot = whole = message.snapshot
+            self._last_witness_snapshot = whole = message.snapshot
         if message.term >= self._raft.term and whole is None:
             try:
                 held, whole = receive_chunk(self._snapshots, message)
             except DiskFull as error:  # the log has priority; the leader resends an unacknowledged chunk later
-                compaction.error = f"the snapshot at index {message.snapshot.index} cannot be received: {error}"
+                compaction.last_snapshot_error = (
+                    f"the snapshot at index {message.snapshot.index} cannot be received: {error}"
+                )
                 return
         self._raft.snapshot_chunk_received(message, held)
         if whole is not None:
             if needed and halted is not None:
-                halted.source = whole
+                halted.rebuild_snapshot = whole
             self._raft.step(message)
 
     def install(self, ready: Ready) -> None:
         snapshot, hard_state = ready.snapshot, ready.hard_state
         assert snapshot is not None
         assert hard_state is not None
-        self._compaction.install(snapshot, hard_state, bare=snapshot == self._bare_snapshot)
+        self._compaction.install(snapshot, hard_state, bare=snapshot == self._last_witness_snapshot)

@@ -10,15 +10,22 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 from rayraft.machine.recursion import with_deep_stack
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.forked import MAX_LOCK_WAIT_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork, fork_fits
-from rayraft.replica.headroom import memo_bytes, state_bytes
+from rayraft.replica.forked import (
+    MAX_LOCK_WAIT_SECONDS,
+    ChildFailed,
+    ForkedChild,
+    OutOfHeadroom,
+    fork,
+    has_memory_to_fork,
+)
+from rayraft.replica.headroom import estimate_pickle_memo_bytes, state_bytes
 from rayraft.replica.hugepages import HugePageCollapser
-from rayraft.replica.lowmemory import save_in_process
+from rayraft.replica.lowmemory import save_snapshot_in_process
 from rayraft.replica.pausing import StateReaderThread
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
-Save = Callable[[BinaryIO], None]
+SaveStateCallback = Callable[[BinaryIO], None]
 LARGE_STATE_BYTES = 64 << 20  # bytes; for a smaller state, a pause costs callers less than a leader change
 
 
@@ -39,7 +46,7 @@ class Snapshotter(Protocol):
     def prepare(self) -> bool:
         """Prepare the process so that `begin` is fast. Call this repeatedly until it returns True."""
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> StateReaderThread | None:
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback) -> StateReaderThread | None:
         """Start saving the current state. If this returns a reader, the state must not change until it finishes."""
 
     def poll(self) -> SnapshotMeta | None:
@@ -53,29 +60,29 @@ class InlineSnapshotter:
 
     def __init__(self, store: SnapshotStore) -> None:
         self._store = store
-        self._done: SnapshotMeta | None = None
+        self._finished_snapshot: SnapshotMeta | None = None
 
     @property
     def busy(self) -> bool:
-        return self._done is not None
+        return self._finished_snapshot is not None
 
     def prepare(self) -> bool:
         return True
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> StateReaderThread | None:
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback) -> StateReaderThread | None:
         try:
             with_deep_stack(lambda: self._store.save(meta, save))
         except Exception as error:
-            raise SnapshotNotSaved(_failure(meta, f"{type(error).__name__}: {error}")) from error
-        self._done = meta
+            raise SnapshotNotSaved(_snapshot_not_saved_error(meta, f"{type(error).__name__}: {error}")) from error
+        self._finished_snapshot = meta
         return None
 
     def poll(self) -> SnapshotMeta | None:
-        done, self._done = self._done, None
+        done, self._finished_snapshot = self._finished_snapshot, None
         return done
 
     def close(self) -> None:
-        self._done = None
+        self._finished_snapshot = None
 
 
 @dataclass(slots=True)
@@ -111,9 +118,9 @@ class ForkSnapshotter(InlineSnapshotter):
         super().__init__(store)
         self._timeout = timeout
         self._child: SaveProcess | None = None
-        self._pages = HugePageCollapser()
-        self._hung = False  # the last child hung
-        self._out_of_headroom = False  # the last child ran out of headroom
+        self._huge_page_collapser = HugePageCollapser()
+        self._last_child_hung = False  # the last child hung
+        self._last_child_ran_out_of_memory = False  # the last child ran out of headroom
         self._thread: SaveThread | None = None
 
     @property
@@ -121,21 +128,21 @@ class ForkSnapshotter(InlineSnapshotter):
         return self._child is not None or self._thread is not None or super().busy
 
     def prepare(self) -> bool:
-        return self._hung or not self._may_fork() or self._pages.prepare()
+        return self._last_child_hung or not self._may_fork() or self._huge_page_collapser.prepare()
 
     def would_pause_long(self) -> bool:
         """Return whether a snapshot would now pause the node long enough to justify a leadership transfer."""
         return state_bytes() >= LARGE_STATE_BYTES and not self._may_fork()
 
     def _may_fork(self) -> bool:
-        return not self._out_of_headroom and fork_fits(memo_bytes())
+        return not self._last_child_ran_out_of_memory and has_memory_to_fork(estimate_pickle_memo_bytes())
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> StateReaderThread | None:
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback) -> StateReaderThread | None:
         if not self._may_fork():
-            self._out_of_headroom = self._hung = False
+            self._last_child_ran_out_of_memory = self._last_child_hung = False
             return self._begin_in_thread(meta, save)
-        if self._hung:
-            self._hung = False
+        if self._last_child_hung:
+            self._last_child_hung = False
             return super().begin(meta, save)
 
         def work() -> bytes:
@@ -145,15 +152,15 @@ class ForkSnapshotter(InlineSnapshotter):
         try:
             copy = fork(work)
         except OSError as error:
-            raise SnapshotNotSaved(_failure(meta, str(error))) from error
+            raise SnapshotNotSaved(_snapshot_not_saved_error(meta, str(error))) from error
         self._child = SaveProcess(copy, meta, time.monotonic() + MAX_LOCK_WAIT_SECONDS + self._timeout)
         return None
 
-    def _begin_in_thread(self, meta: SnapshotMeta, save: Save) -> StateReaderThread:
+    def _begin_in_thread(self, meta: SnapshotMeta, save: SaveStateCallback) -> StateReaderThread:
         cancelled = threading.Event()
 
         def work() -> bytes:
-            save_in_process(self._store, meta, save, cancelled)
+            save_snapshot_in_process(self._store, meta, save, cancelled)
             return b""
 
         self._thread = SaveThread(StateReaderThread(work), meta, cancelled)
@@ -174,9 +181,9 @@ class ForkSnapshotter(InlineSnapshotter):
                 return None
         except ChildFailed as error:
             self.close()
-            self._out_of_headroom = isinstance(error, OutOfHeadroom)
-            raise (RetryWithoutFork if self._out_of_headroom else SnapshotNotSaved)(
-                _failure(meta, str(error))
+            self._last_child_ran_out_of_memory = isinstance(error, OutOfHeadroom)
+            raise (RetryWithoutFork if self._last_child_ran_out_of_memory else SnapshotNotSaved)(
+                _snapshot_not_saved_error(meta, str(error))
             ) from error
         self.close()
         return meta
@@ -188,8 +195,8 @@ class ForkSnapshotter(InlineSnapshotter):
             child.bytes_written, child.deadline = saved, time.monotonic() + self._timeout
         elif time.monotonic() > child.deadline:
             self.close()
-            self._hung = True
-            raise SnapshotNotSaved(_failure(child.meta, f"its process hung for {self._timeout} s"))
+            self._last_child_hung = True
+            raise SnapshotNotSaved(_snapshot_not_saved_error(child.meta, f"its process hung for {self._timeout} s"))
 
     def close(self) -> None:
         super().close()
@@ -203,5 +210,5 @@ class ForkSnapshotter(InlineSnapshotter):
             self._child = None
 
 
-def _failure(meta: SnapshotMeta, reason: str) -> str:
+def _snapshot_not_saved_error(meta: SnapshotMeta, reason: str) -> str:
     return f"the state at index {meta.index} could not be saved, so the log was not compacted: {reason}"

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import BinaryIO
 
 from rayraft.machine.oversized import MAX_REPLY_BYTES
-from rayraft.replica.forked import ChildFailed, ForkedChild, fork, fork_fits
+from rayraft.replica.forked import ChildFailed, ForkedChild, fork, has_memory_to_fork
 from rayraft.replica.pausing import StateReaderThread
 
-Write = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
+WriteReplyCallback = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
 
 
 class Spool:
@@ -21,7 +21,7 @@ class Spool:
 
     def __init__(self) -> None:
         """Create the file. Raise OSError on failure."""
-        if hasattr(os, "memfd_create") and fork_fits(MAX_REPLY_BYTES):
+        if hasattr(os, "memfd_create") and has_memory_to_fork(MAX_REPLY_BYTES):
             self._fd = os.memfd_create("rayraft-reply")
         else:
             with tempfile.TemporaryFile(prefix="rayraft-reply-") as file:
@@ -30,16 +30,16 @@ class Spool:
         self._reader: StateReaderThread | None = None
         self.size = 0  # known once the reply is complete
 
-    def write_in_child(self, write: Write) -> None:
+    def write_in_child(self, write: WriteReplyCallback) -> None:
         """Write the reply in a forked child, which sees the current state. Raise OSError if the fork fails."""
         self._child = fork(lambda: self._write(write), keep=self._fd, background=False)
 
-    def write_in_thread(self, write: Write) -> StateReaderThread:
+    def write_in_thread(self, write: WriteReplyCallback) -> StateReaderThread:
         """Write the reply in a thread. The state must not change until the thread has finished."""
         self._reader = StateReaderThread(lambda: self._write(write))
         return self._reader
 
-    def _write(self, write: Write) -> bytes:
+    def _write(self, write: WriteReplyCallback) -> bytes:
         with open(self._fd, "wb", closefd=False) as stream:
             return write(stream)
 

@@ -34,7 +34,7 @@ class Counters:
     snapshots_refused: int = 0  # rejected by followers because they arrived corrupted
     digests: int = 0  # state digests computed for comparison
     rebuilt: int = 0  # states replaced because they had diverged
-    commits: tuple[int, ...] = ()  # commit latency histogram over `rayraft.replica.durations.BOUNDS`
+    commits: tuple[int, ...] = ()  # commit latency histogram over `rayraft.replica.durations.BUCKET_BOUNDS_SECONDS`
     handed_over: int = 0  # leadership transfers because this node's disk or machine stalled
 
 

@@ -24,18 +24,20 @@ class TracedRequest:
     """
 
     def __init__(self, now: float) -> None:
-        self.arrived = self.sending = self.sent = self.written = self.synced = self.committed = now
-        self.reports = 0  # reports from followers that have synced the entry
-        self.follower: FollowerSteps | None = None
+        self.arrived_at = self.send_started_at = self.sent_at = self.written_at = self.synced_at = self.committed_at = (
+            now
+        )
+        self.follower_report_count = 0  # reports from followers that have synced the entry
+        self.follower_spans: FollowerSteps | None = None
 
-    def spans(self, answered: float) -> LeaderSteps:
+    def latency_spans(self, answered: float) -> LeaderSteps:
         return LeaderSteps(
-            turn=self.sent - self.arrived,
-            write=self.written - self.sent,
-            sync=self.synced - self.written,
-            followers=self.committed - self.synced,
-            apply=answered - self.committed,
-            follower=self.follower,
+            turn=self.sent_at - self.arrived_at,
+            write=self.written_at - self.sent_at,
+            sync=self.synced_at - self.written_at,
+            followers=self.committed_at - self.synced_at,
+            apply=answered - self.committed_at,
+            follower=self.follower_spans,
         )
 
 
@@ -50,13 +52,15 @@ class Tracing:
         self, raft: Raft, store: LogStore, clock: Callable[[], float], send: Callable[[list[AnyMessage]], None]
     ) -> None:
         self._raft, self._store, self._clock, self._send = raft, store, clock, send
-        self.sample_every = self.next_sample = FOREVER  # the sampling interval, and the time of the next sample
+        self.sample_interval = self.next_sample_at = FOREVER  # the sampling interval, and the time of the next sample
         self._samples: deque[tuple[float, LeaderSteps]] = deque(maxlen=MAX_SAMPLES)  # with the time of each sample
-        self._unsent: list[TracedRequest] = []  # requests whose entries have not been sent yet
+        self._unsent_requests: list[TracedRequest] = []  # requests whose entries have not been sent yet
         self._in_flight: list[TracedRequest] = []  # requests whose entries have been sent
-        self._report_requests: dict[NodeId, float] = {}  # leaders that requested a report on the next entries, and when
+        self._span_report_requests: dict[
+            NodeId, float
+        ] = {}  # leaders that requested a report on the next entries, and when
         self.active = False
-        self._write_started = self._written = 0.0  # on a follower, the start and end of the current write
+        self._write_started = self._write_finished_at = 0.0  # on a follower, the start and end of the current write
 
     def trace(self, answer: ReplyCallback, *, sample: bool = False) -> ReplyCallback:
         """Start tracing a request that has just arrived, and return its wrapped reply callback.
@@ -64,20 +68,20 @@ class Tracing:
         The spans are prepended to the client's reply. For a ``sample``, the leader keeps them instead.
         """
         traced = TracedRequest(self._clock())
-        self._unsent.append(traced)
+        self._unsent_requests.append(traced)
         self.active = True
         if sample:
-            self.next_sample = traced.arrived + self.sample_every
-        return partial(self._answer, traced, sample, answer)
+            self.next_sample_at = traced.arrived_at + self.sample_interval
+        return partial(self._reply_with_spans, traced, sample, answer)
 
-    def _answer(self, traced: TracedRequest, sample: bool, answer: ReplyCallback, data: bytes) -> None:
-        for requests in (self._unsent, self._in_flight):
+    def _reply_with_spans(self, traced: TracedRequest, sample: bool, answer: ReplyCallback, data: bytes) -> None:
+        for requests in (self._unsent_requests, self._in_flight):
             if traced in requests:
                 requests.remove(traced)
-        self.active = bool(self._unsent or self._in_flight or self._report_requests)
-        steps = traced.spans(self._clock())
-        if sample and traced.synced > traced.arrived:  # otherwise it was rejected
-            self._samples.append((traced.committed, steps))
+        self.active = bool(self._unsent_requests or self._in_flight or self._span_report_requests)
+        steps = traced.latency_spans(self._clock())
+        if sample and traced.synced_at > traced.arrived_at:  # otherwise it was rejected
+            self._samples.append((traced.committed_at, steps))
         answer(data if sample else prepend_spans(steps, data))
 
     @property
@@ -89,15 +93,15 @@ class Tracing:
 
     # --- the phases of a turn, in order -------------------------------------------------------------------------------
 
-    def store_for(self, ready: Ready) -> LogStore | Tracing:
+    def traced_log_store(self, ready: Ready) -> LogStore | Tracing:
         """Ask the followers to time the next entries, and return the log store to write those entries to."""
         if not ready.entries:
-            self._before_applying()
+            self._record_commit_time()
             return self._store
-        if self._unsent:
+        if self._unsent_requests:
             raft, now = self._raft, self._clock()
-            for traced in self._unsent:
-                traced.sending = now
+            for traced in self._unsent_requests:
+                traced.send_started_at = now
             followers = [node for node in raft.configuration.voters if node != raft.id]
             self._send([StepsRequest(raft.term, raft.id, node) for node in followers])
         return self
@@ -105,48 +109,48 @@ class Tracing:
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         self._write_started = self._clock()
         self._store.write(hard_state, entries)
-        self._written = self._clock()
-        for traced in self._unsent:
-            traced.sent = self._write_started
-            traced.written = traced.synced = traced.committed = self._written
+        self._write_finished_at = self._clock()
+        for traced in self._unsent_requests:
+            traced.sent_at = self._write_started
+            traced.written_at = traced.synced_at = traced.committed_at = self._write_finished_at
 
     def sync(self, then: Callable[[], None]) -> None:
-        self._store.sync(partial(self._synced, then))
-        self._before_applying()
+        self._store.sync(partial(self._on_synced, then))
+        self._record_commit_time()
 
-    def _synced(self, then: Callable[[], None]) -> None:
+    def _on_synced(self, then: Callable[[], None]) -> None:
         """After the log is synced, send this follower's timings to the leader, ahead of the acknowledgment."""
-        now, raft, begun, written = self._clock(), self._raft, self._write_started, self._written
-        for traced in self._unsent:
-            traced.synced = traced.committed = now
-        self._in_flight += self._unsent
-        asked, self._unsent, self._report_requests = self._report_requests, [], {}
+        now, raft, begun, written = self._clock(), self._raft, self._write_started, self._write_finished_at
+        for traced in self._unsent_requests:
+            traced.synced_at = traced.committed_at = now
+        self._in_flight += self._unsent_requests
+        asked, self._unsent_requests, self._span_report_requests = self._span_report_requests, [], {}
         self.active = bool(self._in_flight)
         for node, since in asked.items():
             self._send([StepsReport(raft.term, raft.id, node, begun - since, written - begun, now - written)])
         then()
 
-    def _before_applying(self) -> None:
+    def _record_commit_time(self) -> None:
         """Record the commit time of traced requests. Each call overwrites it until the request is applied."""
         now = self._clock()
         for traced in self._in_flight:
-            traced.committed = now
+            traced.committed_at = now
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
-    def on_request(self, message: StepsRequest) -> None:
-        self._report_requests[message.src] = self._clock()
+    def on_span_request(self, message: StepsRequest) -> None:
+        self._span_report_requests[message.src] = self._clock()
         self.active = True
 
-    def on_report(self, message: StepsReport) -> None:
+    def on_span_report(self, message: StepsReport) -> None:
         """Record a follower's timings if its write completed the majority that the traced request was waiting for."""
         voters = self._raft.configuration.voters
         if message.src not in voters:
             return
         now, needed = self._clock(), len(voters) // 2
         for traced in self._in_flight:
-            traced.reports += 1
-            if traced.reports == needed:
+            traced.follower_report_count += 1
+            if traced.follower_report_count == needed:
                 stay = message.turn + message.write + message.sync
-                link = max(0.0, now - traced.sending - stay)
-                traced.follower = FollowerSteps(link, message.turn, message.write, message.sync)
+                link = max(0.0, now - traced.send_started_at - stay)
+                traced.follower_spans = FollowerSteps(link, message.turn, message.write, message.sync)

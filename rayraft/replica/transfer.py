@@ -14,13 +14,13 @@ CHUNK_BYTES = 512 << 10
 RESEND_AFTER_SECONDS = 1.0  # seconds without a response
 MAX_RESENDS = 10  # resends without progress
 MAX_CHECKSUM_FAILURES = 2  # checksum failures of the whole snapshot; the first may come from an earlier leader's chunks
-BURST_SECONDS = 0.05  # seconds of unused bandwidth that may be made up, because turns are irregular
+RATE_LIMIT_BURST_SECONDS = 0.05  # seconds of unused bandwidth that may be made up, because turns are irregular
 
 
 @dataclass(slots=True)
 class OutgoingSnapshot:
     request: InstallSnapshot
-    total: int
+    total_bytes: int
     offset: int = 0
     sent_at: float = 0.0
     resends: int = 0
@@ -39,8 +39,8 @@ class SnapshotSender:
         self._chunk_bytes = chunk_bytes
         self._bytes_per_second = bytes_per_second  # average rate; 0 means no limit
         self._next_send_at = NEVER  # when the rate limit allows the next chunk
-        self.outgoing: dict[NodeId, OutgoingSnapshot] = {}
-        self._ready: dict[NodeId, None] = {}  # followers whose next chunk may be sent, in order
+        self.transfers_by_follower: dict[NodeId, OutgoingSnapshot] = {}
+        self._followers_ready_for_chunk: dict[NodeId, None] = {}  # followers whose next chunk may be sent, in order
 
     def start(self, request: InstallSnapshot) -> bool:
         """Start the transfer that the core requested. Return False if the snapshot no longer exists."""
@@ -48,8 +48,8 @@ class SnapshotSender:
             total = self._store.size(request.snapshot)
         except KeyError:
             return False
-        self.outgoing[request.dst] = OutgoingSnapshot(request, total)
-        self._ready[request.dst] = None
+        self.transfers_by_follower[request.dst] = OutgoingSnapshot(request, total)
+        self._followers_ready_for_chunk[request.dst] = None
         return True
 
     def on_response(self, message: InstallSnapshotResponse) -> bool | None:
@@ -57,67 +57,67 @@ class SnapshotSender:
 
         Return True if it has the whole snapshot, False if the snapshot arrived corrupted too often, and None otherwise.
         """
-        outgoing = self.outgoing.get(message.src)
+        outgoing = self.transfers_by_follower.get(message.src)
         if outgoing is None or outgoing.request.snapshot.index != message.index:
             return None
-        if message.offset >= outgoing.total:
-            self._end(message.src)
+        if message.offset >= outgoing.total_bytes:
+            self._end_transfer(message.src)
             return True
-        outgoing.checksum_failures += not message.offset and outgoing.offset + self._chunk_bytes >= outgoing.total
+        outgoing.checksum_failures += not message.offset and outgoing.offset + self._chunk_bytes >= outgoing.total_bytes
         if outgoing.checksum_failures >= MAX_CHECKSUM_FAILURES:
-            self._end(message.src)
+            self._end_transfer(message.src)
             return False
         if message.offset != outgoing.offset or not message.offset:  # otherwise the response is a duplicate
             outgoing.offset, outgoing.resends = message.offset, 0
-            self._ready[message.src] = None
+            self._followers_ready_for_chunk[message.src] = None
         return None
 
     def tick(self, now: float) -> tuple[list[InstallSnapshot], list[NodeId]]:
         """Return the chunks to send now, and the followers whose transfers were aborted."""
         chunks: list[InstallSnapshot] = []
-        aborted = [node for node in list(self.outgoing) if not self._resend_if_timed_out(node, now)]
-        while self._ready and self._next_send_at <= now:
-            node = next(iter(self._ready))
-            del self._ready[node]
-            chunk = self._chunk(self.outgoing[node], now)
+        aborted = [node for node in list(self.transfers_by_follower) if not self._resend_if_timed_out(node, now)]
+        while self._followers_ready_for_chunk and self._next_send_at <= now:
+            node = next(iter(self._followers_ready_for_chunk))
+            del self._followers_ready_for_chunk[node]
+            chunk = self._build_chunk_message(self.transfers_by_follower[node], now)
             if chunk is None:
                 aborted.append(node)
             else:
                 chunks.append(chunk)
-                self._pace(len(chunk.data), now)
+                self._charge_rate_limit(len(chunk.data), now)
         for node in aborted:
-            self._end(node)
+            self._end_transfer(node)
         return chunks, aborted
 
     def stop_all(self) -> None:
-        self.outgoing.clear()
-        self._ready.clear()
+        self.transfers_by_follower.clear()
+        self._followers_ready_for_chunk.clear()
 
     @property
-    def next_chunk(self) -> float:
+    def next_chunk_due_at(self) -> float:
         """Return when the next ready chunk may be sent."""
-        return self._next_send_at if self._ready else FOREVER
+        return self._next_send_at if self._followers_ready_for_chunk else FOREVER
 
-    def _pace(self, size: int, now: float) -> None:
+    def _charge_rate_limit(self, size: int, now: float) -> None:
         if self._bytes_per_second:
-            self._next_send_at = max(self._next_send_at, now - BURST_SECONDS) + size / self._bytes_per_second
+            self._next_send_at = max(self._next_send_at, now - RATE_LIMIT_BURST_SECONDS) + size / self._bytes_per_second
 
     def _resend_if_timed_out(self, node: NodeId, now: float) -> bool:
         """Queue a timed-out chunk for resending. Return False if it has been resent too often."""
-        outgoing = self.outgoing[node]
-        if node in self._ready or now - outgoing.sent_at < RESEND_AFTER_SECONDS:
+        outgoing = self.transfers_by_follower[node]
+        if node in self._followers_ready_for_chunk or now - outgoing.sent_at < RESEND_AFTER_SECONDS:
             return True
         outgoing.resends += 1
         if outgoing.resends > MAX_RESENDS:
             return False
-        self._ready[node] = None
+        self._followers_ready_for_chunk[node] = None
         return True
 
-    def _end(self, node: NodeId) -> None:
-        del self.outgoing[node]
-        self._ready.pop(node, None)
+    def _end_transfer(self, node: NodeId) -> None:
+        del self.transfers_by_follower[node]
+        self._followers_ready_for_chunk.pop(node, None)
 
-    def _chunk(self, outgoing: OutgoingSnapshot, now: float) -> InstallSnapshot | None:
+    def _build_chunk_message(self, outgoing: OutgoingSnapshot, now: float) -> InstallSnapshot | None:
         request = outgoing.request
         try:
             data = self._store.read(request.snapshot, outgoing.offset, self._chunk_bytes)
@@ -125,7 +125,7 @@ class SnapshotSender:
             return None
         outgoing.sent_at = now
         return InstallSnapshot(
-            request.term, request.src, request.dst, request.snapshot, outgoing.offset, outgoing.total, data
+            request.term, request.src, request.dst, request.snapshot, outgoing.offset, outgoing.total_bytes, data
         )
 
 

@@ -26,19 +26,21 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
-from rayraft.replica.due import DueTimers
+from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.querying import PreparedQuery, QueryRunner
 
-HOLD_SECONDS = 30.0  # an idle poll then gets an empty response, which shows the client that it is still served
+LONG_POLL_TIMEOUT_SECONDS = (
+    30.0  # an idle poll then gets an empty response, which shows the client that it is still served
+)
 
 
 @dataclass(slots=True, eq=False)
 class WaitingPoll:
     poll: Poll
-    answer: ReplyCallback
+    reply_callback: ReplyCallback
     link: object  # the connection that the poll arrived on, if any
-    until: float
+    expires_at: float
 
 
 class WatchHandler:
@@ -56,26 +58,26 @@ class WatchHandler:
         machine: ReplicatedMachine,
         clock: TurnClock,
         querying: QueryRunner,
-        due_timers: DueTimers,
+        due_timers: ScheduledCallProposer,
         liveness: Liveness,
         home: str,
     ) -> None:
         """``home`` is the group's ID, which is part of every feed position."""
         self._raft, self._machine, self._services, self._clock = raft, machine, machine.services, clock
-        self._querying, self._due_timers, self._liveness = querying, due_timers, liveness
+        self._query_runner, self._scheduled_call_proposer, self._liveness = querying, due_timers, liveness
         self._group_id = home
-        self.waiting: dict[WaitingPoll, None] = {}  # in arrival order; call `publish` while not empty
-        self._published = 0  # number of the last event published to the polls
-        self._last_move = 0  # the last key move between shards
+        self.waiting_polls: dict[WaitingPoll, None] = {}  # in arrival order; call `publish` while not empty
+        self._last_published_event = 0  # number of the last event published to the polls
+        self._last_shard_move = 0  # the last key move between shards
         self._keepalive_polls: dict[WaitingPoll, None] = {}  # polls that double as keepalives and expire sooner
         # The polls by prefix length, then by prefix. Exact topics are stored under the length None.
-        self._by_prefix: dict[int | None, dict[str, dict[WaitingPoll, None]]] = {None: {}}
+        self._polls_by_prefix: dict[int | None, dict[str, dict[WaitingPoll, None]]] = {None: {}}
         self._topic_index = TopicIndex()
         self.next_expiry = FOREVER  # when the next poll times out
 
     @property
-    def count(self) -> int:
-        return len(self.waiting)
+    def poll_count(self) -> int:
+        return len(self.waiting_polls)
 
     def subscribe(self, request: bytes, answer: ReplyCallback, link: object) -> None:
         """Accept an encoded `Poll`. The response may come before this returns."""
@@ -85,8 +87,8 @@ class WatchHandler:
             answer(reply(Status.FAILED, f"a malformed poll: {error}".encode()))
             return
         feed = self._services.feed
-        if process := process_of(poll):
-            self._due_timers.record_keepalive(process, polling=True)
+        if process := polling_process_name(poll):
+            self._scheduled_call_proposer.record_keepalive(process, polling=True)
         if not self._services.shard.owns_polled_topics(poll):
             answer(reply(Status.WRONG_SHARD))
         elif poll.home != self._group_id or poll.after < feed.first_event_number - 1:
@@ -94,32 +96,34 @@ class WatchHandler:
         elif self._topic_index.has_events(feed, poll):
             answer(self._encode_events(feed, poll, _matching_events(poll, feed.events_after(poll.after))))
         else:
-            hold = self._liveness.keepalive_interval if process else HOLD_SECONDS
-            self._add(WaitingPoll(poll, answer, link, self._clock.turn_start + hold))
+            hold = self._liveness.keepalive_interval if process else LONG_POLL_TIMEOUT_SECONDS
+            self._add_poll(WaitingPoll(poll, answer, link, self._clock.turn_start + hold))
 
     def _reply_with_state(self, poll: Poll, answer: ReplyCallback) -> None:
         """Respond with the current state, for a client whose events are no longer available."""
         if poll.state:
-            self._querying.run(partial(self._prepare_state_query, poll), answer, pieces=poll.pieces)
+            self._query_runner.run(partial(self._prepare_state_query, poll), answer, pieces=poll.pieces)
         else:
             answer(self._encode_response(poll, self._services.feed.last_event_number, [], b""))
 
     def _prepare_state_query(self, poll: Poll) -> PreparedQuery | bytes:
         """Return the query for the current state, together with the matching feed position."""
-        position, process = self._services.feed.last_event_number, process_of(poll)
+        position, process = self._services.feed.last_event_number, polling_process_name(poll)
         if not self._services.shard.owns_polled_topics(poll):
             return reply(Status.WRONG_SHARD)
         if not (packet := self._machine.encode_scan_query(poll.topic, exact=poll.exact)):
             return self._encode_response(poll, position, [], b"")
         return PreparedQuery(
             packet,
-            envelope=response_envelope(self._group_id, position, self._lease_seconds(process) if process else None),
+            reply_prefix_and_suffix=response_envelope(
+                self._group_id, position, self._lease_seconds(process) if process else None
+            ),
         )
 
     def _encode_response(
         self, poll: Poll, position: int, events: list[NumberedEvent], state: bytes | None = None
     ) -> bytes:
-        process = process_of(poll)
+        process = polling_process_name(poll)
         trust = self._lease_seconds(process) if process else None
         old = self._services.feed.deleted_values if poll.old else {}
         gone = {number: old[number] for number, _, _ in events if number in old} if old else {}
@@ -146,79 +150,86 @@ class WatchHandler:
     def publish(self) -> None:
         """Respond to the polls that have new events. Call this after applying entries."""
         services = self._services
-        if services.shard.last_move != self._last_move:
-            self._last_move = services.shard.last_move
-            for watcher in [*self.waiting]:
+        if services.shard.last_move != self._last_shard_move:
+            self._last_shard_move = services.shard.last_move
+            for watcher in [*self.waiting_polls]:
                 if not services.shard.owns_polled_topics(watcher.poll):
-                    self._remove(watcher)
-                    watcher.answer(reply(Status.WRONG_SHARD))
-        if services.feed.last_event_number == self._published:
+                    self._remove_poll(watcher)
+                    watcher.reply_callback(reply(Status.WRONG_SHARD))
+        if services.feed.last_event_number == self._last_published_event:
             return
-        feed, published = services.feed, self._published
-        self._published = feed.last_event_number
+        feed, published = services.feed, self._last_published_event
+        self._last_published_event = feed.last_event_number
         if published < feed.first_event_number - 1:  # more events arrived at once than the feed retains
-            for watcher in [*self.waiting]:
-                self._remove(watcher)
-                self._reply_with_state(watcher.poll, watcher.answer)
+            for watcher in [*self.waiting_polls]:
+                self._remove_poll(watcher)
+                self._reply_with_state(watcher.poll, watcher.reply_callback)
             return
         hits: dict[WaitingPoll, list[NumberedEvent]] = {}
         for event in feed.events_after(published):
-            for length, prefixes in self._by_prefix.items():
+            for length, prefixes in self._polls_by_prefix.items():
                 for watcher in prefixes.get(event[1][:length], ()):
                     hits.setdefault(watcher, []).append(event)
         for watcher, events in hits.items():
-            self._remove(watcher)
-            watcher.answer(self._encode_events(feed, watcher.poll, events))
+            self._remove_poll(watcher)
+            watcher.reply_callback(self._encode_events(feed, watcher.poll, events))
 
     def expire_polls(self, now: float) -> None:
         """Send an empty response to the polls that have timed out."""
-        for waiting in (self._keepalive_polls, self.waiting):
-            while waiting and (watcher := next(iter(waiting))).until <= now:
-                self._remove(watcher)
-                watcher.answer(self._encode_response(watcher.poll, self._published, []))
+        for waiting in (self._keepalive_polls, self.waiting_polls):
+            while waiting and (watcher := next(iter(waiting))).expires_at <= now:
+                self._remove_poll(watcher)
+                watcher.reply_callback(self._encode_response(watcher.poll, self._last_published_event, []))
 
-    def forget(self, link: object) -> None:
+    def drop_polls_for_link(self, link: object) -> None:
         """Drop the polls that arrived over a connection that has closed."""
-        for watcher in [watcher for watcher in self.waiting if watcher.link is link]:
-            self._remove(watcher)
+        for watcher in [watcher for watcher in self.waiting_polls if watcher.link is link]:
+            self._remove_poll(watcher)
 
     def reject_all(self, data: bytes) -> None:
-        for watcher in list(self.waiting):
-            self._remove(watcher)
-            watcher.answer(data)
+        for watcher in list(self.waiting_polls):
+            self._remove_poll(watcher)
+            watcher.reply_callback(data)
 
-    def _add(self, watcher: WaitingPoll) -> None:
-        if not self.waiting:
-            self._published, self._last_move = self._services.feed.last_event_number, self._services.shard.last_move
-        self.waiting[watcher] = None
-        if process_of(watcher.poll):
+    def _add_poll(self, watcher: WaitingPoll) -> None:
+        if not self.waiting_polls:
+            self._last_published_event, self._last_shard_move = (
+                self._services.feed.last_event_number,
+                self._services.shard.last_move,
+            )
+        self.waiting_polls[watcher] = None
+        if polling_process_name(watcher.poll):
             self._keepalive_polls[watcher] = None
-        self._by_prefix.setdefault(_prefix_length(watcher.poll), {}).setdefault(watcher.poll.topic, {})[watcher] = None
-        self.next_expiry = min(self.next_expiry, watcher.until)
+        self._polls_by_prefix.setdefault(_prefix_length(watcher.poll), {}).setdefault(watcher.poll.topic, {})[
+            watcher
+        ] = None
+        self.next_expiry = min(self.next_expiry, watcher.expires_at)
 
-    def _remove(self, watcher: WaitingPoll) -> None:
+    def _remove_poll(self, watcher: WaitingPoll) -> None:
         topic, length = watcher.poll.topic, _prefix_length(watcher.poll)
-        prefixes = self._by_prefix[length]
-        del self.waiting[watcher], prefixes[topic][watcher]
+        prefixes = self._polls_by_prefix[length]
+        del self.waiting_polls[watcher], prefixes[topic][watcher]
         self._keepalive_polls.pop(watcher, None)
         if not prefixes[topic]:
             del prefixes[topic]
         if not prefixes and length is not None:
-            del self._by_prefix[length]
-        if watcher.until <= self.next_expiry:
-            first = [next(iter(waiting)).until for waiting in (self.waiting, self._keepalive_polls) if waiting]
+            del self._polls_by_prefix[length]
+        if watcher.expires_at <= self.next_expiry:
+            first = [
+                next(iter(waiting)).expires_at for waiting in (self.waiting_polls, self._keepalive_polls) if waiting
+            ]
             self.next_expiry = min(first, default=FOREVER)
 
     def check(self) -> None:
-        groups = [watchers for prefixes in self._by_prefix.values() for watchers in prefixes.values()]
-        assert sorted(map(id, chain(*groups))) == sorted(map(id, self.waiting)), "1: each poll is indexed once"
+        groups = [watchers for prefixes in self._polls_by_prefix.values() for watchers in prefixes.values()]
+        assert sorted(map(id, chain(*groups))) == sorted(map(id, self.waiting_polls)), "1: each poll is indexed once"
         assert all(groups), "3: no topic without a poll"
-        assert all(prefixes or length is None for length, prefixes in self._by_prefix.items()), (
+        assert all(prefixes or length is None for length, prefixes in self._polls_by_prefix.items()), (
             "3: no prefix length without a poll"
         )
 
 
-def process_of(poll: Poll) -> str:
+def polling_process_name(poll: Poll) -> str:
     """Return the name of the client process if it is polling for its own events, or "" for any other poll."""
     return poll.topic[1:] if poll.topic.startswith("@") else ""
 
@@ -239,38 +250,38 @@ class TopicIndex:
     scanning all events for each of them.
     """
 
-    __slots__ = ("_names", "_numbers", "_seen")
+    __slots__ = ("_last_event_by_topic", "_last_indexed_event", "_sorted_topics")
 
     def __init__(self) -> None:
-        self._numbers: dict[str, int] = {}
-        self._names: list[str] = []  # the sorted topics; incomplete if topics were added since the last sort
-        self._seen = 0
+        self._last_event_by_topic: dict[str, int] = {}
+        self._sorted_topics: list[str] = []  # the sorted topics; incomplete if topics were added since the last sort
+        self._last_indexed_event = 0
 
     def has_events(self, feed: ChangeFeed, poll: Poll) -> bool:
         """Return whether there is an event for ``poll``."""
         if poll.after >= feed.last_event_number:
             return False
-        self._catch_up(feed)
+        self._index_new_events(feed)
         if poll.exact:
-            return self._numbers.get(poll.topic, 0) > poll.after
-        if len(self._names) != len(self._numbers):
-            self._names = sorted(self._numbers)
-        for position in range(bisect_left(self._names, poll.topic), len(self._names)):
-            name = self._names[position]
+            return self._last_event_by_topic.get(poll.topic, 0) > poll.after
+        if len(self._sorted_topics) != len(self._last_event_by_topic):
+            self._sorted_topics = sorted(self._last_event_by_topic)
+        for position in range(bisect_left(self._sorted_topics, poll.topic), len(self._sorted_topics)):
+            name = self._sorted_topics[position]
             if not name.startswith(poll.topic):
                 return False
-            if self._numbers[name] > poll.after:
+            if self._last_event_by_topic[name] > poll.after:
                 return True
         return False
 
-    def _catch_up(self, feed: ChangeFeed) -> None:
-        if feed.last_event_number < self._seen:  # the state was replaced by an older one
-            self._seen = 0
-        for number, topic, _ in feed.events_after(self._seen):
-            self._numbers[topic] = number
-        self._seen = feed.last_event_number
-        if len(self._numbers) > 2 * len(feed.events) + 1000:
-            self._numbers = {
-                name: number for name, number in self._numbers.items() if number >= feed.first_event_number
+    def _index_new_events(self, feed: ChangeFeed) -> None:
+        if feed.last_event_number < self._last_indexed_event:  # the state was replaced by an older one
+            self._last_indexed_event = 0
+        for number, topic, _ in feed.events_after(self._last_indexed_event):
+            self._last_event_by_topic[topic] = number
+        self._last_indexed_event = feed.last_event_number
+        if len(self._last_event_by_topic) > 2 * len(feed.events) + 1000:
+            self._last_event_by_topic = {
+                name: number for name, number in self._last_event_by_topic.items() if number >= feed.first_event_number
             }
-            self._names = []
+            self._sorted_topics = []

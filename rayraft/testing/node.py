@@ -153,10 +153,10 @@ class LocalNode:
         self.catch_up()
         self._archive_entries()
         old.compaction.request_snapshot()
-        while old.compaction.saving:  # skip the event loop, where a timer could change the state
+        while old.compaction.is_saving_snapshot:  # skip the event loop, where a timer could change the state
             old.compaction.compact_if_due()
-        if old.compaction.error:
-            raise BadConfiguration(old.compaction.error)
+        if old.compaction.last_snapshot_error:
+            raise BadConfiguration(old.compaction.last_snapshot_error)
         before = old.machine.digest()
         old.reject_all(reply(Status.BUSY))
         try:

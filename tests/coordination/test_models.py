@@ -264,7 +264,7 @@ class Programs(RuleBasedStateMachine):
             assert not holding.lost.is_set()
         self.group.do(lambda: self.group.replica.processes_ended([self.names[place]]))
         self.group.do(lambda: self.group.replica.turn(self.group.now()))
-        self.group.do(self.group.replica.liveness.dead.clear)
+        self.group.do(self.group.replica.liveness.dead_processes.clear)
         self.model += [(value, tries) for at, _, value, tries in self.taken if at == place]
         self.model.sort(key=lambda job: self.turns.index(job[0]))
         self.taken = [one for one in self.taken if one[0] != place]

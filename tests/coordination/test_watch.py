@@ -12,7 +12,7 @@ from rayraft.client import waiting
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout
 from rayraft.machine import feed
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.replica.watching import HOLD_SECONDS
+from rayraft.replica.watching import LONG_POLL_TIMEOUT_SECONDS
 from tests.client.test_waiting import interrupted
 from tests.coordination.support import PATIENCE, Solo, Thread, solo, until
 
@@ -22,7 +22,7 @@ def store() -> Iterator[Solo]:
     with solo(KeyValue, "kv") as found:
         yield found
         found.do(lambda: found.replica.machine.services.check())
-        found.do(lambda: found.replica._watching.check())
+        found.do(lambda: found.replica._watch_handler.check())
 
 
 def seen(watch: rayraft.Watch, count: int) -> list[tuple[str, str, object]]:
@@ -107,7 +107,7 @@ def test_a_quiet_watch_moves_on(store: Solo) -> None:
         watch.next(timeout_s=0.01)
     before = watch.position
     kv.put("loud", 1)
-    store.pass_time(HOLD_SECONDS + 1)
+    store.pass_time(LONG_POLL_TIMEOUT_SECONDS + 1)
 
     def moved() -> bool:
         with pytest.raises(TimeoutError):
@@ -177,7 +177,7 @@ def test_an_interrupted_watch_misses_nothing(store: Solo) -> None:
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
         watch.next(timeout_s=0.01)
-    interrupted(watch.next, lambda: store.do(lambda: store.replica._watching.count))
+    interrupted(watch.next, lambda: store.do(lambda: store.replica._watch_handler.poll_count))
     kv.put("a", 1)
     assert seen(watch, 1) == [("put", "a", 1)]
 

@@ -19,7 +19,7 @@ from rayraft.ray.node import Node
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.replica.administration import RepairEntry, encode_admin_request
-from rayraft.replica.applying import MAX_CRASHES
+from rayraft.replica.applying import MAX_CRASHES_PER_ENTRY
 from tests.ray.support import wait_until
 
 BROKEN = 139
@@ -62,7 +62,7 @@ def fall_over(directory: str) -> None:
 def test_a_node_stays_up_at_the_command_that_has_ended_it(tmp_path: Path) -> None:
     program = f"from tests.disks.test_stuck import fall_over; fall_over({str(tmp_path / 'node-1')!r})"
     said = ""
-    for _ in range(MAX_CRASHES):
+    for _ in range(MAX_CRASHES_PER_ENTRY):
         ended = subprocess.run(
             [sys.executable, "-c", program],
             cwd=Path(__file__).parents[2],

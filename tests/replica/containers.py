@@ -16,8 +16,8 @@ class Container:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.root_branch = directory
-        monkeypatch.setattr(headroom, "PROC", directory / "proc")
-        monkeypatch.setattr(headroom, "CGROUPS", directory / "cgroup")
+        monkeypatch.setattr(headroom, "PROC_ROOT", directory / "proc")
+        monkeypatch.setattr(headroom, "CGROUP_ROOT", directory / "cgroup")
         monkeypatch.delenv("RAY_memory_usage_threshold", raising=False)
         monkeypatch.delenv("RAY_min_memory_free_bytes", raising=False)
         self.write("proc/meminfo", f"MemTotal: {64 << 20} kB\nMemAvailable: {60 << 20} kB")

@@ -104,7 +104,7 @@ class Group:
             snapshotter=self.snapshotters[node],
             **more,
         )
-        self.replicas[node].sender._chunk_bytes = self.chunk_bytes
+        self.replicas[node].snapshot_sender._chunk_bytes = self.chunk_bytes
 
     def make_machine(self, node: NodeId) -> ReplicatedMachine:
         return ReplicatedMachine(ObjectMachine(self.machine))

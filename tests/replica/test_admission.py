@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from rayraft.machine.requests import NEW_SESSION, RequestKey, Status, encode_request, reply, request_header
 from rayraft.machine.sessions import SessionTable
-from rayraft.replica.admission import MAX_OUT_OF_ORDER, Admission
+from rayraft.replica.admission import MAX_OUT_OF_ORDER_REQUESTS, Admission
 
 BUSY = reply(Status.BUSY)
 NOT_LEADER = reply(Status.NOT_LEADER)
@@ -88,8 +88,8 @@ def test_an_early_request_that_comes_again_takes_the_place_of_its_first_copy() -
 
 def test_too_many_early_requests_are_sent_back() -> None:
     door = Door(5)
-    held = [door.arrive(5, number) for number in range(2, MAX_OUT_OF_ORDER + 2)]
-    assert door.arrive(5, MAX_OUT_OF_ORDER + 2) == [BUSY]
+    held = [door.arrive(5, number) for number in range(2, MAX_OUT_OF_ORDER_REQUESTS + 2)]
+    assert door.arrive(5, MAX_OUT_OF_ORDER_REQUESTS + 2) == [BUSY]
     assert not any(held)
 
 
@@ -125,7 +125,7 @@ def test_what_waits_in_a_session_that_is_gone_is_sent_back() -> None:
     door = Door(5, max_sessions=1)
     early = door.arrive(5, 2)
     door.table.open(6)
-    door.admission.prune()
+    door.admission.prune_idle_sessions()
     assert early == [BUSY]
 
 
@@ -133,7 +133,7 @@ def test_pruning_forgets_only_what_the_table_knows() -> None:
     door = Door(5, 6)
     door.arrive(5, 1), door.arrive(6, 1)
     door.apply()
-    door.admission.prune()
+    door.admission.prune_idle_sessions()
     door.arrive(5, 2), door.arrive(6, 2)
     assert door.logged() == [(6, 1), (5, 2), (6, 2)]
 
@@ -192,7 +192,7 @@ class DoorStory(RuleBasedStateMachine):
 
     @rule()
     def the_log_is_cut(self) -> None:
-        self.door.admission.prune()
+        self.door.admission.prune_idle_sessions()
 
     @invariant()
     def nobody_is_answered_twice_or_differently(self) -> None:

@@ -13,7 +13,7 @@ import pytest
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica import Replica
-from rayraft.replica.divergence_check import FAR_BEHIND_ENTRIES, STAGGER_SECONDS
+from rayraft.replica.divergence_check import DIGEST_STAGGER_SECONDS, FAR_BEHIND_ENTRIES
 from tests.replica.support import Caller, Group, ask, result_of
 from tests.replica.test_divergence import compare, healthy, write
 
@@ -40,7 +40,9 @@ def one_waits(**settings: Any) -> tuple[Group, Caller, Replica]:
     caller = Caller(group, group.elect())
     write(group, caller, 3)
     mark = group.elect().raft.propose_digest()
-    group.until(lambda: all(replica.divergence_check.digest_point == mark for replica in group.replicas.values()))
+    group.until(
+        lambda: all(replica.divergence_check.latest_digest_index == mark for replica in group.replicas.values())
+    )
     last = max(group.replicas.values(), key=lambda replica: replica.divergence_check._comparison.digest_start_at or 0.0)
     assert last.divergence_check._comparison.digest_start_at is not None
     assert last.divergence_check._comparison.digest_start_at > group.now
@@ -62,7 +64,7 @@ def check_turns(voters: tuple[NodeId, ...] = FIVE) -> None:
     assert min(begun)[1] == leader
     assert max(Counter(moment for moment, _ in begun).values()) == len(voters) - majority(len(voters))
     moments = sorted({moment for moment, _ in begun})
-    assert all(later - earlier > STAGGER_SECONDS / 2 for earlier, later in pairwise(moments))
+    assert all(later - earlier > DIGEST_STAGGER_SECONDS / 2 for earlier, later in pairwise(moments))
     assert healthy(group)
 
 
@@ -97,12 +99,12 @@ def test_each_half_of_a_joint_configuration_keeps_a_majority(
     raft = SimpleNamespace(id=2, leader=1, configuration=configuration, log=group[2].raft.log)
     vars(check)["_raft"] = raft
     for raft.id, place in places.items():
-        assert check._stagger_slot() == place
+        assert check._digest_start_position() == place
 
 
 def check_commits_go_on() -> None:
     group, caller, node = one_waits()
-    mark = node.divergence_check.digest_point
+    mark = node.divergence_check.latest_digest_index
     write(group, caller, 5, "behind")
     assert node.raft.log.commit > mark
     assert node.raft.log.applied == mark
@@ -163,7 +165,7 @@ def check_nobody_waits_at_old_marks() -> None:
     group.until(lambda: group[node].raft.log.commit > 5 * FAR_BEHIND_ENTRIES)
     back = group.now
     group.until(group.all_equal)
-    assert group.now - back < STAGGER_SECONDS
+    assert group.now - back < DIGEST_STAGGER_SECONDS
 
 
 def test_nobody_waits_at_marks_of_the_past() -> None:

@@ -75,7 +75,7 @@ def compare(group: Group) -> None:
     """Let the leader start a comparison now, and wait for its result."""
     leader = group.elect()
     index = leader.raft.propose_digest()
-    group.until(lambda: any(r.divergence_check.verdict_index >= index for r in group.replicas.values()))
+    group.until(lambda: any(r.divergence_check.last_decided_index >= index for r in group.replicas.values()))
 
 
 def healthy(group: Group) -> bool:
@@ -175,7 +175,9 @@ def test_the_next_leader_brings_a_round_to_its_end() -> None:
     group.lose = lambda message: isinstance(message, StateDigest)
     first = group.elect()
     mark = first.raft.propose_digest()
-    group.until(lambda: all(replica.divergence_check.digest_point == mark for replica in group.replicas.values()))
+    group.until(
+        lambda: all(replica.divergence_check.latest_digest_index == mark for replica in group.replicas.values())
+    )
     group.cut = {first.raft.id}
     group.lose = lambda message: False
     second = group.elect()
@@ -507,13 +509,15 @@ def test_a_snapshot_takes_the_place_of_one_that_still_waits() -> None:
     group.lose = lambda message: isinstance(message, StateDigest)
     leader = group.elect()
     for _ in range(2):
-        waiting = leader.compaction.unverified_index
+        waiting = leader.compaction.unverified_snapshot_index
         write(group, caller, 5)
         leader.compaction.request_snapshot()
         leader.compaction.compact_if_due()
-        leader.compaction.record_for_recovery(waiting)
-        group.until(lambda: leader.divergence_check.verdict_index >= leader.compaction.unverified_index > 0)
-    leader.compaction.record_for_recovery(waiting + 1)
+        leader.compaction.record_snapshot_for_halted_peer(waiting)
+        group.until(
+            lambda: leader.divergence_check.last_decided_index >= leader.compaction.unverified_snapshot_index > 0
+        )
+    leader.compaction.record_snapshot_for_halted_peer(waiting + 1)
     assert leader.recorded_snapshot.index > waiting
     group.snapshots[leader.raft.id].load(leader.recorded_snapshot)
 

@@ -77,7 +77,7 @@ def test_a_state_that_takes_long_is_compared_by_time_more_seldom(soon: float) ->
     for replica in group.replicas.values():
         check = replica.divergence_check
         check._last_digest_seconds = 5 * soon * MAX_DIGEST_TIME_SHARE
-        check._schedule_next(check._counted_from)
+        check._schedule_next_check(check._interval_start_index)
     write(group, Caller(group, group.elect()), 1, "one more")
     group.rest(2 * soon)
     assert marks(group) == known

@@ -12,8 +12,8 @@ from rayraft.raft.types import Entry, SnapshotMeta
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.digester import Digester
 from rayraft.replica.divergence import Verdict
-from rayraft.replica.divergence_check import Comparison, DivergenceCheck
-from rayraft.replica.halting import Recovery
+from rayraft.replica.divergence_check import DigestComparison, DivergenceCheck
+from rayraft.replica.halting import HaltedNodeRecovery
 from rayraft.replica.health import HaltReason
 from rayraft.replica.reading import ReadHandler
 from rayraft.replica.replica import Replica
@@ -55,38 +55,38 @@ def it_goes_on_answering_what_takes_no_turn(patch: pytest.MonkeyPatch) -> None:
 
 
 def it_goes_on_leading(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Recovery, "_transfer_to_healthy_node", lambda self, halt: None)
+    patch.setattr(HaltedNodeRecovery, "_transfer_to_healthy_node", lambda self, halt: None)
 
 
 def it_is_never_rebuilt(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Recovery, "_request_snapshot", lambda self, halt: None)
+    patch.setattr(HaltedNodeRecovery, "_request_snapshot", lambda self, halt: None)
 
 
 def it_is_rebuilt_without_the_log_behind_the_snapshot(patch: pytest.MonkeyPatch) -> None:
-    catch_up = Recovery._catch_up
-    patch.setattr(Recovery, "_catch_up", lambda self, halt: catch_up(self, halt) or True)
+    catch_up = HaltedNodeRecovery._catch_up
+    patch.setattr(HaltedNodeRecovery, "_catch_up", lambda self, halt: catch_up(self, halt) or True)
 
 
 def it_applies_to_its_wrong_state_what_the_snapshot_has(patch: pytest.MonkeyPatch) -> None:
     """The snapshot is recorded, but never loaded."""
-    adopt = Compaction.adopt
+    adopt = Compaction.restore_from_peer_snapshot
 
     def mutant(self: Compaction, snapshot: SnapshotMeta) -> None:
         with pytest.MonkeyPatch.context() as meanwhile:
             meanwhile.setattr(ReplicatedMachine, "restore", lambda self, stream: None)
             adopt(self, snapshot)
 
-    patch.setattr(Compaction, "adopt", mutant)
+    patch.setattr(Compaction, "restore_from_peer_snapshot", mutant)
 
 
 def a_snapshot_is_recorded_unchecked(patch: pytest.MonkeyPatch) -> None:
-    record_if_checked = Compaction._record_if_verified
+    record_if_checked = Compaction._record_snapshot_if_verified
 
     def mutant(self: Compaction) -> None:
         record_if_checked(self)
-        self._record()
+        self._record_snapshot_and_compact()
 
-    patch.setattr(Compaction, "_record_if_verified", mutant)
+    patch.setattr(Compaction, "_record_snapshot_if_verified", mutant)
 
 
 def any_snapshot_will_do_for_a_rebuilding(patch: pytest.MonkeyPatch) -> None:
@@ -99,7 +99,7 @@ def any_snapshot_will_do_for_a_rebuilding(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: Replica, reason: HaltReason, index: int) -> None:
         halt(self, reason, 0)
         assert self.halted is not None
-        self.halted.source = self.recorded_snapshot
+        self.halted.rebuild_snapshot = self.recorded_snapshot
 
     patch.setattr(Replica, "halt", mutant)
 
@@ -117,22 +117,22 @@ def the_digest_is_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def digests_are_told_once(patch: pytest.MonkeyPatch) -> None:
-    report = DivergenceCheck._report
+    report = DivergenceCheck._due_digest_report
 
     def mutant(self: DivergenceCheck) -> Any:
-        return None if self._comparison.reported is not None else report(self)
+        return None if self._comparison.last_report_sent is not None else report(self)
 
-    patch.setattr(DivergenceCheck, "_report", mutant)
+    patch.setattr(DivergenceCheck, "_due_digest_report", mutant)
 
 
 def the_log_is_never_cut_without_a_verdict(patch: pytest.MonkeyPatch) -> None:
-    record = Compaction._record
+    record = Compaction._record_snapshot_and_compact
 
     def mutant(self: Compaction) -> None:
-        if self.unverified_index <= self._divergence_check.verified_index:
+        if self.unverified_snapshot_index <= self._divergence_check.verified_index:
             record(self)
 
-    patch.setattr(Compaction, "_record", mutant)
+    patch.setattr(Compaction, "_record_snapshot_and_compact", mutant)
 
 
 def an_old_judgement_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
@@ -140,28 +140,28 @@ def an_old_judgement_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
 
     def forget(self: DivergenceCheck, index: int) -> None:
         self.verified_index = max(self.verified_index, index)
-        self._comparison = Comparison(index, self._raft.now, digests={self._raft.id: b"y"})
-        self._comparison.verdict = (index, Verdict(index, (1, 2, 3), {1: b"x", 2: b"x", 3: b"x"}))
+        self._comparison = DigestComparison(index, self._raft.now, digests={self._raft.id: b"y"})
+        self._comparison.early_verdict = (index, Verdict(index, (1, 2, 3), {1: b"x", 2: b"x", 3: b"x"}))
 
     patch.setattr(DivergenceCheck, "reset", forget)
-    poll = DivergenceCheck._poll
+    poll = DivergenceCheck._poll_digester
 
     def mutant(self: DivergenceCheck) -> None:
-        if self._comparison.verdict is not None:
-            waiting, self._comparison.verdict = self._comparison.verdict, None
+        if self._comparison.early_verdict is not None:
+            waiting, self._comparison.early_verdict = self._comparison.early_verdict, None
             return self._evaluate_verdict(*waiting)
         return poll(self)
 
-    patch.setattr(DivergenceCheck, "_poll", mutant)
+    patch.setattr(DivergenceCheck, "_poll_digester", mutant)
 
 
 def all_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(DivergenceCheck, "_stagger_slot", lambda self: 0)
+    patch.setattr(DivergenceCheck, "_digest_start_position", lambda self: 0)
 
 
 def all_followers_at_once(patch: pytest.MonkeyPatch) -> None:
-    place = DivergenceCheck._stagger_slot
-    patch.setattr(DivergenceCheck, "_stagger_slot", lambda self: min(place(self), 1))
+    place = DivergenceCheck._digest_start_position
+    patch.setattr(DivergenceCheck, "_digest_start_position", lambda self: min(place(self), 1))
 
 
 def the_state_changes_meanwhile(patch: pytest.MonkeyPatch) -> None:
@@ -201,14 +201,14 @@ def old_marks_are_waited_at(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_mark_does_not_wait_until_the_leader_is_prepared(patch: pytest.MonkeyPatch) -> None:
-    due = DivergenceCheck._digest_point_due
+    due = DivergenceCheck._is_check_due
 
     def mutant(self: DivergenceCheck, unchecked: int) -> bool:
         if due(self, unchecked):
-            self._proposed = (self._raft.term, self._raft.propose_digest())
+            self._last_proposed_digest_entry = (self._raft.term, self._raft.propose_digest())
         return False
 
-    patch.setattr(DivergenceCheck, "_digest_point_due", mutant)
+    patch.setattr(DivergenceCheck, "_is_check_due", mutant)
 
 
 CAUGHT_BY: list[tuple[Plant, Callable[[], Any]]] = [

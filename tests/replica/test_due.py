@@ -9,7 +9,7 @@ import pytest
 import rayraft
 from rayraft.errors import BadCall
 from rayraft.replica import Replica
-from rayraft.replica.due import DueTimers
+from rayraft.replica.due_timers import ScheduledCallProposer
 from tests.replica.support import Caller, Group, ask, result_of
 
 
@@ -156,14 +156,14 @@ def test_a_call_that_the_leader_cannot_open_is_made_by_no_node(
     caller = Caller(group, leader)
     caller.run(leader, "reserve_with", Key(), 1)
     caller.run(leader, "reserve", "b", 2)
-    propose = DueTimers.propose
+    propose = ScheduledCallProposer.propose
 
-    def without_the_module(self: DueTimers) -> None:
+    def without_the_module(self: ScheduledCallProposer) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(Key, "missing", True)
             propose(self)
 
-    monkeypatch.setattr(DueTimers, "propose", without_the_module)
+    monkeypatch.setattr(ScheduledCallProposer, "propose", without_the_module)
     group.until(lambda: all(names(replica) == ["b"] for replica in group.replicas.values()))
     assert group.all_equal()
     assert "an argument cannot be unpickled on the nodes (ModuleNotFoundError: No module named 'keys')" in caplog.text

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from rayraft.replica.durations import BOUNDS, LatencyHistogram, ReplicaLatencies
+from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, LatencyHistogram, ReplicaLatencies
 
 
 def test_a_duration_is_in_the_first_bucket_that_holds_it() -> None:
     durations = LatencyHistogram()
-    for seconds in (0.0, BOUNDS[0], BOUNDS[0] + 1e-9, BOUNDS[-1] + 1):
+    for seconds in (0.0, BUCKET_BOUNDS_SECONDS[0], BUCKET_BOUNDS_SECONDS[0] + 1e-9, BUCKET_BOUNDS_SECONDS[-1] + 1):
         durations.add(seconds, 2)
-    assert durations.counts == [4, 2, *[0] * (len(BOUNDS) - 2), 2]
-    assert durations.sum == pytest.approx(2 * (2 * BOUNDS[0] + BOUNDS[-1] + 1))
+    assert durations.counts == [4, 2, *[0] * (len(BUCKET_BOUNDS_SECONDS) - 2), 2]
+    assert durations.sum == pytest.approx(2 * (2 * BUCKET_BOUNDS_SECONDS[0] + BUCKET_BOUNDS_SECONDS[-1] + 1))
 
 
 def test_a_commit_lasts_until_its_last_entry_is_applied() -> None:
     now = 0.0
     timing = ReplicaLatencies(lambda: now)
-    timing.in_flight.append((5, now, 3))
+    timing.in_flight_proposals.append((5, now, 3))
     now = 1.0
-    timing.in_flight.append((6, now, 1))
+    timing.in_flight_proposals.append((6, now, 1))
     timing.on_applied(4, begin=1.0)
     assert timing.commit.sum == 0
     now = 3.0

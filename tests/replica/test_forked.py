@@ -113,7 +113,7 @@ def test_a_copy_holds_no_connection(tmp_path: Path) -> None:
 
 
 def test_a_copy_that_keeps_what_was_open_is_caught(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(forked, "_close_all_but", lambda kept: None)
+    monkeypatch.setattr(forked, "_close_descriptors_except", lambda kept: None)
     with pytest.raises(AssertionError, match="keeps the connection up"):
         check_that_a_copy_holds_no_connection(tmp_path)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.replica.headroom import UNLIMITED, MemoryUsage, headroom, oom_kills, usage
+from rayraft.replica.headroom import UNLIMITED_BYTES, MemoryUsage, headroom, oom_kills, usage
 from tests.replica.containers import GB, Container
 
 
@@ -54,12 +54,12 @@ def test_a_full_machine_counts_although_the_container_has_room(container: Contai
 def test_a_system_that_reports_nothing_has_no_limit(container: Container) -> None:
     container.write("proc/meminfo", "")
     container.write("cgroup/memory.max", "max")
-    assert headroom() == UNLIMITED
+    assert headroom() == UNLIMITED_BYTES
 
 
 def test_the_threshold_follows_the_settings_of_ray(container: Container, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert MemoryUsage(0, 1000).threshold == 950
+    assert MemoryUsage(0, 1000).ray_kill_threshold == 950
     monkeypatch.setenv("RAY_memory_usage_threshold", "0.5")
-    assert MemoryUsage(0, 1000).threshold == 500
+    assert MemoryUsage(0, 1000).ray_kill_threshold == 500
     monkeypatch.setenv("RAY_min_memory_free_bytes", "100")
-    assert MemoryUsage(0, 1000).threshold == 900
+    assert MemoryUsage(0, 1000).ray_kill_threshold == 900

@@ -27,7 +27,7 @@ from rayraft.replica.hugepages import (
 
 SIZE = 16 * HUGE_PAGE_BYTES
 SECONDS = 60.0
-REGIONS = hugepages._regions
+REGIONS = hugepages._anonymous_memory_regions
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 
@@ -175,7 +175,7 @@ def test_a_copy_that_ended_is_none_whoever_has_its_number_now() -> None:
 def test_nobody_who_asks_later_is_told_that_it_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     large = HugePageCollapser()
     until(large.prepare)
-    monkeypatch.setattr(hugepages, "STALE_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(hugepages, "RECOLLAPSE_AFTER_SECONDS", 0.0)
     assert not large.prepare()
     until(lambda: large._thread is not None and not large._thread.is_alive())
 
@@ -207,7 +207,7 @@ def test_where_large_pages_are_forbidden_nothing_is_gathered(monkeypatch: pytest
     setting.write_text("always madvise [never]\n")
     monkeypatch.setattr(hugepages, "THP_SETTING_FILE", setting)
     asked: list[int] = []
-    monkeypatch.setattr(hugepages, "_collapse", asked.append)
+    monkeypatch.setattr(hugepages, "_collapse_address_range", asked.append)
     gather_in_a_thread()
     assert not asked
 
@@ -219,11 +219,11 @@ def test_what_the_kernel_refuses_does_not_end_the_rest(monkeypatch: pytest.Monke
         asked.append(page // HUGE_PAGE_BYTES)
         return page == 3 * HUGE_PAGE_BYTES
 
-    monkeypatch.setattr(hugepages, "_regions", lambda: [first, second])
+    monkeypatch.setattr(hugepages, "_anonymous_memory_regions", lambda: [first, second])
     monkeypatch.setattr(
         hugepages, "_resident_huge_pages", lambda region: range(region.start, region.end, HUGE_PAGE_BYTES)
     )
-    monkeypatch.setattr(hugepages, "_collapse", collapse)
+    monkeypatch.setattr(hugepages, "_collapse_address_range", collapse)
     gather_in_a_thread()
     assert asked == [*range(4 + MAX_CONSECUTIVE_FAILURES), 50, 51]
 
@@ -242,7 +242,9 @@ def everything_is_gathered(patch: pytest.MonkeyPatch) -> None:
 
 
 def what_was_read_counts(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(hugepages, "_regions", lambda: [region._replace(resident=1 << 60) for region in REGIONS()])
+    patch.setattr(
+        hugepages, "_anonymous_memory_regions", lambda: [region._replace(resident=1 << 60) for region in REGIONS()]
+    )
 
 
 def nothing_is_gathered(patch: pytest.MonkeyPatch) -> None:

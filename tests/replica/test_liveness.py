@@ -57,10 +57,10 @@ def run(seed: int) -> int:
             if dice.random() < 0.1:
                 silent_until = now + dice.uniform(0, 250)
         real.liveness.declare_dead([ME])
-        if ME in real.liveness.dead:
+        if ME in real.liveness.dead_processes:
             assert now >= trusted, f"seed {seed}: given up at {now:.1f}, trusts until {trusted:.1f}"
             given_up += 1
-            real.liveness.dead.clear()  # the calls for its end are made, and it begins anew
+            real.liveness.dead_processes.clear()  # the calls for its end are made, and it begins anew
             trusted = silent_until = 0.0
     return given_up
 
@@ -70,7 +70,7 @@ def test_nobody_is_given_up_who_trusts_that_he_is_not() -> None:
 
 
 def trust_for_too_long(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(liveness, "LEASE_FRACTION", 1.0)
+    patch.setattr(liveness, "LEASE_FRACTION_OF_TIMEOUT", 1.0)
 
 
 def vouch_after_the_end_of_the_term(patch: pytest.MonkeyPatch) -> None:
@@ -97,8 +97,8 @@ def test_a_leader_that_stood_still_gives_nobody_up_for_that() -> None:
     found = led(until=50)
     found.tick(1, 5000.0)
     found.declare_dead([ME])
-    assert not found.dead
-    assert found.silent_for(ME) < SILENCE
+    assert not found.dead_processes
+    assert found.seconds_since_keepalive(ME) < SILENCE
 
 
 def test_a_leader_counts_from_the_beginning_of_its_term() -> None:
@@ -106,7 +106,7 @@ def test_a_leader_counts_from_the_beginning_of_its_term() -> None:
     found = led(until=89)
     found.tick(3, 90.0)
     found.declare_dead([ME])
-    assert not found.dead
+    assert not found.dead_processes
 
 
 def test_who_was_given_up_is_trusted_only_when_its_end_is_done() -> None:
@@ -123,16 +123,16 @@ def test_only_those_who_have_ended_are_over_in_the_next_term() -> None:
     found.record_exits(["dead"])
     found.declare_dead([ME])
     found.tick(2, 101.0)
-    assert [*found.dead] == ["dead"]
+    assert [*found.dead_processes] == ["dead"]
 
 
 def test_a_thousand_processes_and_more_are_remembered_as_long_as_they_matter() -> None:
     found = led(until=100)
     for number in range(20_000):
         found.record_keepalive(str(number), awaited=True, polling=True)
-    assert found.silent_for("0") == 0
+    assert found.seconds_since_keepalive("0") == 0
     found.record_exits(map(str, range(5000)))
-    assert len(found.dead) == liveness.MAX_DEAD_PROCESSES
+    assert len(found.dead_processes) == liveness.MAX_DEAD_PROCESSES
 
 
 def test_who_does_not_ask_as_usual_is_looked_for_though_it_is_connected() -> None:
@@ -142,5 +142,5 @@ def test_who_does_not_ask_as_usual_is_looked_for_though_it_is_connected() -> Non
     found.record_keepalive("is connected", awaited=True, polling=False)
     for second in range(10, 200):
         found.tick(1, float(second))
-        assert found.is_overdue("asks") == (second > 30)
-        assert not found.is_overdue("is connected")
+        assert found.is_keepalive_overdue("asks") == (second > 30)
+        assert not found.is_keepalive_overdue("is connected")

@@ -9,7 +9,7 @@ import pytest
 import rayraft
 from rayraft.machine.sessions import SessionTable
 from rayraft.replica import Replica
-from rayraft.replica.due import LOG_TIME_CHECKPOINT_SECONDS
+from rayraft.replica.due_timers import LOG_TIME_CHECKPOINT_SECONDS
 from tests.replica.support import Caller, Group
 
 DAY = 86_400.0

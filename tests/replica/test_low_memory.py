@@ -19,8 +19,8 @@ from rayraft.machine import recursion
 from rayraft.machine.requests import Consistency
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.replica import Replica, compaction, forked, lowmemory, snapshotter
-from rayraft.replica.digester import QUERY_SEARCH_INDEX, ForkDigester
-from rayraft.replica.lowmemory import save_in_process
+from rayraft.replica.digester import MUTATING_QUERY_SEARCH_ID, ForkDigester
+from rayraft.replica.lowmemory import save_snapshot_in_process
 from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.replica.containers import GB, Container
@@ -71,7 +71,7 @@ class Cramped(Group):
     def step(self, seconds: float = 0.01) -> None:
         if gate.is_set():  # simulated time must not outrun the threads
             for replica in self.replicas.values():
-                replica.pause.wait()
+                replica.apply_pause.wait()
         super().step(seconds)
 
 
@@ -107,7 +107,7 @@ def test_a_paused_leader_keeps_its_term_and_commits_but_leaves_the_state_alone()
     term, index = leader.raft.term, leader.raft.log.applied
     gate.clear()
     leader.compaction.request_snapshot()
-    group.until(lambda: leader.pause.readers)
+    group.until(lambda: leader.apply_pause.readers)
     queries = [ask(leader, "get", reads=reads, max_age=60) for reads in Consistency]
     group.rest()
     command = caller.submit(leader, "add")
@@ -125,10 +125,10 @@ def test_a_leader_hands_over_before_it_pauses_for_a_large_snapshot(monkeypatch: 
     monkeypatch.setattr(snapshotter, "LARGE_STATE_BYTES", 0)
     group = Cramped(Tally, snapshot_entries=30)
     caller, first = write(group, 1), group.elect()
-    while not first.pause.count:
+    while not first.apply_pause.pause_count:
         caller.submit(group.elect(), "add")
         group.step()
-        assert not (first.pause.count and first.raft.is_leader)
+        assert not (first.apply_pause.pause_count and first.raft.is_leader)
     group.until(lambda: first.status().snapshot)
 
 
@@ -141,9 +141,9 @@ def test_a_node_with_a_backlog_does_not_pause_at_every_mark() -> None:
     group.kill(node)
     group.start(node, digester=ForkDigester())
     while not group.all_equal():
-        group[node].pause.wait()
+        group[node].apply_pause.wait()
         group.step()
-    assert group[node].pause.count <= 2
+    assert group[node].apply_pause.pause_count <= 2
 
 
 def test_a_fork_gives_up_when_the_headroom_shrinks_and_the_retry_does_not_fork(
@@ -187,8 +187,8 @@ def test_a_snapshot_whose_fork_gave_up_is_taken_again_at_once(monkeypatch: pytes
 
 def test_the_search_for_harmful_queries_never_runs_on_the_real_state() -> None:
     digester = ForkDigester()
-    assert digester.begin(QUERY_SEARCH_INDEX, lambda: b"found") is None
-    assert digester.poll() == (QUERY_SEARCH_INDEX, b"")
+    assert digester.begin(MUTATING_QUERY_SEARCH_ID, lambda: b"found") is None
+    assert digester.poll() == (MUTATING_QUERY_SEARCH_ID, b"")
 
 
 def test_the_search_for_a_command_is_skipped_if_its_copies_do_not_fit(container: Container) -> None:
@@ -246,7 +246,7 @@ def test_the_memo_is_compact_only_where_the_fast_one_does_not_fit(
     container.leave(free)
     seen: list[bool] = []
     store = FileSnapshotStore(tmp_path / "snapshots")
-    save_in_process(
+    save_snapshot_in_process(
         store, META, lambda _: seen.append(getattr(recursion._thread_state, "compact", False)), threading.Event()
     )
     assert seen == [compact]
@@ -255,11 +255,11 @@ def test_the_memo_is_compact_only_where_the_fast_one_does_not_fit(
 def test_a_snapshot_that_does_not_fit_at_all_fails_and_leaves_no_file(
     container: Container, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lowmemory, "ALWAYS_ALLOWED_BYTES", -GB)
+    monkeypatch.setattr(lowmemory, "MIN_MEMORY_BUDGET_BYTES", -GB)
     container.leave(-1)
     store = FileSnapshotStore(tmp_path / "snapshots")
     with pytest.raises(MemoryError, match="Give the node more memory"):
-        save_in_process(store, META, lambda stream: recursion.dump([1], stream), threading.Event())
+        save_snapshot_in_process(store, META, lambda stream: recursion.dump([1], stream), threading.Event())
     assert not list((tmp_path / "snapshots").iterdir())
 
 

@@ -29,11 +29,11 @@ def numbers_overtake(patch: pytest.MonkeyPatch) -> None:
 
     def impatient(self: Admission, request: bytes, answer: ReplyCallback) -> list[bytes]:
         admitted = admit(self, request, answer)
-        for session, early in self._out_of_order.items():
+        for session, early in self._out_of_order_requests.items():
             for number, (held, waiting) in early.items():
-                self.waiting[session, number] = [waiting]
+                self.reply_callbacks[session, number] = [waiting]
                 admitted.append(held)
-        self._out_of_order.clear()
+        self._out_of_order_requests.clear()
         return admitted
 
     patch.setattr(Admission, "admit", impatient)
@@ -43,8 +43,8 @@ def a_retry_replaces_the_one_who_asked_first(patch: pytest.MonkeyPatch) -> None:
     answered = Admission.deliver_reply
 
     def only_the_last(self: Admission, key: RequestKey, data: bytes) -> None:
-        if key in self.waiting:
-            del self.waiting[key][:-1]
+        if key in self.reply_callbacks:
+            del self.reply_callbacks[key][:-1]
         answered(self, key, data)
 
     patch.setattr(Admission, "deliver_reply", only_the_last)
@@ -52,7 +52,7 @@ def a_retry_replaces_the_one_who_asked_first(patch: pytest.MonkeyPatch) -> None:
 
 def answers_stay_after_they_were_given(patch: pytest.MonkeyPatch) -> None:
     def answered(self: Admission, key: RequestKey, data: bytes) -> None:
-        for answer in self.waiting.get(key, ()):
+        for answer in self.reply_callbacks.get(key, ()):
             answer(data)
 
     patch.setattr(Admission, "deliver_reply", answered)
@@ -62,7 +62,7 @@ def early_ones_are_forgotten_with_leadership(patch: pytest.MonkeyPatch) -> None:
     refuse_all = Admission.reject_all
 
     def forgetful(self: Admission, data: bytes) -> None:
-        self._out_of_order.clear()
+        self._out_of_order_requests.clear()
         refuse_all(self, data)
 
     patch.setattr(Admission, "reject_all", forgetful)
@@ -73,9 +73,9 @@ def numbers_are_remembered_beyond_leadership(patch: pytest.MonkeyPatch) -> None:
     refuse_all = Admission.reject_all
 
     def remembering(self: Admission, data: bytes) -> None:
-        proposed = self._proposed
+        proposed = self._last_proposed_by_session
         refuse_all(self, data)
-        self._proposed = proposed
+        self._last_proposed_by_session = proposed
 
     patch.setattr(Admission, "reject_all", remembering)
 
@@ -111,12 +111,12 @@ def test_a_leader_that_takes_requests_before_its_no_op_is_caught(monkeypatch: py
 def test_refusing_only_the_reads_at_hand_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_all(self: Replica, data: bytes) -> None:
         self.admission.reject_all(data)
-        for _, answer in self._requests:
+        for _, answer in self._queued_requests:
             answer(data)
-        arrived, self._reading.arrived = self._reading.arrived, []
+        arrived, self._read_handler.new_reads = self._read_handler.new_reads, []
         for pending in arrived:
-            self._reading._reply(pending, data)
-        self._requests = []
+            self._read_handler._reply(pending, data)
+        self._queued_requests = []
 
     monkeypatch.setattr(Replica, "reject_all", refuse_all)
     caught_by(test_replica.test_when_a_node_stops_everyone_who_waits_is_told_once)
@@ -148,11 +148,11 @@ def test_a_log_behind_a_snapshot_that_is_bounded_in_entries_alone_is_caught(monk
 
 
 def no_pace(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SnapshotSender, "_pace", lambda self, size, now: None)
+    patch.setattr(SnapshotSender, "_charge_rate_limit", lambda self, size, now: None)
 
 
 def unused_time_is_saved_up_for_ever(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("rayraft.replica.transfer.BURST_SECONDS", 1e9)
+    patch.setattr("rayraft.replica.transfer.RATE_LIMIT_BURST_SECONDS", 1e9)
 
 
 def one_follower_before_the_others(patch: pytest.MonkeyPatch) -> None:
@@ -160,7 +160,7 @@ def one_follower_before_the_others(patch: pytest.MonkeyPatch) -> None:
 
     def to_the_front(self: SnapshotSender, message: InstallSnapshotResponse) -> bool | None:
         whole = on_response(self, message)
-        self._ready = dict.fromkeys(sorted(self._ready))
+        self._followers_ready_for_chunk = dict.fromkeys(sorted(self._followers_ready_for_chunk))
         return whole
 
     patch.setattr(SnapshotSender, "on_response", to_the_front)
@@ -174,13 +174,13 @@ def test_the_story_of_the_pace_catches(plant: Plant, monkeypatch: pytest.MonkeyP
 
 
 def test_a_newer_snapshot_that_ends_a_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    record = Compaction._record
+    record = Compaction._record_snapshot_and_compact
 
     def discard_at_once(self: Compaction) -> None:
         record(self)
         self._snapshots.discard_except(self._store.snapshot())
 
-    monkeypatch.setattr(Compaction, "_record", discard_at_once)
+    monkeypatch.setattr(Compaction, "_record_snapshot_and_compact", discard_at_once)
     with pytest.raises((AssertionError, KeyError)):
         test_transfer.check_a_newer_snapshot_does_not_end_a_transfer()
 

@@ -62,7 +62,7 @@ def check_the_leader_logs_no_mark() -> None:
     prepared = unprepared(*(replica.divergence_check.digester for replica in group.replicas.values()))
     write(group, Caller(group, group.elect()), 12)
     group.rest()
-    assert not any(replica.divergence_check.digest_point for replica in group.replicas.values())
+    assert not any(replica.divergence_check.latest_digest_index for replica in group.replicas.values())
     prepared()
     group.until(lambda: all(replica.status().checked for replica in group.replicas.values()))
 
@@ -91,11 +91,13 @@ def test_a_node_whose_state_is_wrong_saves_none_for_an_order() -> None:
 
 
 def it_is_copied_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Compaction, "_may_save", lambda self: not self._snapshotter.busy)
+    patch.setattr(Compaction, "_may_start_snapshot", lambda self: not self._snapshotter.busy)
 
 
 def everyone_prepares(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Compaction, "_may_save", lambda self: not self._snapshotter.busy and self._snapshotter.prepare())
+    patch.setattr(
+        Compaction, "_may_start_snapshot", lambda self: not self._snapshotter.busy and self._snapshotter.prepare()
+    )
 
 
 def nobody_looks_again(patch: pytest.MonkeyPatch) -> None:

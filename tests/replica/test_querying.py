@@ -36,8 +36,8 @@ ITEMS = {f"key{number:03}": bytes([number]) * 100 for number in range(200)}
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(oversized, "MAX_INLINE_RESULT_BYTES", 5_000)
     monkeypatch.setattr(querying, "REPLY_CHUNK_BYTES", 3_000)
-    monkeypatch.setattr(querying, "FORK_UNSAFE", ())
-    monkeypatch.setattr(querying, "fork_fits", lambda: True)
+    monkeypatch.setattr(querying, "FORK_UNSAFE_MODULES", ())
+    monkeypatch.setattr(querying, "has_memory_to_fork", lambda: True)
 
 
 class Reports:
@@ -120,7 +120,7 @@ def test_a_large_reply_comes_in_pieces_of_one_state(store: type, method: str, mo
         assert dict(kv.scan() if method == "scan" else kv.get_many(list(ITEMS))) == ITEMS
         assert len(sizes) > 5
         assert max(sizes) == querying.REPLY_CHUNK_BYTES
-        assert not group.do(lambda: group.replica.query_runner.jobs)
+        assert not group.do(lambda: group.replica.query_runner.deferred_queries)
 
 
 def test_mutable_results_of_a_users_class_are_of_one_state(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -196,7 +196,7 @@ def test_a_slow_query_holds_up_neither_commands_nor_other_queries(tmp_path: Path
     with forking(Reports, limit=0.05) as (group, reports):
         reports.add(3)
         slow = reports.when_open.remote(str(tmp_path / "gate"))
-        until(lambda: group.do(lambda: group.replica.query_runner.jobs))
+        until(lambda: group.do(lambda: group.replica.query_runner.deferred_queries))
         reports.add(2)
         assert len(reports.all()) == 5
         assert "half_built" not in vars(group.object)
@@ -231,24 +231,28 @@ def test_a_query_that_another_node_did_not_answer_cannot_crash_this_one() -> Non
 def test_a_query_that_nobody_fetches_is_killed(tmp_path: Path) -> None:
     with forking(Reports, limit=0.05) as (group, reports):
         reports.when_open.remote(str(tmp_path / "never"))
-        until(lambda: group.do(lambda: [job for job in group.replica.query_runner.jobs.values() if job.spool]))
-        [job] = group.replica.query_runner.jobs.values()
-        assert job.spool is not None
-        copy = job.spool._child
+        until(
+            lambda: group.do(
+                lambda: [job for job in group.replica.query_runner.deferred_queries.values() if job.reply_spool]
+            )
+        )
+        [job] = group.replica.query_runner.deferred_queries.values()
+        assert job.reply_spool is not None
+        copy = job.reply_spool._child
         assert copy is not None
         reports.close()
-        until(lambda: group.pass_time(querying.ABANDONED_SECONDS) or group.do(copy.has_ended))  # type: ignore[func-returns-value]
+        until(lambda: group.pass_time(querying.FETCH_TIMEOUT_SECONDS) or group.do(copy.has_ended))  # type: ignore[func-returns-value]
 
 
 @pytest.mark.parametrize("why", ["memory", "thread pools"])
 def test_without_a_fork_an_endless_query_is_aborted(why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(querying, "fork_fits", lambda: why != "memory")
-    monkeypatch.setattr(querying, "FORK_UNSAFE", () if why == "memory" else (next(iter(sys.modules)),))
-    monkeypatch.setattr(querying, "PAUSED_SECONDS", 0.05)
+    monkeypatch.setattr(querying, "has_memory_to_fork", lambda: why != "memory")
+    monkeypatch.setattr(querying, "FORK_UNSAFE_MODULES", () if why == "memory" else (next(iter(sys.modules)),))
+    monkeypatch.setattr(querying, "MAX_APPLY_PAUSE_SECONDS", 0.05)
     with forking(Reports, limit=0.05) as (_, reports):
         with pytest.raises(rayraft.QueryAborted, match="blocked commands"):
             reports.when_open(str(tmp_path / "never"))
-        monkeypatch.setattr(querying, "PAUSED_SECONDS", PATIENCE)
+        monkeypatch.setattr(querying, "MAX_APPLY_PAUSE_SECONDS", PATIENCE)
         reports.add(1)
         assert reports.all() == [[0]]
 
@@ -309,15 +313,15 @@ def test_a_reply_outlives_the_leadership_of_its_node() -> None:
 
 
 def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(querying, "MAX_SPOOLS", 1)
+    monkeypatch.setattr(querying, "MAX_ACTIVE_DEFERRED_QUERIES", 1)
     group, leader = filled()
     first = scan_in_pieces(group, leader)
     fetch(group, leader, first)
-    group.rest(querying.ABANDONED_SECONDS / 2)
+    group.rest(querying.FETCH_TIMEOUT_SECONDS / 2)
     second = scan_in_pieces(group, leader)
-    assert leader.query_runner.jobs[second].spool is None
+    assert leader.query_runner.deferred_queries[second].reply_spool is None
     assert result_of(wait_for(ask(leader, "count"), group)) == 200
-    group.until(lambda: first not in leader.query_runner.jobs)
+    group.until(lambda: first not in leader.query_runner.deferred_queries)
     assert chunk_has_data(fetch(group, leader, second)[0])
 
 

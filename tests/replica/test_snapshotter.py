@@ -18,7 +18,13 @@ import pytest
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica import snapshotter
 from rayraft.replica.forked import MAX_LOCK_WAIT_SECONDS
-from rayraft.replica.snapshotter import ForkSnapshotter, InlineSnapshotter, Save, SnapshotNotSaved, Snapshotter
+from rayraft.replica.snapshotter import (
+    ForkSnapshotter,
+    InlineSnapshotter,
+    SaveStateCallback,
+    SnapshotNotSaved,
+    Snapshotter,
+)
 from rayraft.storage.memory import MemorySnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.storage.helpers import join_threads, open_files
@@ -28,7 +34,7 @@ META = SnapshotMeta(7, 2)
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 
-def writes(content: bytes) -> Save:
+def writes(content: bytes) -> SaveStateCallback:
     def save(stream: BinaryIO) -> None:
         stream.write(content)
 

@@ -26,7 +26,7 @@ from rayraft.machine.requests import (
 )
 from rayraft.machine.state import object_state
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call
+from rayraft.replica.call_by_call import apply_call_by_call, encoded_call_at, format_call
 
 
 class Shop(KeyValue):
@@ -122,6 +122,6 @@ def test_a_call_that_was_due_and_is_skipped_is_not_due_any_more() -> None:
 
 def test_a_call_is_told_without_running_its_arguments() -> None:
     _, session = opened()
-    assert format_call(call_at(entry(session), (2, 1))) == "increment('n', 1)"
+    assert format_call(encoded_call_at(entry(session), (2, 1))) == "increment('n', 1)"
     assert format_call(encode_call("put", ("a",), {"value": {1, 2}})) == "put('a', value={1, 2})"
     assert format_call(encode_call("put", ("a", Landmine()), {})) == "put(…)"

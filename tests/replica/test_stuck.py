@@ -22,7 +22,7 @@ from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId, StateDigest
 from rayraft.replica import Replica
 from rayraft.replica.administration import RepairEntry, TryAgain, encode_admin_request
-from rayraft.replica.applying import MAX_CRASHES
+from rayraft.replica.applying import MAX_CRASHES_PER_ENTRY
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from tests.replica.support import Caller, Group, ask, is_transfer, result_of, status_of
 
@@ -136,12 +136,12 @@ def retry(group: FragileGroup, caller: Caller, number: int) -> list[bytes]:
 def test_after_a_few_deaths_the_nodes_stay_up_and_name_the_command() -> None:
     group = FragileGroup()
     caller, index = poisoned(group)
-    assert group.deaths == 3 * MAX_CRASHES
+    assert group.deaths == 3 * MAX_CRASHES_PER_ENTRY
     for node in group.logs:
         status = group[node].status()
         assert status.stuck is not None
         assert (status.stuck.index, status.stuck.command) == (index, "put('poison', 2)")
-        assert status.stuck.deaths == MAX_CRASHES
+        assert status.stuck.deaths == MAX_CRASHES_PER_ENTRY
         assert not status.serves
         assert not status.diverged
     for answers in (caller.repeat(group[1], 2), caller.submit(group[1], "put", "b", 1), ask(group[1], "get", "a")):
@@ -260,7 +260,7 @@ def test_an_older_snapshot_that_nobody_can_confirm_does_not_keep_the_stuck_nodes
     group.until(lambda: group.elect().raft.id == 2 or _transfer(group, 2))
     group.lose = lambda message: isinstance(message, StateDigest)
     group[2].compaction.request_snapshot()
-    group.until(lambda: group[2].compaction.unverified_index)
+    group.until(lambda: group[2].compaction.unverified_snapshot_index)
     caller.submit(group[2], "put", POISON, 2)
     group.until(lambda: all(group[node].stuck is not None for node in (1, 3)))
     group.until(group.all_equal)

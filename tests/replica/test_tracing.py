@@ -88,7 +88,7 @@ def test_a_leader_samples_requests_for_its_status() -> None:
     caller = Caller(group, leader)
     caller.run(leader, "put", "k", 0)
     assert leader.status().steps is None, "nothing is sampled unless that is wanted"
-    leader.sample_spans(0.05)
+    leader.enable_latency_sampling(0.05)
     for value in range(10):
         caller.run(leader, "put", "k", value)
     steps = leader.status().steps

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from rayraft.raft.types import AnyMessage, AppendEntries, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta
 from rayraft.replica.transfer import (
-    BURST_SECONDS,
     MAX_CHECKSUM_FAILURES,
     MAX_RESENDS,
+    RATE_LIMIT_BURST_SECONDS,
     RESEND_AFTER_SECONDS,
     SnapshotSender,
     receive_chunk,
@@ -81,7 +81,7 @@ class Journey:
 
     def be_patient(self) -> None:
         """Do not let the sender give up, which other tests are about."""
-        for outgoing in self.sender.outgoing.values():
+        for outgoing in self.sender.transfers_by_follower.values():
             outgoing.resends = 0
 
     def finish(self) -> None:
@@ -89,7 +89,7 @@ class Journey:
         for _ in range(1000):
             if self.wire:
                 self.deliver(self.wire.pop(0))
-            elif self.sender.outgoing:
+            elif self.sender.transfers_by_follower:
                 self.wait()
         assert self.arrived == META
         assert self.target.load(META).read() == self.content
@@ -120,7 +120,7 @@ def test_whatever_the_network_does_the_snapshot_arrives_whole(seed: int, events:
     journey.begin()
     for event in events:
         wire = journey.wire
-        if event == "wait" and journey.sender.outgoing:
+        if event == "wait" and journey.sender.transfers_by_follower:
             journey.be_patient()
             journey.wait()
         elif event == "shuffle":
@@ -143,7 +143,7 @@ def test_a_follower_that_does_not_answer_is_given_up() -> None:
         journey.wait()
     again, given_up = journey.sender.tick(journey.now + RESEND_AFTER_SECONDS)
     assert (again, given_up) == ([], [2])
-    assert not journey.sender.outgoing
+    assert not journey.sender.transfers_by_follower
 
 
 def test_a_transfer_whose_snapshot_was_replaced_meanwhile_is_given_up() -> None:
@@ -173,7 +173,7 @@ def test_a_snapshot_that_is_damaged_at_its_source_is_refused_and_not_sent_for_ev
             answers.append(journey.sender.on_response(response(chunk, held)))
     assert answers[-1] is False
     assert not any(answers), "it never arrives"
-    assert not journey.sender.outgoing
+    assert not journey.sender.transfers_by_follower
     assert len(answers) == len(range(0, len(data), CHUNK)) * MAX_CHECKSUM_FAILURES, "it goes again once"
 
 
@@ -229,17 +229,17 @@ def check_transfers_keep_to_the_pace_and_take_turns() -> None:
     for node in targets:
         assert sender.start(InstallSnapshot(2, 1, node, META))
     turns = 0
-    while sender.outgoing:
+    while sender.transfers_by_follower:
         chunks, given_up = sender.tick(now)
         assert given_up == []
         for chunk in chunks:
             held[chunk.dst], _ = targets[chunk.dst](chunk)
             sender.on_response(response(chunk, held[chunk.dst]))
         assert max(held.values()) - min(held.values()) <= CHUNK, "one is served before another"
-        assert sum(held.values()) <= rate * (now - 50.0 + BURST_SECONDS) + CHUNK, "too fast"
-        assert not sender.outgoing or sender.next_chunk > now, "a turn is missed"
+        assert sum(held.values()) <= rate * (now - 50.0 + RATE_LIMIT_BURST_SECONDS) + CHUNK, "too fast"
+        assert not sender.transfers_by_follower or sender.next_chunk_due_at > now, "a turn is missed"
         turns += 1
-        now = max(now + 0.004, min(sender.next_chunk, now + 1.0))
+        now = max(now + 0.004, min(sender.next_chunk_due_at, now + 1.0))
     assert set(held.values()) == {total}
     assert now - 50.0 <= 3 * total / rate + 1, "too slow"
     assert turns > 3 * total / CHUNK / 2
@@ -367,7 +367,7 @@ def test_a_transfer_in_a_group_keeps_to_the_pace() -> None:
     group.cut = set()
     group.until(group.all_equal, seconds=60)
     assert group[behind].status().counters.snapshots_installed == 1
-    assert group.now - begin >= (size - 50) / 200 - BURST_SECONDS
+    assert group.now - begin >= (size - 50) / 200 - RATE_LIMIT_BURST_SECONDS
 
 
 def test_a_transfer_survives_that_the_follower_dies() -> None:

@@ -20,7 +20,7 @@ from rayraft.raft.leader import LeaderRole
 from rayraft.raft.types import AnyMessage, Entry, Heartbeat, NodeId, RequestVote, TimeoutNow
 from rayraft.replica import watchdog as watchdog_module
 from rayraft.replica.replica import Replica
-from rayraft.replica.watchdog import Watchdog
+from rayraft.replica.watchdog import SlowLeaderWatchdog
 from rayraft.storage.memory import MemoryLogStore
 from tests.replica.support import STEP, Caller, Group, status_of
 
@@ -31,8 +31,8 @@ WINDOW = 10 * TIMEOUT
 # --- the count --------------------------------------------------------------------------------------------------------
 
 
-def dog(*slow_turns: float) -> Watchdog:
-    watchdog = Watchdog(slow=0.3, window=10.0)
+def dog(*slow_turns: float) -> SlowLeaderWatchdog:
+    watchdog = SlowLeaderWatchdog(slow=0.3, window=10.0)
     for ended in slow_turns:
         watchdog.record_turn(ended, 0.31)
     return watchdog
@@ -330,7 +330,7 @@ def test_a_watchdog_that_sleeps_is_caught(stall: Stall, monkeypatch: pytest.Monk
 
 
 def test_a_watchdog_that_never_rests_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watchdog_module, "BACKOFF_WINDOWS", 0)
+    monkeypatch.setattr(watchdog_module, "LEADERSHIP_TRANSFER_BACKOFF_WINDOWS", 0)
     with pytest.raises(AssertionError):
         check_leadership_is_not_passed_on_and_on()
 
@@ -352,7 +352,9 @@ def test_a_watchdog_that_looks_at_the_clock_too_early_is_caught(monkeypatch: pyt
 
 
 def test_strikes_that_are_never_forgotten_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Watchdog, "is_unfit_to_lead", lambda self, now: len(self.slow_turns) >= self._strikes)
+    monkeypatch.setattr(
+        SlowLeaderWatchdog, "is_unfit_to_lead", lambda self, now: len(self.slow_turns) >= self._max_slow_turns
+    )
     with pytest.raises(AssertionError):
         check_threeslow_turns_within_the_window_make_unfit()
     with pytest.raises(AssertionError):

@@ -286,7 +286,7 @@ def a_follower_read_before_it_is_applied(patch: Patch) -> None:
     """
 
     def mutant(self: ReadHandler) -> None:
-        waiting, self.confirmed = self.confirmed, []
+        waiting, self.confirmed_reads = self.confirmed_reads, []
         for pending in [token for state in waiting for token in state.tokens]:
             self._run_pending(pending)
 
@@ -300,7 +300,7 @@ def a_stale_read_of_any_age(patch: Patch) -> None:
     def mutant(self: ReadHandler, pending: PendingRead) -> None:
         self._run_pending(pending)
 
-    patch.setattr(ReadHandler, "_serve_stale", mutant)
+    patch.setattr(ReadHandler, "_serve_stale_read", mutant)
 
 
 @mutation
@@ -491,9 +491,9 @@ def a_deposed_leader_waits_for_calls_that_are_due(patch: Patch) -> None:
     turn = Replica.turn
 
     def mutant(self: Replica, now: float) -> None:
-        before = self._due_timers.next_due
+        before = self._scheduled_call_proposer.next_proposal_at
         turn(self, now)
         if not self.raft.is_leader:
-            self._due_timers.next_due = before
+            self._scheduled_call_proposer.next_proposal_at = before
 
     patch.setattr(Replica, "turn", mutant)

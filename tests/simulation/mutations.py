@@ -62,13 +62,13 @@ def answer_before_the_sync(patch: Patch) -> None:
 
     A crash in between breaks the promise.
     """
-    process = Replica._process
+    process = Replica._process_ready
 
     def mutant(self: Replica, ready: Ready, store: Any) -> bool:
         ready.messages, ready.messages_after = ready.messages + ready.messages_after, []
         return process(self, ready, store)
 
-    patch.setattr(Replica, "_process", mutant)
+    patch.setattr(Replica, "_process_ready", mutant)
 
 
 @mutation
@@ -475,7 +475,7 @@ def retry_applied_twice(patch: Patch) -> None:
     """Nodes ignore the numbers of requests, so a command that the client sends again is applied again."""
 
     def admit(self: Admission, request: bytes, answer: ReplyCallback) -> list[bytes]:
-        self.waiting.setdefault(request_header(request).key, []).append(answer)
+        self.reply_callbacks.setdefault(request_header(request).key, []).append(answer)
         return [request]
 
     patch.setattr(Admission, "admit", admit)

@@ -106,10 +106,10 @@ def test_what_a_new_witness_tells_of_its_state_is_not_counted() -> None:
     leader = group.elect()
     index = leader.raft.propose_digest()
     group.lose = lambda message: isinstance(message, StateDigest)  # the verdict waits for that of node 2
-    group.until(lambda: leader.divergence_check.digest_point == index)
+    group.until(lambda: leader.divergence_check.latest_digest_index == index)
     leader.receive(StateDigest(leader.raft.term, 3, leader.raft.id, index, b"of nothing"))
     group.lose = lambda message: False
-    group.until(lambda: leader.divergence_check.verdict_index >= index)
+    group.until(lambda: leader.divergence_check.last_decided_index >= index)
     assert leader.status().divergence is None
 
 

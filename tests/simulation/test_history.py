@@ -22,11 +22,11 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
     """Every node answers reads from its own state, and the invariant on reads is switched off."""
 
     def answer_at_once(self: ReadHandler) -> None:
-        reads, self.arrived = self.arrived, []
+        reads, self.new_reads = self.new_reads, []
         for pending in reads:
             self._run_pending(pending)
 
-    monkeypatch.setattr(ReadHandler, "begin", answer_at_once)
+    monkeypatch.setattr(ReadHandler, "start_new_reads", answer_at_once)
     monkeypatch.setattr(Invariants, "on_read_reply", lambda self, *given: None)
     failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"

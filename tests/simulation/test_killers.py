@@ -8,7 +8,7 @@ import pytest
 
 from rayraft.machine.calls import Raised
 from rayraft.ray.operate import repairing
-from rayraft.replica import stepwise
+from rayraft.replica import call_by_call
 from rayraft.replica.applying import EntryApplier
 from tests.simulation.killers import Killing, simulate
 from tests.simulation.support import first_failure
@@ -45,24 +45,24 @@ def test_a_node_that_is_cut_off_does_not_retry_what_the_others_have_skipped(monk
 
 def forget_repairs(patch: pytest.MonkeyPatch) -> None:
     """A node that applies an entry again ignores the operator's decision about it."""
-    patch.setattr(EntryApplier, "repairs_of", lambda self, index: [])
+    patch.setattr(EntryApplier, "repairs_for_entry", lambda self, index: [])
 
 
 def say_that_it_is_done(patch: pytest.MonkeyPatch) -> None:
     """The caller of a skipped command is told that it succeeded."""
-    patch.setattr(stepwise, "_skipped_error", lambda call: None)
+    patch.setattr(call_by_call, "_skipped_call_error", lambda call: None)
     patch.setattr(Raised, "of", classmethod(lambda cls, error: error))
 
 
 def skip_the_whole_request(patch: pytest.MonkeyPatch) -> None:
     """The other commands of the same request are skipped along with the fatal one."""
-    begin = stepwise.CallByCall.__init__
+    begin = call_by_call.CallByCallMachine.__init__
 
     def mutant(self, machine, entry, skipped, begin_call):  # type: ignore[no-untyped-def]
         all_of_them = {(request, call) for request, _ in skipped for call in range(10)}
         begin(self, machine, entry, all_of_them, begin_call)
 
-    patch.setattr(stepwise.CallByCall, "__init__", mutant)
+    patch.setattr(call_by_call.CallByCallMachine, "__init__", mutant)
 
 
 @pytest.mark.parametrize("plant", [forget_repairs, say_that_it_is_done, skip_the_whole_request])

@@ -18,7 +18,7 @@ from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import ChangeFeed
 from rayraft.machine.marks import command
 from rayraft.machine.services import Services
-from rayraft.replica.due import DueTimers
+from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.watching import TopicIndex, WatchHandler
 from tests.simulation.support import first_failure
 
@@ -98,7 +98,7 @@ def a_watch_is_told_of_the_last_event_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def nobody_learns_of_the_dead(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(DueTimers, "_due_exit_callbacks", lambda self, timers: [])
+    patch.setattr(ScheduledCallProposer, "_due_exit_callbacks", lambda self, timers: [])
 
 
 def the_line_forgets_who_waits(patch: pytest.MonkeyPatch) -> None:

@@ -83,7 +83,7 @@ class BackupSource:
         sessions = SessionTable()
         sessions.advance_time(replica.machine.time)
         reader = self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
-        replica.pause.pause_for(reader, index)
+        replica.apply_pause.pause_for_reader(reader, index)
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:

@@ -61,7 +61,11 @@ class FailureDetector:
         begun = time.monotonic()
         connected = set(self._process_name_by_link.values())
         liveness = self._replica.liveness
-        names = [name for name in self._replica.awaited_processes if name not in connected or liveness.is_overdue(name)]
+        names = [
+            name
+            for name in self._replica.awaited_processes
+            if name not in connected or liveness.is_keepalive_overdue(name)
+        ]
         self.suspects = {name: self.suspects.get(name) or DisconnectedProcess() for name in names}
         exited = {name: has_exited(name) for name in names}
         self._replica.processes_ended([name for name, ended in exited.items() if ended])
@@ -85,7 +89,7 @@ class FailureDetector:
             else:
                 is_due = (
                     now >= suspect.queried_at + QUERY_INTERVAL_SECONDS
-                    and liveness.silent_for(name) > 1.5 * liveness.keepalive_interval
+                    and liveness.seconds_since_keepalive(name) > 1.5 * liveness.keepalive_interval
                 )
             if is_due:
                 suspect.query_count, suspect.queried_at = suspect.query_count + 1, now

@@ -140,7 +140,7 @@ class RaftLoop:
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
             )
-            self._replica.sample_spans(LATENCY_SAMPLE_INTERVAL_SECONDS)
+            self._replica.enable_latency_sampling(LATENCY_SAMPLE_INTERVAL_SECONDS)
         except BaseException:
             store.close()
             self._hub.close()
@@ -239,7 +239,7 @@ class RaftLoop:
     @property
     def timing(self) -> ReplicaLatencies:
         """The node's latency histograms. Safe to read from any thread."""
-        return self._replica.timing
+        return self._replica.latencies
 
     @property
     def stuck(self) -> Stuck | None:
@@ -351,7 +351,7 @@ class RaftLoop:
         """Handle a closed link: the remote process has exited or is unreachable."""
         if not link.node:
             self._leader_watchers.drop_link(link)
-            self._replica.forget_link(link)
+            self._replica.drop_polls_for_link(link)
             self._failure_detector.disconnected(link)
         elif self._transport.remove_link(link, now := raft_time()):
             if link.node == self._replica.raft.leader:

@@ -20,7 +20,7 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
-from rayraft.replica.durations import BOUNDS, LatencyHistogram
+from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, LatencyHistogram
 from rayraft.storage.space import free_space
 
 log = logging.getLogger(__name__)
@@ -143,7 +143,7 @@ class Metrics:
 
     def _export_histogram(self, name: str, durations: LatencyHistogram) -> None:
         """Export a histogram. Prometheus expects cumulative buckets."""
-        for bound, count in zip((*BOUNDS, "+Inf"), accumulate(durations.counts), strict=True):
+        for bound, count in zip((*BUCKET_BOUNDS_SECONDS, "+Inf"), accumulate(durations.counts), strict=True):
             self._export_counter(f"{name}_bucket", count, str(bound))
         self._export_counter(f"{name}_sum", durations.sum)
 

@@ -65,7 +65,7 @@ class Observer:
             self._report_vitals(self._vitals)
             return
         self._idle_state, self._status_read_at = idle_state, time.monotonic()
-        now, pauses = self._loop.run(lambda replica: (_read_status(replica), replica.pause.count))
+        now, pauses = self._loop.run(lambda replica: (_read_status(replica), replica.apply_pause.pause_count))
         if pauses and not self._low_memory_pause_recorded:
             self._low_memory_pause_recorded = True
             self._event_log.record(LOW_MEMORY_PAUSE_MESSAGE)

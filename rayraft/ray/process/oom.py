@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import ray
 
-from rayraft.replica.headroom import MemoryUsage, heap_bytes, megabytes, oom_kills, usage
+from rayraft.replica.headroom import MemoryUsage, format_megabytes, heap_bytes, oom_kills, usage
 from rayraft.storage.event_log import EventLog
 
 LAST_PROCESS_FILE: Final = "last-process"
@@ -109,7 +109,7 @@ class MemoryPressureMonitor:
         shortest, longest = MEMORY_CHECK_INTERVAL_RANGE
         if (memory := usage()) is None:
             return longest
-        free = memory.threshold - memory.used
+        free = memory.ray_kill_threshold - memory.used
         if free < WARN_BELOW_FREE_FRACTION * memory.limit and not self._warned:
             self._event_log.record(_describe_pressure(memory))
         self._warned = free < (REARM_ABOVE_FREE_FRACTION if self._warned else WARN_BELOW_FREE_FRACTION) * memory.limit
@@ -118,6 +118,6 @@ class MemoryPressureMonitor:
 
 def _describe_pressure(memory: MemoryUsage) -> str:
     return (
-        f"is low on memory: {megabytes(memory.used)} of {megabytes(memory.limit)} are in use, "
-        f"{megabytes(heap_bytes())} by this node, and OOM kills begin at {megabytes(memory.threshold)}. {OOM_ADVICE}"
+        f"is low on memory: {format_megabytes(memory.used)} of {format_megabytes(memory.limit)} are in use, "
+        f"{format_megabytes(heap_bytes())} by this node, and OOM kills begin at {format_megabytes(memory.ray_kill_threshold)}. {OOM_ADVICE}"
     )

@@ -16,7 +16,7 @@ from rayraft.ray.process import metrics
 from rayraft.ray.process.metrics import FOLLOWER_LAG_METRIC, GAUGES, Metrics
 from rayraft.ray.process.runtime import RayRuntime
 from rayraft.replica import Replica
-from rayraft.replica.durations import BOUNDS
+from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS
 from tests.replica.support import Caller, Group
 
 Tags = tuple[tuple[str, str], ...]
@@ -62,7 +62,7 @@ def reporter(replica: Replica, directory: Path) -> Metrics:
     loop = SimpleNamespace(
         run=lambda read: read(replica),
         link_count=2,
-        timing=replica.timing,
+        timing=replica.latencies,
         leader_changes=1,
         stopped=stopped,
         wait=stopped.wait,
@@ -90,7 +90,9 @@ def test_a_node_reports_what_it_has_done(heard: Heard, tmp_path: Path) -> None:
     assert heard.key_set("rayraft_commands") == leader.counters.requests >= 10
     assert heard.key_set(FOLLOWER_LAG_METRIC, peer=str(group.followers()[0].raft.id)) == 0
     assert heard.key_set("rayraft_memory_bytes") > 1 << 20
-    counts = [heard.key_set("rayraft_commit_seconds_bucket", le=str(bound)) for bound in (*BOUNDS, "+Inf")]
+    counts = [
+        heard.key_set("rayraft_commit_seconds_bucket", le=str(bound)) for bound in (*BUCKET_BOUNDS_SECONDS, "+Inf")
+    ]
     assert counts == sorted(counts)
     assert counts[-1] == leader.counters.requests, "each bucket has what is in the smaller ones"
 

@@ -23,10 +23,10 @@ from rayraft.machine.requests import (
 )
 from rayraft.raft.types import Entry
 
-Position = tuple[int, int]  # zero-based (request, call) within an entry
+CallPosition = tuple[int, int]  # zero-based (request, call) within an entry
 
 
-class CallByCall:
+class CallByCallMachine:
     """Wraps the state machine to apply an entry's calls one at a time, so a crashing call can be found or skipped.
 
     ``begin`` receives the position of each call before it is made. The calls at ``skipped`` are not made, and their
@@ -34,27 +34,29 @@ class CallByCall:
     """
 
     def __init__(
-        self, machine: ObjectMachine, entry: Entry, skipped: Collection[Position], begin: Callable[[int, int], None]
+        self, machine: ObjectMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
     ) -> None:
         self._machine = machine
         self._packets = [request_packet(request) for request in decode_batch(entry.data).requests]
-        self._next = 0  # a lower bound for the next request, since some requests never reach the object
-        self._skipped = skipped
-        self._begin = begin
+        self._next_request_position = (
+            0  # a lower bound for the next request, since some requests never reach the object
+        )
+        self._skipped_positions = skipped
+        self._before_call = begin
         self.tracebacks: dict[int, str] = {}
 
     def apply(self, packet: bytes) -> bytes:
-        request = self._packets.index(packet, self._next)
-        self._next = request + 1
+        request = self._packets.index(packet, self._next_request_position)
+        self._next_request_position = request + 1
         self._machine.decode_packet_calls(packet)  # raises if `apply` would
         results: list[Any] = []
         self.tracebacks = {}
         for number, call in enumerate(unpack_calls(packet)):
-            if (request, number) in self._skipped:
-                results.append(Raised.of(_skipped_error(call)))
-                _cancel_if_due(self._machine, call)
+            if (request, number) in self._skipped_positions:
+                results.append(Raised.of(_skipped_call_error(call)))
+                _cancel_skipped_scheduled_call(self._machine, call)
                 continue
-            self._begin(request, number)
+            self._before_call(request, number)
             results += decode_results(self._machine.apply(pack_calls([call])))
             if self._machine.tracebacks:
                 self.tracebacks[number] = self._machine.tracebacks[0]
@@ -62,23 +64,23 @@ class CallByCall:
 
 
 def apply_call_by_call(
-    machine: ReplicatedMachine, entry: Entry, skipped: Collection[Position], begin: Callable[[int, int], None]
+    machine: ReplicatedMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
 ) -> list[tuple[RequestKey, bytes]]:
-    """Apply ``entry`` as ``machine.apply`` would, but through `CallByCall`."""
+    """Apply ``entry`` as ``machine.apply`` would, but through `CallByCallMachine`."""
     whole = machine.machine
-    machine.machine = cast(ObjectMachine, CallByCall(whole, entry, skipped, begin))
+    machine.machine = cast(ObjectMachine, CallByCallMachine(whole, entry, skipped, begin))
     try:
         return machine.apply(entry)
     finally:
         machine.machine = whole
 
 
-def upgrade(machine: ObjectMachine, packed: bytes) -> None:
+def upgrade_class(machine: ObjectMachine, packed: bytes) -> None:
     """Replace the object's class with the one in ``packed``, as an upgrade entry would."""
     machine.apply(pack_calls([encode_call(UPGRADE_COMMAND, (machine.version, packed), {})]))
 
 
-def call_at(entry: Entry, position: Position) -> bytes:
+def encoded_call_at(entry: Entry, position: CallPosition) -> bytes:
     """Return the encoded call at ``position``."""
     request, number = position
     return request_commands(decode_batch(entry.data).requests[request])[number]
@@ -104,14 +106,14 @@ class _PlainValueUnpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"{module}.{name} is not a plain value")
 
 
-def _cancel_if_due(machine: ObjectMachine, call: bytes) -> None:
+def _cancel_skipped_scheduled_call(machine: ObjectMachine, call: bytes) -> None:
     """Cancel a skipped `rayraft.after` call, which every leader would otherwise propose again."""
     item = decode_msgpack_call(call)
     if type(item) is list and item[0] == FIRE_TIMER_COMMAND:
         machine.services.timers.pop(item[1])
 
 
-def _skipped_error(call: bytes) -> CommandFailed:
+def _skipped_call_error(call: bytes) -> CommandFailed:
     # Sessions store this text in the replicated state, so it must be identical in every version.
     return CommandFailed(
         f"{format_call(call)} was skipped by an operator, because it ended the process of every node that applied it: "

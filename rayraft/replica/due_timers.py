@@ -16,7 +16,7 @@ LOG_TIME_CHECKPOINT_SECONDS = (
 )
 
 
-class DueTimers:
+class ScheduledCallProposer:
     """Proposes log entries on the leader for timers and process-exit callbacks when they are due.
 
     1. A call is made by a log entry, so it runs at the same index on every node, and never from a deposed leader's
@@ -32,16 +32,16 @@ class DueTimers:
         self._log_time, self._liveness = log_time, liveness
         self.timers = machine.services.timers
         self._last_proposed_index = 0  # index of the last entry proposed here
-        self._last_empty_check = (
+        self._last_exit_callback_check = (
             0,
             0,
         )  # `Timers.process_generation` and `Liveness.death_count` at the last check that found nothing due
-        self.next_due = FOREVER  # when to call `propose` again
+        self.next_proposal_at = FOREVER  # when to call `propose` again
 
     @property
     def awaited_processes(self) -> list[str]:
         """The processes that have an exit callback and are not known to be dead."""
-        return [one for one in self.timers.timer_ids_by_process if one not in self._liveness.dead]
+        return [one for one in self.timers.timer_ids_by_process if one not in self._liveness.dead_processes]
 
     def record_keepalive(self, process: str, *, polling: bool) -> None:
         """Record a keepalive from ``process``. ``polling`` is whether it came with a long poll."""
@@ -62,7 +62,7 @@ class DueTimers:
             if time >= due:
                 numbers += timers.due_timer_ids(time)
             elif not numbers:
-                self.next_due = now + (due - time) / 1000
+                self.next_proposal_at = now + (due - time) / 1000
                 return
         elif not numbers:
             return
@@ -73,11 +73,11 @@ class DueTimers:
         self._last_proposed_index = raft.propose([encode_batch(batch)])
 
     def _due_exit_callbacks(self, timers: Timers) -> list[int]:
-        over = self._liveness.dead
+        over = self._liveness.dead_processes
         present = timers.process_generation, self._liveness.death_count
-        if not timers.timer_ids_by_process or not over or present == self._last_empty_check:
+        if not timers.timer_ids_by_process or not over or present == self._last_exit_callback_check:
             return []
         due = timers.timer_ids_for_exited_processes(over)
         if not due:
-            self._last_empty_check = present
+            self._last_exit_callback_check = present
         return due
