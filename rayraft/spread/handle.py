@@ -110,11 +110,11 @@ class ShardedHandle(Handle):
         if not (exact or hash_tag(topic)) and len(router.fetch_table().joined) > 1:
             return self
         slot = slot_for_key(topic)
-        if again and router.fetch_table().owner_of_slots()[slot] != router.routing.owners[slot]:
+        if again and router.fetch_table().owner_of_slots()[slot] != router.routing.shard_by_slot[slot]:
             router.wake()
         while True:
             routing = router.routing
-            number = routing.owners[slot]
+            number = routing.shard_by_slot[slot]
             if number != SLOT_IN_TRANSIT and not router.client(routing.handles[number]).halted:
                 return self._shard_handle(routing, number)
             router.wait_for_new_routing(routing, self._timeout_s)
@@ -199,12 +199,12 @@ class ShardedMethod:
         return method
 
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        """Send the call and return its `Result` without waiting. A call to several shards returns `AllResults`."""
+        """Send the call and return its `Result` without waiting. A call to several shards returns `MergedResult`."""
         if self._key_position >= len(args):
             return self._send_with_retry(args, kwargs)
         while True:
             routing = self._router.routing
-            owner = routing.owners[slot_for_key(args[self._key_position])]
+            owner = routing.shard_by_slot[slot_for_key(args[self._key_position])]
             known = self._methods.get(owner)
             try:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
@@ -234,7 +234,7 @@ class ShardedMethod:
                     f"{_COMMON_TAG_HINT}"
                 )
             return AllShardsResult(self, args, kwargs)
-        owners = lookup_by_key_slot(keys, routing.owners) or {0}
+        owners = lookup_by_key_slot(keys, routing.shard_by_slot) or {0}
         if len(owners) == 1:
             method = self._method(routing, owners.pop())
             if self._in_parts:  # resharding may separate its keys before it arrives
@@ -251,10 +251,10 @@ class ShardedMethod:
             )
         if not self._in_parts:
             raise not_atomic_error(self._name, len(owners))
-        parts = route.split_by_shard(args, kwargs, routing.owners)
+        parts = route.split_by_shard(args, kwargs, routing.shard_by_slot)
         methods = {number: self._method(routing, number) for number in parts}
         results = [self._send_part(methods[number], *given) for number, given in parts.items()]
-        return AllResults(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
+        return MergedResult(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
 
     def _send_part(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         try:
@@ -271,7 +271,7 @@ class ShardedMethod:
             return self._send_with_retry(args, kwargs, waits=True).result()
         while True:
             routing = self._router.routing
-            owner = routing.owners[slot_for_key(args[self._key_position])]
+            owner = routing.shard_by_slot[slot_for_key(args[self._key_position])]
             known = self._methods.get(owner)
             try:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
@@ -283,7 +283,7 @@ class ShardedMethod:
         return f"<rayraft method {self._name}: call it, {self._name}(...), or {self._name}.remote(...)>"
 
 
-class AllResults:
+class MergedResult:
     """The merged results of a call sent to several shards. Use it like a `Result`."""
 
     __slots__ = ("_merge", "_results")
@@ -316,7 +316,7 @@ class AllResults:
         return self._merge(answers)
 
 
-class AllShardsResult(AllResults):
+class AllShardsResult(MergedResult):
     """The result of a call to all shards.
 
     No key may be missing from the results or appear twice. The call therefore specifies the latest move that each shard
@@ -424,7 +424,7 @@ class ShardedBatch:
         route = handle._sharded_object.routes.get(name)
 
         def add(*args: Any, **kwargs: Any) -> Result:
-            shards = route.shards(args, kwargs, routing.owners) if route is not None else {0}
+            shards = route.shards(args, kwargs, routing.shard_by_slot) if route is not None else {0}
             if len(shards) > 1:
                 raise BadCall(
                     f"{name}: its keys are in {len(shards)} shards, but each command in a batch requires a single "

@@ -22,7 +22,7 @@ from rayraft.machine.shard_commands import (
 )
 
 SORT_BATCH_KEYS: Final = 5_000  # keys; blocks a shard for a few milliseconds
-FIRST_MOVE_SLOTS: Final = 8
+FIRST_MOVE_HASH_SLOTS: Final = 8
 TARGET_MOVE_SECONDS: Final = 0.03  # target duration of a move; each move is followed by an equal pause for other work
 SMALL_MOVE_BYTES: Final = 64 << 10  # bytes that take a shard a few milliseconds; smaller moves are no faster
 
@@ -46,7 +46,7 @@ class Pause(NamedTuple):
 
 
 ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | Pause, Any, Table]
-OnProgress: TypeAlias = Callable[[Table], None]
+ProgressCallback: TypeAlias = Callable[[Table], None]
 
 
 def decode_stored_table(data: bytes, groups: int) -> Table:
@@ -58,8 +58,8 @@ def reshard(
     initial_shards: int,
     groups: int,
     clock: Callable[[], float],
-    on_progress: OnProgress = lambda table: None,
-    first_slots: int = FIRST_MOVE_SLOTS,
+    on_progress: ProgressCallback = lambda table: None,
+    first_slots: int = FIRST_MOVE_HASH_SLOTS,
 ) -> ReshardPlan:
     """Distribute the keys evenly over ``groups`` shards and return the final routing table.
 

@@ -39,7 +39,7 @@ class SplittableCall(bytes):
 class Routing(NamedTuple):
     """An immutable snapshot of which shard owns each hash slot. The router replaces it atomically."""
 
-    owners: Sequence[int]  # the shard of each slot, or `MOVING`
+    shard_by_slot: Sequence[int]  # the shard of each slot, or `MOVING`
     handles: tuple[Handle, ...]  # one per shard
 
 
@@ -65,7 +65,7 @@ def refresh_routers(name: str) -> None:
 
 
 @lru_cache(maxsize=8)
-def _initial_owners(groups: int) -> tuple[int, ...]:
+def _initial_shard_by_slot(groups: int) -> tuple[int, ...]:
     return tuple(Table.first(groups).owner_of_slots())
 
 
@@ -92,45 +92,45 @@ class Router:
         """``connect`` connects to a shard that is not in ``handles``. ``table`` is None if no key has ever moved."""
         self.name = name  # the object's name
         self.table = table or Table.first(len(handles))
-        owners = _initial_owners(len(handles)) if table is None else table.owner_of_slots()
+        owners = _initial_shard_by_slot(len(handles)) if table is None else table.owner_of_slots()
         self.routing = Routing(owners, tuple(handles))
         self._routes, self._connect = routes, connect
-        self._on_elsewhere = partial(_wake_router, weakref.ref(self), name, routes, connect)
+        self._on_keys_moved = partial(_wake_router, weakref.ref(self), name, routes, connect)
         self._table_client: tuple[Client, KeepAlive] | None = None
         # Only the router thread uses these.
-        self._waiting: list[RejectedCalls] = []  # calls whose keys are moving
+        self._calls_awaiting_move: list[RejectedCalls] = []  # calls whose keys are moving
         self._packet_sequence = itertools.count(1)
         # Protects the fields below. Never block while holding it: clients call `wake` with their own lock held.
-        self._changed = threading.Condition()
+        self._routing_changed = threading.Condition()
         self._halted_clients: list[Client] = []  # clients whose shards have rejected keys
-        self._unsent: list[tuple[Reads | None, Packet]] = []  # packets that no client has accepted
+        self._unsent_packets: list[tuple[Reads | None, Packet]] = []  # packets that no client has accepted
         self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
         self._waiters = 0  # callers waiting for the router thread
-        self._running = False
+        self._is_thread_running = False
         _routers.add(self)
 
     def client(self, handle: Handle) -> Client:
         """Return a shard's client, set up to notify this router when keys have moved."""
         client, _ = handle._access.client(handle._timeout_s)
-        client.on_keys_moved = self._on_elsewhere
+        client.on_keys_moved = self._on_keys_moved
         return client
 
     def wake(self, *refusing: Client) -> None:
         """Make the router thread refresh the routing table and resend rejected calls."""
-        with self._changed:
+        with self._routing_changed:
             self._halted_clients += refusing
             self._wakeups += 1
-            if not self._running:
-                self._running = True
+            if not self._is_thread_running:
+                self._is_thread_running = True
                 threading.Thread(target=self._run, name="rayraft-router", daemon=True).start()
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Call `wake` and wait until ``condition`` is met."""
-        with self._changed:
+        with self._routing_changed:
             self._waiters += 1  # increment first: the thread keeps running while there are callers
             try:
                 self.wake()
-                return wait_for(partial(self._changed.wait_for, condition), timeout_s)
+                return wait_for(partial(self._routing_changed.wait_for, condition), timeout_s)
             finally:
                 self._waiters -= 1
 
@@ -146,8 +146,8 @@ class Router:
     def reroute(self, reads: Reads | None, packet: Packet) -> None:
         """Send a packet that its shard's client no longer accepts."""
         packet.close()
-        with self._changed:
-            self._unsent.append((reads, packet))
+        with self._routing_changed:
+            self._unsent_packets.append((reads, packet))
             before = self._wakeups
             self._wait(
                 lambda: self._wakeups_handled > before, packet.max_timeout
@@ -170,7 +170,7 @@ class Router:
             asker = self._table_client = client, client.hold()
         data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), TABLE_TIMEOUT_SECONDS, waits=True).result()
         table = decode_stored_table(data, len(self.routing.handles))
-        with self._changed:
+        with self._routing_changed:
             if table.version >= self.table.version:
                 self.table = table
         return table
@@ -194,9 +194,9 @@ class Router:
     def _run(self) -> None:
         settled, seen, pause = False, 0, INITIAL_BACKOFF
         while True:
-            with self._changed:
+            with self._routing_changed:
                 if settled and seen == self._wakeups:
-                    self._running = False
+                    self._is_thread_running = False
                     return
                 seen = self._wakeups
             version = self.table.version
@@ -207,7 +207,9 @@ class Router:
                 settled = True
             except Exception as error:  # a shard is unavailable, or the Ray head is down
                 log.debug("could not update the routing for %r: %s", self.name, error)
-                settled = not (self._waiting or self._halted_clients or self._unsent or self._waiters)
+                settled = not (
+                    self._calls_awaiting_move or self._halted_clients or self._unsent_packets or self._waiters
+                )
             if not settled:
                 pause = min(2 * pause, MAX_BACKOFF) if self.table.version == version else INITIAL_BACKOFF
                 time.sleep(pause)
@@ -215,7 +217,9 @@ class Router:
     def _apply_table(self, table: Table) -> bool:
         """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""
         routing, owners, groups = self.routing, table.owner_of_slots(), len(table.joined)
-        lost = {was for was, now in zip(routing.owners, owners, strict=True) if was not in (now, SLOT_IN_TRANSIT)}
+        lost = {
+            was for was, now in zip(routing.shard_by_slot, owners, strict=True) if was not in (now, SLOT_IN_TRANSIT)
+        }
         losers = [
             number
             for number, handle in enumerate(routing.handles)
@@ -232,37 +236,37 @@ class Router:
         for number in losers:
             if number < groups:  # the other shards have stopped or will stop
                 handles[number] = with_new_client(handles[number])
-        self._waiting = self._resend(self._waiting, owners, handles)
-        with self._changed:
-            if owners != routing.owners or losers or len(handles) != len(routing.handles):
+        self._calls_awaiting_move = self._resend(self._calls_awaiting_move, owners, handles)
+        with self._routing_changed:
+            if owners != routing.shard_by_slot or losers or len(handles) != len(routing.handles):
                 self.routing = Routing(owners, tuple(handles[:groups]))
             self._wakeups_handled = served
-            self._changed.notify_all()
+            self._routing_changed.notify_all()
         for handle in handles[groups:]:  # close last: a caller that finds one closed looks for newer routing
             handle.close()
-        return table.move is None and not self._waiting
+        return table.move is None and not self._calls_awaiting_move
 
     def _collect_rejected(self, losers: Sequence[Client]) -> int:
         """Move all unexecuted calls to ``_waiting``, where they stay until they are resent.
 
         Return the number of `wake` calls handled so far.
         """
-        with self._changed:
-            refusing, unsent, wakes = self._halted_clients, self._unsent, self._wakeups
-            self._halted_clients, self._unsent = [], []
+        with self._routing_changed:
+            refusing, unsent, wakes = self._halted_clients, self._unsent_packets, self._wakeups
+            self._halted_clients, self._unsent_packets = [], []
         for client in dict.fromkeys([*refusing, *losers]):
             for reads, packet in client.drain():
-                self._waiting += self._unpack_rejected(reads, packet, client)
+                self._calls_awaiting_move += self._unpack_rejected(reads, packet, client)
         for reads, packet in unsent:
-            self._waiting += self._unpack_rejected(reads, packet)
+            self._calls_awaiting_move += self._unpack_rejected(reads, packet)
         return wakes
 
     def _fail_waiting(self, error: ClientClosed) -> None:
         """Fail all calls waiting in this router."""
-        with self._changed:
-            packets = [one.packet for one in self._waiting] + [packet for _, packet in self._unsent]
-            self._waiting, self._unsent, self._wakeups_handled = [], [], self._wakeups
-            self._changed.notify_all()
+        with self._routing_changed:
+            packets = [one.packet for one in self._calls_awaiting_move] + [packet for _, packet in self._unsent_packets]
+            self._calls_awaiting_move, self._unsent_packets, self._wakeups_handled = [], [], self._wakeups
+            self._routing_changed.notify_all()
         for packet in packets:
             packet.fail(error)
 
@@ -330,15 +334,16 @@ class Router:
             packet.fail(packet.withdrawn_error())
             return []
         if packet.whole or len(calls) == 1:
-            slots = [self._slots(call) for call in calls]
+            slots = [self._hash_slots_of_call(call) for call in calls]
             together = None if None in slots else frozenset[int]().union(*filter(None, slots))
             return [RejectedCalls(reads, packet, together, client)]
         packets = split_packet(packet, dict(enumerate(calls)))
         return [
-            RejectedCalls(reads, packets[position], self._slots(call), client) for position, call in enumerate(calls)
+            RejectedCalls(reads, packets[position], self._hash_slots_of_call(call), client)
+            for position, call in enumerate(calls)
         ]
 
-    def _slots(self, call: bytes) -> frozenset[int] | None:
+    def _hash_slots_of_call(self, call: bytes) -> frozenset[int] | None:
         name, args, kwargs = decode_call(call)
         if name == FENCED_CALL_METHOD:
             name, args, kwargs = decode_call(args[2])

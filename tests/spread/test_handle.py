@@ -72,7 +72,7 @@ def test_a_call_that_meets_an_ended_group_goes_by_the_newer_ways(
 
     def find_closed(handle: Handle) -> Client:
         if handle is known.handles[2] and router.routing is known:
-            router.routing = Routing(known.owners, newer)
+            router.routing = Routing(known.shard_by_slot, newer)
             handle.close()
         return find(handle)
 

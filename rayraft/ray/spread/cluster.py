@@ -36,7 +36,7 @@ from rayraft.ray.spread.resharding import reshard
 from rayraft.ray.survey import alive_machines
 from rayraft.ray.survey_tasks import survey
 from rayraft.spread.handle import ShardedHandle, ShardedObject
-from rayraft.spread.resharding import OnProgress, decode_stored_table
+from rayraft.spread.resharding import ProgressCallback, decode_stored_table
 from rayraft.spread.router import refresh_routers
 from rayraft.storage.backup import BackupHeader
 from rayraft.versions import pickled_as
@@ -238,7 +238,9 @@ class ShardedCluster:
         """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
         self._map_shards(lambda group: group.scale(nodes, timeout_s=timeout_s))
 
-    def reshard(self, shards: int, *, timeout_s: float = 3600.0, on_progress: OnProgress = lambda table: None) -> None:
+    def reshard(
+        self, shards: int, *, timeout_s: float = 3600.0, on_progress: ProgressCallback = lambda table: None
+    ) -> None:
         """Change the number of shards without downtime. New shards are started, and empty ones are shut down.
 
         Keys move in batches. Calls for the keys in a batch wait for tens of milliseconds, and clients keep working. If

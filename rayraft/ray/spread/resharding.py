@@ -23,14 +23,14 @@ from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
-from rayraft.spread.resharding import OnProgress, Pause, ShardCommand, StartShards, decode_stored_table
+from rayraft.spread.resharding import Pause, ProgressCallback, ShardCommand, StartShards, decode_stored_table
 from rayraft.spread.resharding import reshard as steps_of_resharding
 
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
 MAX_START_ATTEMPTS = 5  # attempts to start new shards
 
 
-def reshard(name: str, initial_shards: int, groups: int, on_progress: OnProgress) -> None:
+def reshard(name: str, initial_shards: int, groups: int, on_progress: ProgressCallback) -> None:
     """Send the resharding requests (`rayraft.spread.resharding`) to the shards of ``name``, and start new shards.
 
     ``initial_shards`` is the number of shards at bootstrap. Several clients may reshard the same object concurrently,
