@@ -565,7 +565,7 @@ class Laws:
 
     def check_durable(self, store: MemoryLogStore, message: Message) -> None:
         """Check that a node has stored what a message promises before it sends the message."""
-        assert store.unsynced == 0
+        assert store.unsynced_write_count == 0
         hard_state = store.hard_state()
         if getattr(message, "pre_vote", False):
             return  # it names a term that may never begin

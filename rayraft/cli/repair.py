@@ -104,7 +104,7 @@ def recover(
     for node in nodes:
         refuse_if_leased(node)
     plan = plan_recovery(nodes)
-    for directory, reason in plan.unreadable.items():
+    for directory, reason in plan.unreadable_directories.items():
         stdout_console.print(f"[yellow]unusable:[/] {escape(str(directory))}: {escape(reason)}")
     typer.echo(plan.explain())
     if not yes and not typer.confirm("Continue?"):

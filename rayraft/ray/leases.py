@@ -21,7 +21,7 @@ def acquire_lease(directory: str | Path) -> DirectoryLease:
 
 def refuse_if_leased(directory: str | Path) -> None:
     """Raise DirectoryInUse if a node on another host is using ``directory``. Nothing is written."""
-    if (lease := _new_directory_lease(directory)).shared:  # on a local disk, RocksDB's lock is enough
+    if (lease := _new_directory_lease(directory)).on_shared_file_system:  # on a local disk, RocksDB's lock is enough
         with contextlib.suppress(OSError):
             lease.wait_until_abandoned()
 

@@ -24,7 +24,7 @@ from rayraft.ray.ground import DirectoryUser, Ground, check_storage, ray_cluster
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, object_name_of
 from rayraft.ray.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place, machines_of
 from rayraft.storage.files import make_directory, sync_directory, write_file
-from rayraft.storage.identity import IDENTITY_FILE, Identity, read_identity, retire
+from rayraft.storage.identity import IDENTITY_FILE, Identity, read_identity, record_node_removed
 from rayraft.storage.lease import read_lease
 from rayraft.versions import between_versions, pickled_as
 
@@ -332,7 +332,7 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
         file=file,
         holder=ray_cluster_using_directory(path) if took_part else None,
         strange=node != number and path.is_symlink(),
-        copied=lease.is_copy if lease is not None else None,
+        copied=lease.was_file_copied if lease is not None else None,
     )
 
 
@@ -360,7 +360,7 @@ def create_symlink(data_dir: str, place: Place, node: NodeId, directory: str) ->
 def _retire(directory: str, node: NodeId, cluster_id: str) -> None:
     identity = read_identity(directory)
     if identity is not None and (identity.node_id, identity.cluster_id) == (node, cluster_id):
-        retire(directory)
+        record_node_removed(directory)
 
 
 def read_locations(directory: str | Path) -> dict[NodeId, Place]:

@@ -51,8 +51,8 @@ class EntryApplier:
         self._machine.restore(state)
         self._applied_repairs.clear()
         self._health.stuck = None
-        if 0 < self._crash_marker.suspect <= index:
-            self._crash_marker.clear_suspect()
+        if 0 < self._crash_marker.crashed_entry_index <= index:
+            self._crash_marker.clear_crashed_entry()
 
     def apply(self, entry: Entry) -> Replies:
         """Process the next committed entry, even on a halted node. Return the replies to its requests."""
@@ -83,12 +83,12 @@ class EntryApplier:
             if decode_repair(entry.data) not in self._applied_repairs:
                 return HaltReason.OVERRULED
             return self._machine.apply(entry)
-        repairs, is_suspect = self.repairs_for_entry(entry.index), entry.index == self._crash_marker.suspect
+        repairs, is_suspect = self.repairs_for_entry(entry.index), entry.index == self._crash_marker.crashed_entry_index
         if entry.kind is not EntryKind.COMMAND or not entry.data or not (repairs or is_suspect):
             return self._machine.apply(entry)
         if is_suspect:
             self._crash_marker.record_repairs(len(repairs))
-            if self._crash_marker.count >= MAX_CRASHES_PER_ENTRY:
+            if self._crash_marker.crash_count >= MAX_CRASHES_PER_ENTRY:
                 self._health.stuck = self._describe_poison_entry(entry)
                 return HaltReason.STUCK
         for repair in repairs:
@@ -96,10 +96,10 @@ class EntryApplier:
                 upgrade_class(self._machine.machine, repair.upgrade)
         skipped = {repair.skipped for repair in repairs if repair.skipped is not None}
         replies = apply_call_by_call(self._machine, entry, skipped, self._crash_marker.begin_call)
-        self._crash_marker.end_calls()
+        self._crash_marker.clear_current_call()
         self._applied_repairs.update(repairs)
         if is_suspect:
-            self._crash_marker.clear_suspect()
+            self._crash_marker.clear_crashed_entry()
         return replies
 
     def repairs_for_entry(self, index: int) -> list[Repair]:
@@ -112,9 +112,9 @@ class EntryApplier:
         return tuple(map(repair_key, self._applied_repairs))
 
     def _describe_poison_entry(self, entry: Entry) -> Stuck:
-        position = self._crash_marker.position
+        position = self._crash_marker.crashed_call_position
         command = "an unidentified command" if position is None else format_call(encoded_call_at(entry, position))
-        return Stuck(entry.index, position, command, self._crash_marker.count, self._crash_marker.highest_applied)
+        return Stuck(entry.index, position, command, self._crash_marker.crash_count, self._crash_marker.highest_applied)
 
     # --- resuming -----------------------------------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ class EntryApplier:
         index, commit = self._health.stuck.index, self._log.commit
         if self._log.repairs.safe_commit_index(commit, commit) < index:  # a repair is not committed yet
             return False
-        if self._crash_marker.count < MAX_CRASHES_PER_ENTRY or self._crash_marker.has_new_repair(
+        if self._crash_marker.crash_count < MAX_CRASHES_PER_ENTRY or self._crash_marker.has_new_repair(
             len(self.repairs_for_entry(index))
         ):
             self._health.stuck = None
@@ -141,7 +141,7 @@ class EntryApplier:
         """Allow an operator's retry of the entry at ``index``. Return whether this node was stuck there."""
         if self._health.stuck is None or self._health.stuck.index != index:
             return False
-        self._crash_marker.reset_count()
+        self._crash_marker.reset_crash_count()
         return True
 
     @property

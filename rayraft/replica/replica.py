@@ -55,7 +55,7 @@ from rayraft.replica.transfer import SnapshotSender
 from rayraft.replica.watchdog import SlowLeaderWatchdog
 from rayraft.replica.watching import WatchHandler
 from rayraft.storage.crash_marker import CrashMarker
-from rayraft.storage.identity import created_at
+from rayraft.storage.identity import cluster_creation_time
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 
@@ -152,7 +152,9 @@ class Replica:
         self._recovery = HaltedNodeRecovery(raft, health, applying, self.compaction, send)
         self._admin_handler = AdminRequestHandler(raft, applying, health)
 
-        self.log_time = raft.log_time = LogTime(raft, machine, health, clock, wall_clock, created_at(cluster_id))
+        self.log_time = raft.log_time = LogTime(
+            raft, machine, health, clock, wall_clock, cluster_creation_time(cluster_id)
+        )
         self.liveness = Liveness(config.silence)
         self._scheduled_call_proposer = ScheduledCallProposer(raft, machine, turn_clock, self.log_time, self.liveness)
         self.query_runner = QueryRunner(raft, machine, turn_clock, health, pause, forks=fork_queries)

@@ -206,7 +206,7 @@ class ForkSnapshotter(InlineSnapshotter):
             self._thread = None
         if self._child is not None:
             self._child.process.kill()
-            self._store.abandon(self._child.meta, self._child.process.pid)
+            self._store.remove_unfinished_save(self._child.meta, self._child.process.pid)
             self._child = None
 
 

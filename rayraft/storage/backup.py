@@ -24,11 +24,11 @@ from rayraft.errors import DamagedBackup, DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.files import private_opener, sync_directory
 from rayraft.storage.snapshot_format import verify_snapshot
-from rayraft.storage.space import disk_errors
+from rayraft.storage.space import translate_disk_errors
 
 _MAGIC = b"rayraft backup\x01\n"  # the second-to-last byte is the format version
-_WRITE_OPERATION = "writing the backup"
-_PREFIX = struct.Struct(f">{len(_MAGIC)}sII")  # magic, header length, CRC-32 of the header
+_WRITE_ERROR_CONTEXT = "writing the backup"
+_FILE_PREFIX_STRUCT = struct.Struct(f">{len(_MAGIC)}sII")  # magic, header length, CRC-32 of the header
 _MAX_HEADER_BYTES = 256 << 20  # a longer header is damaged; it holds the class and its constructor arguments
 
 
@@ -57,33 +57,33 @@ class BackupWriter:
     def __init__(self, path: Path) -> None:
         self._path = path
         # Use a random name: in a container, an earlier backup that was killed may have had the same PID.
-        self._temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
-        with disk_errors(path, _WRITE_OPERATION):
-            self._file = open(self._temporary, "xb", opener=private_opener)  # noqa: SIM115
+        self._temporary_path = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
+        with translate_disk_errors(path, _WRITE_ERROR_CONTEXT):
+            self._file = open(self._temporary_path, "xb", opener=private_opener)  # noqa: SIM115
 
     def __enter__(self) -> BackupWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._file.close()
-        self._temporary.unlink(missing_ok=True)
+        self._temporary_path.unlink(missing_ok=True)
 
     def write_header(self, header: BackupHeader) -> None:
         data = msgspec.msgpack.encode(header)
-        self.write(_PREFIX.pack(_MAGIC, len(data), zlib.crc32(data)) + data)
+        self.write(_FILE_PREFIX_STRUCT.pack(_MAGIC, len(data), zlib.crc32(data)) + data)
 
     def write(self, data: bytes) -> None:
         """Write the next chunk of the snapshot."""
-        with disk_errors(self._path, _WRITE_OPERATION):
+        with translate_disk_errors(self._path, _WRITE_ERROR_CONTEXT):
             self._file.write(data)
 
     def commit(self) -> BackupHeader:
         """Verify the written file and durably rename it to its final name. Raises DamagedBackup."""
-        with disk_errors(self._path, _WRITE_OPERATION):
+        with translate_disk_errors(self._path, _WRITE_ERROR_CONTEXT):
             self._file.flush()
             os.fsync(self._file.fileno())
-            header = verify_backup(self._temporary)
-            os.replace(self._temporary, self._path)
+            header = verify_backup(self._temporary_path)
+            os.replace(self._temporary_path, self._path)
             sync_directory(self._path.parent)
         return header
 
@@ -119,12 +119,14 @@ def open_backup(path: Path) -> Iterator[tuple[BackupHeader, BinaryIO]]:
 
 
 def _read_header(file: BinaryIO, path: Path) -> BackupHeader:
-    prefix = file.read(_PREFIX.size)
+    prefix = file.read(_FILE_PREFIX_STRUCT.size)
     if not prefix.startswith(_MAGIC[: len(prefix)]) or not prefix:
         raise DamagedBackup(f"{path} is not a rayraft backup, or uses a format that this version does not support")
-    if len(prefix) < _PREFIX.size:
-        raise DamagedBackup(f"{path} is truncated: it has fewer than {_PREFIX.size} bytes. Take another backup")
-    _, length, crc = _PREFIX.unpack(prefix)
+    if len(prefix) < _FILE_PREFIX_STRUCT.size:
+        raise DamagedBackup(
+            f"{path} is truncated: it has fewer than {_FILE_PREFIX_STRUCT.size} bytes. Take another backup"
+        )
+    _, length, crc = _FILE_PREFIX_STRUCT.unpack(prefix)
     data = file.read(length) if length <= _MAX_HEADER_BYTES else b""
     if len(data) != length or zlib.crc32(data) != crc:
         raise DamagedBackup(f"{path} has a damaged or truncated header. Take another backup")

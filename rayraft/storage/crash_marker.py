@@ -12,7 +12,7 @@ import mmap
 from pathlib import Path
 
 from rayraft.storage.files import write_file
-from rayraft.storage.space import disk_errors, path_exists
+from rayraft.storage.space import path_exists, translate_disk_errors
 
 _PAGE_BYTES = 4096  # fully allocated, because writing to an unallocated part on a full disk would kill the process
 
@@ -51,12 +51,12 @@ class CrashMarker:
         if last != applied:
             self._count_crash(last)
         self.record.applying = self.record.applied = 0
-        self.end_calls()
+        self.clear_current_call()
 
     @classmethod
-    def on_disk(cls, path: Path) -> CrashMarker:
+    def open_file(cls, path: Path) -> CrashMarker:
         """Map the file at ``path``, creating it if necessary. Raises DiskFailed."""
-        with disk_errors(path):
+        with translate_disk_errors(path):
             if not path_exists(path) or path.stat().st_size < _PAGE_BYTES:
                 write_file(path, bytes(_PAGE_BYTES))
             with open(path, "r+b") as file:
@@ -79,16 +79,16 @@ class CrashMarker:
         self.record = CrashRecord.from_buffer_copy(self.record)
 
     @property
-    def suspect(self) -> int:
+    def crashed_entry_index(self) -> int:
         return self.record.suspect
 
     @property
-    def count(self) -> int:
+    def crash_count(self) -> int:
         """The number of crashes while applying the same entry, since an operator last repaired that entry."""
         return self.record.crashes
 
     @property
-    def position(self) -> tuple[int, int] | None:
+    def crashed_call_position(self) -> tuple[int, int] | None:
         """The 0-based (request, call) position of the call that crashed the process, or None if unknown."""
         request, call = self.record.suspect_request, self.record.suspect_call
         return (request - 1, call - 1) if request else None
@@ -107,7 +107,7 @@ class CrashMarker:
         self.record.call = call + 1
         self.record.request = request + 1
 
-    def end_calls(self) -> None:
+    def clear_current_call(self) -> None:
         self.record.request = self.record.call = 0
 
     def record_repairs(self, repairs: int) -> None:
@@ -119,10 +119,10 @@ class CrashMarker:
     def has_new_repair(self, repairs: int) -> bool:
         return repairs > self.record.repairs
 
-    def reset_count(self) -> None:
+    def reset_crash_count(self) -> None:
         """Reset the crash count, so that the entry that crashed the process is applied again."""
         self.record.crashes = 0
 
-    def clear_suspect(self) -> None:
+    def clear_crashed_entry(self) -> None:
         """Clear the record of the crashing entry, because it was applied or a later state was installed."""
         self.record.suspect = self.record.crashes = 0

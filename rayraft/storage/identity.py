@@ -20,9 +20,9 @@ from rayraft.errors import DamagedLog, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.storage.files import make_directory, write_file
 from rayraft.storage.leftovers import is_leftover
-from rayraft.storage.space import disk_errors, disk_failed
+from rayraft.storage.space import disk_failed_error, translate_disk_errors
 
-FORMAT = 1
+IDENTITY_FORMAT_VERSION = 1
 IDENTITY_FILE = "identity"
 _TIME_DIGITS, _RANDOM_BYTES = 8, 6  # a ``cluster_id`` is this many hex digits of time, then this many random bytes
 
@@ -56,7 +56,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     # The initial class; None if sealed by an older rayraft or with upgraded state.
     founding: FoundingClass | None = None
     recovered_from: str = ""  # the ``cluster_id`` before the last recovery from a lost majority
-    format: int = FORMAT
+    format: int = IDENTITY_FORMAT_VERSION
 
     @property
     def configuration(self) -> Configuration:
@@ -69,7 +69,7 @@ def new_cluster_id() -> str:
     return f"{int(time.time()):0{_TIME_DIGITS}x}{secrets.token_hex(_RANDOM_BYTES)}"
 
 
-def created_at(cluster_id: str) -> int:
+def cluster_creation_time(cluster_id: str) -> int:
     """Return the Unix time at which an ID was created, or 0 for the older format, which has no timestamp."""
     return int(cluster_id[:_TIME_DIGITS], 16) if len(cluster_id) == _TIME_DIGITS + 2 * _RANDOM_BYTES else 0
 
@@ -87,7 +87,7 @@ def read_identity(directory: str | Path) -> Identity | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise disk_failed(directory, error, "reading it") from error
+        raise disk_failed_error(directory, error, "reading it") from error
     if content is not None:
         return _decode(content, path)
     if unexpected := sorted(name for name in names if not is_leftover(Path(directory, name))):
@@ -142,23 +142,23 @@ def seal(directory: str | Path, initial_class: FoundingClass | None = None) -> I
             f"restoring a backup to {directory} was interrupted: empty the group's data directories and restore the "
             "backup again"
         )
-    return identity if identity.sealed else _update(directory, sealed=True, founding=initial_class)
+    return identity if identity.sealed else _update_identity(directory, sealed=True, founding=initial_class)
 
 
 def record_initial_class(directory: str | Path, initial_class: FoundingClass) -> Identity:
     """Record the class that the group was created with, if it becomes known after bootstrap. Raises DiskFailed."""
-    return _update(directory, founding=initial_class)
+    return _update_identity(directory, founding=initial_class)
 
 
-def record_seeded(directory: str | Path) -> Identity:
+def record_backup_restored(directory: str | Path) -> Identity:
     """Durably record that a backup was restored into ``directory``, so that bootstrap can complete."""
-    return _update(directory, awaiting=False)
+    return _update_identity(directory, awaiting=False)
 
 
-def retire(directory: str | Path) -> Identity:
+def record_node_removed(directory: str | Path) -> Identity:
     """Durably flag the node in ``directory`` as removed from its group, so that it does not start again."""
     identity = _require_identity(directory)
-    return identity if identity.removed else _update(directory, removed=True)
+    return identity if identity.removed else _update_identity(directory, removed=True)
 
 
 def _require_identity(directory: str | Path) -> Identity:
@@ -168,7 +168,7 @@ def _require_identity(directory: str | Path) -> Identity:
     return identity
 
 
-def _update(directory: str | Path, **changes: Any) -> Identity:
+def _update_identity(directory: str | Path, **changes: Any) -> Identity:
     identity = msgspec.structs.replace(_require_identity(directory), **changes)
     rewrite_identity(directory, identity)
     return identity
@@ -177,7 +177,7 @@ def _update(directory: str | Path, **changes: Any) -> Identity:
 def rewrite_identity(directory: str | Path, identity: Identity) -> None:
     """Durably store ``identity``, replacing any existing one. Raises DiskFailed."""
     path, line = Path(directory, IDENTITY_FILE), msgspec.json.encode(identity)
-    with disk_errors(path, "writing it"):
+    with translate_disk_errors(path, "writing it"):
         make_directory(path.parent)
         write_file(path, b"%s\n%08x\n" % (line, zlib.crc32(line)))
 
@@ -212,9 +212,9 @@ def _decode(content: bytes, path: Path) -> Identity:
         identity = msgspec.json.decode(line, type=Identity)
     except msgspec.DecodeError as error:
         raise StorageError(f"{path} cannot be read by this version of rayraft: {error}") from error
-    if identity.format != FORMAT:
+    if identity.format != IDENTITY_FORMAT_VERSION:
         raise StorageError(
-            f"{path} has format {identity.format}, but this version of rayraft reads format {FORMAT}: use a newer "
+            f"{path} has format {identity.format}, but this version of rayraft reads format {IDENTITY_FORMAT_VERSION}: use a newer "
             "version"
         )
     return identity

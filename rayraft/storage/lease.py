@@ -20,16 +20,16 @@ import msgspec
 
 from rayraft.errors import DirectoryInUse, LostDisk, StorageError
 from rayraft.storage.files import private_opener
-from rayraft.storage.space import disk_errors
+from rayraft.storage.space import translate_disk_errors
 
 HEARTBEAT_SECONDS = 2.0
-WATCH_SECONDS = 5.0  # time without a heartbeat before a lease is revoked
+REVOKE_AFTER_SECONDS = 5.0  # time without a heartbeat before a lease is revoked
 LEASE_SECONDS = 5.0  # measured from the start of a renewal
-CLOCK_DRIFT = 1.1  # a successor's clock may run this much faster than the holder's
+MAX_CLOCK_RATE_RATIO = 1.1  # a successor's clock may run this much faster than the holder's
 POLL_SECONDS = 0.25
 _FILE_PATTERN = re.compile(r"lease-(\d+)")
 _PENDING, _RELEASED = b"pending", b"released"  # written in place of the counter
-_HEARTBEAT_WIDTH = 16  # width of the first line, which is overwritten in place
+_HEARTBEAT_FIELD_BYTES = 16  # width of the first line, which is overwritten in place
 
 
 class LeaseOwner(msgspec.Struct, frozen=True):
@@ -51,13 +51,13 @@ class LeaseState(NamedTuple):
     generation: int
     heartbeat: bytes
     owner: LeaseOwner
-    is_copy: bool  # the file was copied since it was created
+    was_file_copied: bool  # the file was copied since it was created
 
 
 def read_lease(directory: Path) -> LeaseState | None:
     """Return the newest lease of ``directory``, or None if it has none. Raises OSError."""
-    for generation in sorted(_generations(directory), reverse=True):
-        with contextlib.suppress(FileNotFoundError), open(_path(directory, generation), "rb") as file:
+    for generation in sorted(_lease_file_numbers(directory), reverse=True):
+        with contextlib.suppress(FileNotFoundError), open(_lease_file_path(directory, generation), "rb") as file:
             heartbeat, _, rest = file.read().partition(b"\n")
             try:
                 owner = msgspec.json.decode(rest, type=_StoredOwner)
@@ -88,52 +88,52 @@ class DirectoryLease:
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         """``has_ended`` returns None for processes of other hosts. ``shared``: other hosts may mount the directory."""
-        self.shared = shared
-        self._directory, self._owner, self._has_ended = Path(directory), owner, has_ended
+        self.on_shared_file_system = shared
+        self._directory, self._owner, self._has_process_exited = Path(directory), owner, has_ended
         self._clock, self._sleep = clock, sleep
-        self._generation = self._heartbeats = 0
-        self._signature = b""  # the content after the heartbeat in this holder's file
+        self._generation = self._heartbeat_count = 0
+        self._owner_record = b""  # the content after the heartbeat in this holder's file
         self._expires_at = float("-inf")
         self._released = threading.Event()
         self._write_lock = threading.Lock()
 
     def acquire(self) -> None:
         """Take the lease. Raises DirectoryInUse if its holder is alive, and DiskFailed."""
-        with disk_errors(self._directory, "taking its lease"):
+        with translate_disk_errors(self._directory, "taking its lease"):
             previous, may_be_valid = self.wait_until_abandoned()
             self._create(previous.generation + 1 if previous is not None else 1)
-            for generation in _generations(self._directory):
+            for generation in _lease_file_numbers(self._directory):
                 if generation > self._generation:
-                    _path(self._directory, self._generation).unlink(missing_ok=True)
+                    _lease_file_path(self._directory, self._generation).unlink(missing_ok=True)
                     raise self._in_use_error()
-            for generation in _generations(self._directory):
+            for generation in _lease_file_numbers(self._directory):
                 if generation < self._generation:
-                    _path(self._directory, generation).unlink(missing_ok=True)
-        if may_be_valid and self.shared:
-            self._sleep(LEASE_SECONDS * CLOCK_DRIFT)
+                    _lease_file_path(self._directory, generation).unlink(missing_ok=True)
+        if may_be_valid and self.on_shared_file_system:
+            self._sleep(LEASE_SECONDS * MAX_CLOCK_RATE_RATIO)
         self.renew()
 
     def wait_until_abandoned(self) -> tuple[LeaseState | None, bool]:
         """Return the newest lease, and whether it may still be valid. Raises DirectoryInUse if its holder is alive."""
         previous = read_lease(self._directory)
-        if previous is None or self._is_void(previous):
+        if previous is None or self._has_no_possible_writer(previous):
             return previous, False
         self._watch_heartbeat(previous)
         return previous, True
 
-    def _is_void(self, lease: LeaseState) -> bool:
+    def _has_no_possible_writer(self, lease: LeaseState) -> bool:
         """Return whether neither the holder of ``lease`` nor any earlier holder can still write to the directory."""
         if lease.heartbeat == _PENDING:  # its holder may not have waited for the previous lease to expire
-            return not self.shared and not lease.owner.process
-        if lease.heartbeat == _RELEASED or self._has_ended(lease.owner.process):
+            return not self.on_shared_file_system and not lease.owner.process
+        if lease.heartbeat == _RELEASED or self._has_process_exited(lease.owner.process):
             return True
-        return not self.shared and (lease.is_copy or lease.owner.boot != self._owner.boot)
+        return not self.on_shared_file_system and (lease.was_file_copied or lease.owner.boot != self._owner.boot)
 
     def _watch_heartbeat(self, lease: LeaseState) -> None:
         """Raise DirectoryInUse if the holder of ``lease`` is running or sends a heartbeat."""
-        if self._has_ended(lease.owner.process) is False and not lease.is_copy:
+        if self._has_process_exited(lease.owner.process) is False and not lease.was_file_copied:
             raise self._in_use_error()
-        end = self._clock() + WATCH_SECONDS
+        end = self._clock() + REVOKE_AFTER_SECONDS
         while self._clock() < end:
             self._sleep(POLL_SECONDS)
             now = read_lease(self._directory)
@@ -144,25 +144,25 @@ class DirectoryLease:
 
     def _create(self, generation: int) -> None:
         try:
-            with open(_path(self._directory, generation), "xb", opener=private_opener) as file:
+            with open(_lease_file_path(self._directory, generation), "xb", opener=private_opener) as file:
                 stored = _StoredOwner(**msgspec.structs.asdict(self._owner), inode=os.fstat(file.fileno()).st_ino)
-                self._signature = b"\n%s\n" % msgspec.json.encode(stored)
-                file.write(_PENDING.ljust(_HEARTBEAT_WIDTH) + self._signature)
+                self._owner_record = b"\n%s\n" % msgspec.json.encode(stored)
+                file.write(_PENDING.ljust(_HEARTBEAT_FIELD_BYTES) + self._owner_record)
         except FileExistsError:
             raise self._in_use_error() from None
         self._generation = generation
 
     def renew(self) -> None:
         """Extend the lease. Raises DirectoryInUse if it was revoked, LostDisk if it is gone, and DiskFailed."""
-        with self._write_lock, disk_errors(self._directory, "renewing its lease"):
+        with self._write_lock, translate_disk_errors(self._directory, "renewing its lease"):
             if self._released.is_set():
                 return
             begun = self._clock()
-            self._heartbeats += 1
+            self._heartbeat_count += 1
             try:
-                self._write(b"%d" % self._heartbeats)
+                self._write(b"%d" % self._heartbeat_count)
             except FileNotFoundError:
-                raise self._lost_error() from None
+                raise self._lease_lost_error() from None
             self._expires_at = begun + LEASE_SECONDS
 
     def ensure_valid(self) -> None:
@@ -202,15 +202,17 @@ class DirectoryLease:
 
     def _write(self, heartbeat: bytes) -> None:
         # Opened each time: NFS revalidates a file on open and flushes it on close.
-        with open(_path(self._directory, self._generation), "r+b", buffering=0) as file:
-            if file.read()[_HEARTBEAT_WIDTH:] != self._signature:  # the directory was emptied, and has a new holder
+        with open(_lease_file_path(self._directory, self._generation), "r+b", buffering=0) as file:
+            if (
+                file.read()[_HEARTBEAT_FIELD_BYTES:] != self._owner_record
+            ):  # the directory was emptied, and has a new holder
                 raise FileNotFoundError(file.name)
             file.seek(0)
-            file.write(heartbeat.ljust(_HEARTBEAT_WIDTH))
+            file.write(heartbeat.ljust(_HEARTBEAT_FIELD_BYTES))
 
-    def _lost_error(self) -> StorageError:
+    def _lease_lost_error(self) -> StorageError:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            if max(_generations(self._directory), default=0) > self._generation:
+            if max(_lease_file_numbers(self._directory), default=0) > self._generation:
                 return self._in_use_error()
         return LostDisk(
             f"the data directory {self._directory} was deleted or replaced while its node was running (its lease is "
@@ -228,9 +230,9 @@ class DirectoryLease:
         )
 
 
-def _generations(directory: Path) -> list[int]:
+def _lease_file_numbers(directory: Path) -> list[int]:
     return [int(match[1]) for name in os.listdir(directory) if (match := _FILE_PATTERN.fullmatch(name))]
 
 
-def _path(directory: Path, generation: int) -> Path:
+def _lease_file_path(directory: Path, generation: int) -> Path:
     return directory / f"lease-{generation}"

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from rayraft.storage.event_log import EVENTS_FILE, read_events
 
-_FILES = "applying|class|events|founding-class|last-process|places"
-_LEFTOVER = re.compile(rf"{_FILES}|lease-\d+|(identity|{_FILES})\..*tmp")
-_DIRECTORIES = ("backup", "snapshots")
+_IGNORABLE_FILE_NAMES = "applying|class|events|founding-class|last-process|places"
+_IGNORABLE_FILE_PATTERN = re.compile(rf"{_IGNORABLE_FILE_NAMES}|lease-\d+|(identity|{_IGNORABLE_FILE_NAMES})\..*tmp")
+_IGNORABLE_DIRECTORIES = ("backup", "snapshots")
 
 
 def is_leftover(path: Path) -> bool:
@@ -22,9 +22,9 @@ def is_leftover(path: Path) -> bool:
         return True
     try:
         if path.is_dir():
-            return path.name in _DIRECTORIES and not os.listdir(path)
+            return path.name in _IGNORABLE_DIRECTORIES and not os.listdir(path)
         if path.name == EVENTS_FILE:  # a common name, and a node would append to a user's file
             return not path.stat().st_size or bool(read_events(path.parent))
     except OSError as error:
         return isinstance(error, FileNotFoundError)
-    return _LEFTOVER.fullmatch(path.name) is not None
+    return _IGNORABLE_FILE_PATTERN.fullmatch(path.name) is not None

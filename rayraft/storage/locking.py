@@ -15,7 +15,7 @@ from pathlib import Path
 
 from rayraft.errors import DirectoryInUse
 
-_UNSUPPORTED = {errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
+_FLOCK_UNSUPPORTED_ERRNOS = {errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
 _open_locks: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
 _fork_lock = threading.RLock()  # a child must not inherit a descriptor that `_open_locks` does not list
 
@@ -39,8 +39,8 @@ class DirectoryLock:
         except OSError as error:
             self._close()
             if isinstance(error, BlockingIOError):
-                raise directory_in_use(directory) from None
-            if error.errno not in _UNSUPPORTED:
+                raise directory_in_use_error(directory) from None
+            if error.errno not in _FLOCK_UNSUPPORTED_ERRNOS:
                 raise
 
     def release(self) -> None:
@@ -60,7 +60,7 @@ class DirectoryLock:
         self._close()
 
 
-def directory_in_use(directory: Path, detail: str = "") -> DirectoryInUse:
+def directory_in_use_error(directory: Path, detail: str = "") -> DirectoryInUse:
     return DirectoryInUse(
         f"{directory} is in use by another process, or already open in this one. Give each node its own directory, "
         f"or stop that process first{detail}"

@@ -10,7 +10,7 @@ from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, Snaps
 from rayraft.storage.rules import check_bounds, check_compact, check_install
 from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
 
-Undo: TypeAlias = tuple[int, list[Entry], HardState]
+UndoRecord: TypeAlias = tuple[int, list[Entry], HardState]
 _SnapshotKey: TypeAlias = tuple[int, int]
 
 
@@ -28,10 +28,10 @@ class MemoryLogStore:
     def __init__(self, initial: Configuration = Configuration()) -> None:  # noqa: B008 (immutable)
         self._snapshot = SnapshotMeta(configuration=initial)
         self._hard_state = HardState()
-        self._first = 1
-        self._base_term = 0
+        self._first_index = 1
+        self._term_before_first_entry = 0
         self._entries: list[Entry] = []
-        self._undo: list[Undo] = []
+        self._undo_records: list[UndoRecord] = []
 
     def hard_state(self) -> HardState:
         return self._hard_state
@@ -40,15 +40,15 @@ class MemoryLogStore:
         return self._snapshot
 
     def first_index(self) -> int:
-        return self._first
+        return self._first_index
 
     def last_index(self) -> int:
-        return self._first + len(self._entries) - 1
+        return self._first_index + len(self._entries) - 1
 
     def term(self, index: int) -> int:
-        offset = index - self._first
+        offset = index - self._first_index
         if offset == -1:
-            return self._base_term
+            return self._term_before_first_entry
         if not 0 <= offset < len(self._entries):
             raise KeyError(index)
         return self._entries[offset].term
@@ -56,7 +56,7 @@ class MemoryLogStore:
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
         if low >= high:
             return []
-        start, stop = low - self._first, high - self._first
+        start, stop = low - self._first_index, high - self._first_index
         if start < 0 or stop > len(self._entries):
             raise KeyError(low if start < 0 else high - 1)
         entries = self._entries[start:stop]
@@ -68,12 +68,12 @@ class MemoryLogStore:
         return entries
 
     def configuration_indexes(self) -> list[int]:
-        return self._indexes_of(EntryKind.CONFIGURATION)
+        return self._indexes_of_entry_kind(EntryKind.CONFIGURATION)
 
     def repair_indexes(self) -> list[int]:
-        return self._indexes_of(EntryKind.REPAIR)
+        return self._indexes_of_entry_kind(EntryKind.REPAIR)
 
-    def _indexes_of(self, kind: EntryKind) -> list[int]:
+    def _indexes_of_entry_kind(self, kind: EntryKind) -> list[int]:
         covered = self._snapshot.index
         return [e.index for e in self._entries if e.kind is kind and e.index > covered]
 
@@ -82,7 +82,7 @@ class MemoryLogStore:
         offset = len(self._entries)
         if entries:
             index = entries[0].index
-            offset = index - self._first
+            offset = index - self._first_index
             if offset > len(self._entries) or index <= self._snapshot.index:
                 raise ValueError(
                     f"entry {index} does not continue the log after {self._snapshot.index}..{self.last_index()}"
@@ -91,14 +91,14 @@ class MemoryLogStore:
                 if entry.index != index:
                     raise ValueError(f"expected entry {index}, got {entry.index}")
                 index += 1
-        self._undo.append((offset, self._entries[offset:], self._hard_state))
+        self._undo_records.append((offset, self._entries[offset:], self._hard_state))
         if entries:
             self._entries[offset:] = entries
         if hard_state is not None:
             self._hard_state = hard_state
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
-        self._undo.clear()
+        self._undo_records.clear()
         if then is not None:
             then()
 
@@ -107,10 +107,10 @@ class MemoryLogStore:
         check_compact(self, snapshot, first_index)
         self.sync()
         self._snapshot = snapshot
-        if first_index > self._first:
-            self._base_term = self.term(first_index - 1)
-            del self._entries[: first_index - self._first]
-            self._first = first_index
+        if first_index > self._first_index:
+            self._term_before_first_entry = self.term(first_index - 1)
+            del self._entries[: first_index - self._first_index]
+            self._first_index = first_index
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
         """See `LogStore`. Raises ValueError for a snapshot older than the one recorded."""
@@ -118,8 +118,8 @@ class MemoryLogStore:
         self.sync()
         self._snapshot = snapshot
         self._hard_state = hard_state
-        self._first = snapshot.index + 1
-        self._base_term = snapshot.term
+        self._first_index = snapshot.index + 1
+        self._term_before_first_entry = snapshot.term
         self._entries = []
 
     def close(self) -> None:
@@ -128,25 +128,27 @@ class MemoryLogStore:
     # --- the simulated disk -------------------------------------------------------------------------------------------
 
     @property
-    def unsynced(self) -> int:
+    def unsynced_write_count(self) -> int:
         """The number of writes that a crash may lose."""
-        return len(self._undo)
+        return len(self._undo_records)
 
     def crash(self, keep: int = 0) -> None:
         """Simulate a power loss in which only the first ``keep`` unsynced writes reached the disk."""
-        while len(self._undo) > keep:
-            offset, replaced, self._hard_state = self._undo.pop()
+        while len(self._undo_records) > keep:
+            offset, replaced, self._hard_state = self._undo_records.pop()
             self._entries[offset:] = replaced
-        self._undo.clear()
+        self._undo_records.clear()
 
     def check(self) -> None:
         """Raise AssertionError unless the invariants hold."""
-        term = self._base_term
-        for index, entry in enumerate(self._entries, self._first):
+        term = self._term_before_first_entry
+        for index, entry in enumerate(self._entries, self._first_index):
             assert entry.index == index, f"entry {entry.index} is stored at index {index} (1)"
             assert entry.term >= term, f"term decreases from {term} to {entry.term} at {index} (1)"
             term = entry.term
-        assert all(offset >= 0 for offset, _, _ in self._undo), "an undo record precedes the start of the log (2)"
+        assert all(offset >= 0 for offset, _, _ in self._undo_records), (
+            "an undo record precedes the start of the log (2)"
+        )
         check_bounds(self, term)
 
 
@@ -155,7 +157,7 @@ class MemorySnapshotStore:
 
     def __init__(self) -> None:
         self._saved: dict[_SnapshotKey, bytes] = {}
-        self._partial: dict[_SnapshotKey, bytearray] = {}
+        self._partially_received: dict[_SnapshotKey, bytearray] = {}
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
         file = io.BytesIO()
@@ -179,11 +181,11 @@ class MemorySnapshotStore:
         name = _snapshot_key(meta)
         if name in self._saved:
             return len(self._saved[name])
-        if name not in self._partial:
+        if name not in self._partially_received:
             if offset:
                 return 0
-            self._partial = {name: bytearray()}
-        part = self._partial[name]
+            self._partially_received = {name: bytearray()}
+        part = self._partially_received[name]
         if offset == len(part):
             part += data
         return len(part)
@@ -192,17 +194,19 @@ class MemorySnapshotStore:
         name = _snapshot_key(meta)
         if name in self._saved:
             return
-        raw = bytes(self._partial.pop(name))
+        raw = bytes(self._partially_received.pop(name))
         verify_snapshot(io.BytesIO(raw), meta, f"in memory, {name}")
         self._saved[name] = raw
 
     def discard_except(self, keep: SnapshotMeta) -> None:
         self._saved = {name: raw for name, raw in self._saved.items() if name == _snapshot_key(keep)}
-        self._partial = {name: part for name, part in self._partial.items() if name > _snapshot_key(keep)}
+        self._partially_received = {
+            name: part for name, part in self._partially_received.items() if name > _snapshot_key(keep)
+        }
 
     def crash(self) -> None:
         """Simulate a power loss, which drops partially received snapshots."""
-        self._partial.clear()
+        self._partially_received.clear()
 
 
 def _snapshot_key(meta: SnapshotMeta) -> _SnapshotKey:

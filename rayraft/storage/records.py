@@ -17,18 +17,18 @@ from rayraft.raft.types import Entry, HardState, SnapshotMeta
 
 T = TypeVar("T")
 
-FORMAT = 1  # version of the log's entire key space; stored in the anchor
-ANCHOR = b"a"
+LOG_FORMAT_VERSION = 1  # version of the log's entire key space; stored in the anchor
+LOG_START_KEY = b"a"
 HARD_STATE = b"h"
-ENTRY_PREFIX = b"e"
+ENTRY_KEY_PREFIX = b"e"
 # Returns an entry's key: the prefix plus the index as 8 big-endian bytes, so that keys sort in index order.
-entry_key: Callable[[int], bytes] = partial(struct.Struct(">cQ").pack, ENTRY_PREFIX)
+entry_key: Callable[[int], bytes] = partial(struct.Struct(">cQ").pack, ENTRY_KEY_PREFIX)
 
 _CRC_BYTES = 4
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Anchor(msgspec.Struct, frozen=True, array_like=True):
+class LogStartRecord(msgspec.Struct, frozen=True, array_like=True):
     """The start of the log: the latest snapshot, the first stored index, and the term of the preceding index."""
 
     format: int
@@ -38,10 +38,10 @@ class Anchor(msgspec.Struct, frozen=True, array_like=True):
     base_term: int
 
 
-class StoredState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class HardStateRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The `HardState` plus the sequence number of its write. Every write ends with this record.
 
-    ``synced`` is the last write known to be synced before this one (see `tail`). ``log`` is the `log_number`, needed
+    ``synced`` is the last write known to be synced before this one (see `tail`). ``log`` is the `log_id_for_disk`, needed
     because blocks of a deleted log can reappear in another log's files. Older versions of rayraft neither write nor
     read these three numbers.
     """
@@ -70,13 +70,13 @@ class BadRecord(Exception):
     """A record fails its checksum or cannot be decoded; the message says which."""
 
 
-decode_anchor = msgspec.msgpack.Decoder(Anchor).decode
-decode_stored_state = msgspec.msgpack.Decoder(StoredState).decode
+decode_log_start = msgspec.msgpack.Decoder(LogStartRecord).decode
+decode_hard_state_record = msgspec.msgpack.Decoder(HardStateRecord).decode
 decode_entry = msgspec.msgpack.Decoder(Entry).decode
 decode_entry_header = msgspec.msgpack.Decoder(EntryHeader).decode
 
 
-def log_number(owner: str) -> int:
+def log_id_for_disk(owner: str) -> int:
     """Return a number that distinguishes this disk's log from other logs."""
     return zlib.crc32(owner.encode())
 

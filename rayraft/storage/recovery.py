@@ -20,7 +20,7 @@ from rayraft.raft.log import RaftLog
 from rayraft.raft.membership import encode_configuration
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, NodeId
-from rayraft.storage.identity import Identity, new_cluster_id, read_identity, retire, rewrite_identity
+from rayraft.storage.identity import Identity, new_cluster_id, read_identity, record_node_removed, rewrite_identity
 from rayraft.storage.rocks import RocksLogStore
 
 
@@ -47,14 +47,14 @@ class RecoveryPlan:
     """What `recover` would do and what may be lost. ``unreadable`` explains why other directories are ignored."""
 
     survivors: Sequence[Survivor]
-    unreadable: Mapping[Path, str]
-    best: Survivor
+    unreadable_directories: Mapping[Path, str]
+    most_advanced_survivor: Survivor
     lost_voters: Sequence[NodeId]  # voters without a readable disk
 
     @property
     def configuration(self) -> Configuration:
         """The new configuration: surviving members are the only voters, with no more witnesses than data nodes."""
-        old, nodes = self.best.configuration, {survivor.node for survivor in self.survivors}
+        old, nodes = self.most_advanced_survivor.configuration, {survivor.node for survivor in self.survivors}
         members = nodes & set(old.members())
         with_data = members - set(old.witnesses)
         witnesses = tuple(sorted(members - with_data))[: len(with_data)]
@@ -63,14 +63,17 @@ class RecoveryPlan:
         return Configuration(voters=voters, witnesses=witnesses, highest_id=highest)
 
     @property
-    def excluded(self) -> Sequence[Survivor]:
+    def excluded_survivors(self) -> Sequence[Survivor]:
         """The survivors that have a readable disk but are not voters in this plan."""
         return [survivor for survivor in self.survivors if survivor.node not in self.configuration.voters]
 
     def explain(self) -> str:
         """Describe what is kept and what may be lost, so that an operator can decide."""
-        best, used = self.best, ", ".join(str(s.directory) for s in self.survivors if s not in self.excluded)
-        left_out = [survivor.node for survivor in self.excluded]
+        best, used = (
+            self.most_advanced_survivor,
+            ", ".join(str(s.directory) for s in self.survivors if s not in self.excluded_survivors),
+        )
+        left_out = [survivor.node for survivor in self.excluded_survivors]
         not_used = (
             f"NOT USED: nodes {left_out}. That log does not list them as members, or there would be more witnesses "
             "than nodes with data.\n"
@@ -97,7 +100,7 @@ def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
     Raises DirectoryInUse if a node is running: its log may be the newest, and ignoring it would make an older log
     authoritative.
     """
-    survivors, unreadable = _read_all(directories)
+    survivors, unreadable = _read_all_disks(directories)
     data = [survivor for survivor in survivors if survivor.stores_data]
     if not data:
         reasons = "; ".join(f"{directory}: {reason}" for directory, reason in unreadable.items())
@@ -105,13 +108,13 @@ def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
             f"none of these disks has readable data ({reasons or 'only witnesses were given'}), so there is nothing "
             "to recover from. Specify the other disks, or restore a backup with `rayraft restore`"
         )
-    _common_cluster(survivors)
-    _reject_duplicates(survivors)
+    _common_cluster_id(survivors)
+    _reject_duplicate_nodes(survivors)
     best = max(data, key=lambda survivor: (survivor.last_term, survivor.last_index, -survivor.node))
     return RecoveryPlan(survivors, unreadable, best, _lost_voters(best.configuration, survivors))
 
 
-def _read_all(directories: Iterable[Path]) -> tuple[list[Survivor], dict[Path, str]]:
+def _read_all_disks(directories: Iterable[Path]) -> tuple[list[Survivor], dict[Path, str]]:
     """Return the readable disks and an error for each unreadable one. Raise DirectoryInUse if a node is running."""
     survivors: list[Survivor] = []
     unreadable: dict[Path, str] = {}
@@ -147,13 +150,13 @@ def recover(plan: RecoveryPlan) -> None:
     changed in either case. Also raises StorageError and DiskFailed.
     """
     with ExitStack() as stack:
-        stores = _lock_and_verify(plan, stack)
-        old, new = _common_cluster(plan.survivors), new_cluster_id()  # the lost nodes' disks keep the old ID
-        left_out = plan.excluded
+        stores = _lock_and_verify_disks(plan, stack)
+        old, new = _common_cluster_id(plan.survivors), new_cluster_id()  # the lost nodes' disks keep the old ID
+        left_out = plan.excluded_survivors
         # Retire these first: a retried recovery recognizes the other nodes by their new identities, which omit these.
-        for directory in [*plan.unreadable, *(survivor.directory for survivor in left_out)]:
+        for directory in [*plan.unreadable_directories, *(survivor.directory for survivor in left_out)]:
             with suppress(StorageError):  # without a usable identity the node cannot start anyway
-                retire(directory)
+                record_node_removed(directory)
         for survivor in plan.survivors:
             if survivor in left_out:
                 continue
@@ -164,14 +167,14 @@ def recover(plan: RecoveryPlan) -> None:
             rewrite_identity(survivor.directory, changed)
         # Write the log last: once it lists only survivors as voters, a retried recovery would find nothing to do.
         term = max(survivor.hard_state.term for survivor in plan.survivors) + 1
-        index = plan.best.last_index + 1
+        index = plan.most_advanced_survivor.last_index + 1
         entry = Entry(index, term, EntryKind.CONFIGURATION, encode_configuration(plan.configuration))
-        store = stores[plan.best.node]
+        store = stores[plan.most_advanced_survivor.node]
         store.write(HardState(term, NO_NODE, index), [entry])
         store.sync()
 
 
-def _common_cluster(survivors: Sequence[Survivor]) -> str:
+def _common_cluster_id(survivors: Sequence[Survivor]) -> str:
     """Return the cluster ID shared by ``survivors``, or their ID before an interrupted recovery.
 
     An interrupted recovery has given some survivors a new ID, with all survivors as voters. A completed recovery of
@@ -195,7 +198,7 @@ def _common_cluster(survivors: Sequence[Survivor]) -> str:
     )
 
 
-def _reject_duplicates(survivors: Sequence[Survivor]) -> None:
+def _reject_duplicate_nodes(survivors: Sequence[Survivor]) -> None:
     """Raise BadConfiguration if two directories belong to the same node.
 
     A copy of a disk is not a second voter, and there is no reliable way to tell which of the two the group used last.
@@ -215,16 +218,16 @@ def _reject_duplicates(survivors: Sequence[Survivor]) -> None:
             )
 
 
-def _lock_and_verify(plan: RecoveryPlan, stack: ExitStack) -> dict[NodeId, RocksLogStore]:
+def _lock_and_verify_disks(plan: RecoveryPlan, stack: ExitStack) -> dict[NodeId, RocksLogStore]:
     """Lock every disk so that no node can start on it, and verify that it is unchanged since planning."""
     stores: dict[NodeId, RocksLogStore] = {}
     for survivor in plan.survivors:
         current, stores[survivor.node] = _open_survivor(survivor.directory, stack)
         if current != survivor:
-            raise _changed_error(survivor.directory)
-    readable, _ = _read_all(plan.unreadable)
+            raise _disk_changed_error(survivor.directory)
+    readable, _ = _read_all_disks(plan.unreadable_directories)
     if readable:
-        raise _changed_error(readable[0].directory)
+        raise _disk_changed_error(readable[0].directory)
     return stores
 
 
@@ -248,5 +251,5 @@ def _open_survivor(directory: Path, stack: ExitStack) -> tuple[Survivor, RocksLo
     return Survivor(identity.node_id, directory, identity, store.hard_state(), last, store.term(last), members), store
 
 
-def _changed_error(directory: Path) -> BadConfiguration:
+def _disk_changed_error(directory: Path) -> BadConfiguration:
     return BadConfiguration(f"{directory} has changed since the plan was made, so nothing was done. Try again")

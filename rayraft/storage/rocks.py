@@ -15,24 +15,33 @@ from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, Snaps
 from rayraft.storage import records
 from rayraft.storage.files import make_directory
 from rayraft.storage.locking import DirectoryLock
-from rayraft.storage.records import ANCHOR, HARD_STATE, Anchor, BadRecord, StoredState, entry_key, pack, unpack
+from rayraft.storage.records import (
+    HARD_STATE,
+    LOG_START_KEY,
+    BadRecord,
+    HardStateRecord,
+    LogStartRecord,
+    entry_key,
+    pack,
+    unpack,
+)
 from rayraft.storage.rocks_open import (
-    INDEXED_KINDS,
+    CONFIGURATION_AND_REPAIR_KINDS,
     DamagedEntry,
     ScanResult,
-    damaged_log,
-    extend_wal,
-    is_damage,
+    damaged_log_error,
+    is_corruption_error,
     open_database,
+    preallocate_wal,
     scan,
 )
 from rayraft.storage.rules import check_bounds, check_compact, check_install
-from rayraft.storage.space import disk_errors, disk_failed, path_exists
+from rayraft.storage.space import disk_failed_error, path_exists, translate_disk_errors
 from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
 
 T = TypeVar("T")
-_CLOSED = "the store is closed"
-WAL_CHECK_INTERVAL = 128  # writes between checks for a new write-ahead log (`extend_wal`)
+_STORE_CLOSED_MESSAGE = "the store is closed"
+WAL_CHECK_INTERVAL = 128  # writes between checks for a new write-ahead log (`preallocate_wal`)
 
 
 class RocksLogStore:
@@ -46,7 +55,7 @@ class RocksLogStore:
     1. There is one entry record for each index in ``[first, last]`` and none outside that range; its key, index and
        checksum agree. Terms never decrease, and none is below the anchor's ``base_term``.
     2. ``commit`` is at most the last index, and no entry has a term above the hard state's. `write` checks this.
-    3. ``_anchor``, ``_last``, ``_hard_state``, ``_indexed_entries`` and ``_sequence`` match what RocksDB holds.
+    3. ``_log_start``, ``_last``, ``_hard_state``, ``_configuration_and_repair_entries`` and ``_rocksdb_sequence`` match what RocksDB holds.
     4. The watermark never exceeds what is durable (see `sync_watermark`), and ``_written`` is at least the watermark.
     5. Once ``_failure`` is set, the disk is never written again.
     6. The directory is locked from before the first read until `close`.
@@ -77,28 +86,28 @@ class RocksLogStore:
         DiskFailed.
         """
         self._path = Path(path)
-        self._fsync, self._fence = fsync, fence
+        self._fsync, self._check_directory_ownership = fsync, fence
         self._failure: str | None = None
-        self._log_number = records.log_number(owner)
-        self._anchor = Anchor(records.FORMAT, owner, SnapshotMeta(configuration=initial), 1, 0)
-        self._last = 0
+        self._log_id = records.log_id_for_disk(owner)
+        self._log_start = LogStartRecord(records.LOG_FORMAT_VERSION, owner, SnapshotMeta(configuration=initial), 1, 0)
+        self._last_index = 0
         self._hard_state = HardState()
-        self._indexed_entries: list[
+        self._configuration_and_repair_entries: list[
             tuple[int, int]
-        ] = []  # (index, kind) of entries of `INDEXED_KINDS`, including old ones
-        self._written = self._synced = SyncPoint(0, 1, 0)
-        self._sequence = 0  # RocksDB's latest sequence number; may exceed ``_written`` after a power loss
-        self._writes = 0
+        ] = []  # (index, kind) of entries of `CONFIGURATION_AND_REPAIR_KINDS`, including old ones
+        self._last_written_point = self._last_synced_point = SyncPoint(0, 1, 0)
+        self._rocksdb_sequence = 0  # RocksDB's latest sequence number; may exceed ``_written`` after a power loss
+        self._write_count = 0
         watermark_path, database = self._path / "acknowledged", self._path / "rocksdb"
         with ExitStack() as undo:
-            with disk_errors(watermark_path):
+            with translate_disk_errors(watermark_path):
                 self._lock = self._lock_directory(create)  # lock before reading: another store may be writing
                 undo.callback(self._lock.release)
-                self._watermark = self._open_watermark(watermark_path, database, create)
-                undo.callback(self._watermark.close)
-            with disk_errors(self._path):
-                watermark = self._watermark.read()
-                fresh = create and watermark is not None and watermark.number == 0
+                self._sync_watermark = self._open_watermark(watermark_path, database, create)
+                undo.callback(self._sync_watermark.close)
+            with translate_disk_errors(self._path):
+                watermark = self._sync_watermark.read()
+                fresh = create and watermark is not None and watermark.sequence_number == 0
                 if fresh:
                     make_directory(database)
                 self._db: Rdict = open_database(database, owner, watermark, create=fresh)
@@ -116,19 +125,19 @@ class RocksLogStore:
         return self._hard_state
 
     def snapshot(self) -> SnapshotMeta:
-        return self._anchor.snapshot
+        return self._log_start.snapshot
 
     def first_index(self) -> int:
-        return self._anchor.first
+        return self._log_start.first
 
     def last_index(self) -> int:
-        return self._last
+        return self._last_index
 
     def term(self, index: int) -> int:
         """See `LogStore`. Raises DamagedLog if the record is corrupt, or DiskFailed if it cannot be read."""
-        if index == self._anchor.first - 1:
-            return self._anchor.base_term
-        if not self._anchor.first <= index <= self._last:
+        if index == self._log_start.first - 1:
+            return self._log_start.base_term
+        if not self._log_start.first <= index <= self._last_index:
             raise KeyError(index)
         head = self._get(entry_key(index), records.decode_entry_header, index)
         if head is None:
@@ -139,8 +148,8 @@ class RocksLogStore:
         """See `LogStore`. Raises DamagedLog if a record is corrupt, or DiskFailed if one cannot be read."""
         if low >= high:
             return []
-        if low < self._anchor.first or high - 1 > self._last:
-            raise KeyError(low if low < self._anchor.first else high - 1)
+        if low < self._log_start.first or high - 1 > self._last_index:
+            raise KeyError(low if low < self._log_start.first else high - 1)
         entries: list[Entry] = []
         index, total = low, 0
         cursor = None
@@ -166,94 +175,104 @@ class RocksLogStore:
         return entries
 
     def configuration_indexes(self) -> list[int]:
-        return self._indexes_of(EntryKind.CONFIGURATION)
+        return self._indexes_of_entry_kind(EntryKind.CONFIGURATION)
 
     def repair_indexes(self) -> list[int]:
-        return self._indexes_of(EntryKind.REPAIR)
+        return self._indexes_of_entry_kind(EntryKind.REPAIR)
 
-    def _indexes_of(self, entry_kind: EntryKind) -> list[int]:
-        return [index for index, kind in self._above_snapshot(self._indexed_entries) if kind == entry_kind]
+    def _indexes_of_entry_kind(self, entry_kind: EntryKind) -> list[int]:
+        return [
+            index
+            for index, kind in self._entries_above_snapshot(self._configuration_and_repair_entries)
+            if kind == entry_kind
+        ]
 
-    def _above_snapshot(self, indexed: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        return [item for item in indexed if item[0] > self._anchor.snapshot.index]
+    def _entries_above_snapshot(self, indexed: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        return [item for item in indexed if item[0] > self._log_start.snapshot.index]
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """See `LogStore`. Raises DiskFailed, or ValueError before writing anything that violates an invariant."""
-        low = entries[0].index if entries else self._last + 1
-        if not self._anchor.snapshot.index < low <= self._last + 1:
-            raise ValueError(f"entry {low} does not continue the log after {self._anchor.snapshot.index}..{self._last}")
+        low = entries[0].index if entries else self._last_index + 1
+        if not self._log_start.snapshot.index < low <= self._last_index + 1:
+            raise ValueError(
+                f"entry {low} does not continue the log after {self._log_start.snapshot.index}..{self._last_index}"
+            )
         if hard_state is None and not entries:
             return
         batch = WriteBatch(raw_mode=True)
         last = low - 1
-        indexed = self._indexed_entries and [item for item in self._indexed_entries if item[0] < low]
+        indexed = self._configuration_and_repair_entries and [
+            item for item in self._configuration_and_repair_entries if item[0] < low
+        ]
         for entry in entries:
             last += 1
-            if entry.kind in INDEXED_KINDS:
+            if entry.kind in CONFIGURATION_AND_REPAIR_KINDS:
                 indexed.append((last, entry.kind))
             if entry.index != last:
                 raise ValueError(f"expected entry {last}, got {entry.index}")
             key = entry_key(last)
             batch.put(key, pack(key, entry))
-        if last < self._last:
-            batch.delete_range(entry_key(last + 1), entry_key(self._last + 1))
+        if last < self._last_index:
+            batch.delete_range(entry_key(last + 1), entry_key(self._last_index + 1))
         state = self._hard_state if hard_state is None else hard_state
         if state.commit > last or (entries and entries[-1].term > state.term):
             raise ValueError(f"{state} does not allow a log that ends at {entries[-1:] or last}")
         self._put(batch, state, low, last)
-        self._last, self._indexed_entries = last, indexed
+        self._last_index, self._configuration_and_repair_entries = last, indexed
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
         if self._failure is not None:
             self._raise_failure()
-        written = self._written
+        written = self._last_written_point
         try:
             if self._fsync:
                 self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
         except Exception as error:
-            raise self._fail("sync", error) from error
-        if self._fence is not None:
-            self._fence()
+            raise self._record_disk_failure("sync", error) from error
+        if self._check_directory_ownership is not None:
+            self._check_directory_ownership()
         if then is not None:  # callers wait only for the log sync, not for the watermark
             then()
         try:
-            self._watermark.store(written)
+            self._sync_watermark.store(written)
         except OSError as error:
-            raise self._fail("sync", error) from error
-        self._synced = written
+            raise self._record_disk_failure("sync", error) from error
+        self._last_synced_point = written
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
         """See `LogStore`. Raises DiskFailed, or ValueError if this would leave a gap or move backward."""
         check_compact(self, snapshot, first_index)
-        first = max(first_index, self._anchor.first)
-        anchor = replace(self._anchor, snapshot=snapshot, first=first, base_term=self.term(first - 1))
-        self._put_anchor(anchor, self._hard_state, drop_below=first, last=self._last)
+        first = max(first_index, self._log_start.first)
+        anchor = replace(self._log_start, snapshot=snapshot, first=first, base_term=self.term(first - 1))
+        self._write_log_bounds(anchor, self._hard_state, drop_below=first, last=self._last_index)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
         """See `LogStore`. Raises DiskFailed, or ValueError for a snapshot older than the recorded one."""
         check_install(self, snapshot)
-        anchor = replace(self._anchor, snapshot=snapshot, first=snapshot.index + 1, base_term=snapshot.term)
-        self._put_anchor(anchor, hard_state, drop_below=self._last + 1, last=snapshot.index)
+        anchor = replace(self._log_start, snapshot=snapshot, first=snapshot.index + 1, base_term=snapshot.term)
+        self._write_log_bounds(anchor, hard_state, drop_below=self._last_index + 1, last=snapshot.index)
 
-    def _put_anchor(self, anchor: Anchor, state: HardState, *, drop_below: int, last: int) -> None:
+    def _write_log_bounds(self, anchor: LogStartRecord, state: HardState, *, drop_below: int, last: int) -> None:
         """Durably set the log's bounds to ``anchor`` and ``last``, dropping the entries below ``drop_below``."""
         batch = WriteBatch(raw_mode=True)
-        if drop_below > self._anchor.first:
-            batch.delete_range(entry_key(self._anchor.first), entry_key(drop_below))
-        batch.put(ANCHOR, pack(ANCHOR, anchor))
-        self._put(batch, state, min(last, self._last) + 1, last)
-        self._anchor, self._last = anchor, last
-        self._indexed_entries = [item for item in self._above_snapshot(self._indexed_entries) if item[0] <= last]
+        if drop_below > self._log_start.first:
+            batch.delete_range(entry_key(self._log_start.first), entry_key(drop_below))
+        batch.put(LOG_START_KEY, pack(LOG_START_KEY, anchor))
+        self._put(batch, state, min(last, self._last_index) + 1, last)
+        self._log_start, self._last_index = anchor, last
+        self._configuration_and_repair_entries = [
+            item for item in self._entries_above_snapshot(self._configuration_and_repair_entries) if item[0] <= last
+        ]
         self.sync()
 
     def close(self) -> None:
         """Release the directory. This is idempotent. Raises DiskFailed if RocksDB cannot flush pending data."""
-        if self._failure == _CLOSED:
+        if self._failure == _STORE_CLOSED_MESSAGE:
             return
-        failed, self._failure = self._failure, _CLOSED
-        self._watermark.close()
+        failed, self._failure = self._failure, _STORE_CLOSED_MESSAGE
+        self._sync_watermark.close()
         try:
             self._db.close()
         except Exception as error:
@@ -265,38 +284,46 @@ class RocksLogStore:
     def check(self) -> None:
         """Raise AssertionError or DamagedLog unless the invariants hold. Reads the whole log."""
         result = self._scan()
-        assert result.last == self._last, f"the log ends at {result.last}, not at {self._last} (3)"
-        known = self._above_snapshot(self._indexed_entries)
-        assert self._above_snapshot(result.indexed_entries) == known, "the configurations or repairs differ (3)"
-        assert self._get(ANCHOR, records.decode_anchor, 1) == self._anchor, "the anchor differs (3)"
-        stored = self._get(HARD_STATE, records.decode_stored_state, 1)
+        assert result.last_index == self._last_index, (
+            f"the log ends at {result.last_index}, not at {self._last_index} (3)"
+        )
+        known = self._entries_above_snapshot(self._configuration_and_repair_entries)
+        assert self._entries_above_snapshot(result.configuration_and_repair_entries) == known, (
+            "the configurations or repairs differ (3)"
+        )
+        assert self._get(LOG_START_KEY, records.decode_log_start, 1) == self._log_start, "the anchor differs (3)"
+        stored = self._get(HARD_STATE, records.decode_hard_state_record, 1)
         assert stored is not None, "the hard state is missing (3)"
         assert stored.hard_state == self._hard_state, f"the hard state is {stored}, not {self._hard_state} (3)"
-        assert stored.number in (0, self._written.number), f"the last write is {stored.number}, not {self._written} (3)"
-        watermark = self._watermark.read()
-        assert self._sequence == self._db.latest_sequence_number(), "RocksDB's sequence number differs (3)"
+        assert stored.number in (0, self._last_written_point.sequence_number), (
+            f"the last write is {stored.number}, not {self._last_written_point} (3)"
+        )
+        watermark = self._sync_watermark.read()
+        assert self._rocksdb_sequence == self._db.latest_sequence_number(), "RocksDB's sequence number differs (3)"
         assert watermark is not None, "the watermark is damaged (4)"
-        assert watermark.number <= self._written.number, "the watermark is ahead of the log (4)"
-        check_bounds(self, result.term)
+        assert watermark.sequence_number <= self._last_written_point.sequence_number, (
+            "the watermark is ahead of the log (4)"
+        )
+        check_bounds(self, result.last_term)
 
     def verify_metadata(self) -> None:
         """Reread the log start, hard state and sync watermark. Raises DamagedLog if they have changed on disk."""
-        if (anchor := self._get(ANCHOR, records.decode_anchor, 1)) != self._anchor:
-            raise self._damage_error(1, f"the record of where the log begins is {anchor} instead of {self._anchor}")
-        state = self._get(HARD_STATE, records.decode_stored_state, self._last + 1)
+        if (anchor := self._get(LOG_START_KEY, records.decode_log_start, 1)) != self._log_start:
+            raise self._damage_error(1, f"the record of where the log begins is {anchor} instead of {self._log_start}")
+        state = self._get(HARD_STATE, records.decode_hard_state_record, self._last_index + 1)
         if state is None or state.hard_state != self._hard_state:
-            raise self._damage_error(self._last + 1, f"term and vote are {state} instead of {self._hard_state}")
-        with disk_errors(self._path, "reading the watermark file"):
-            watermark = self._watermark.read()
+            raise self._damage_error(self._last_index + 1, f"term and vote are {state} instead of {self._hard_state}")
+        with translate_disk_errors(self._path, "reading the watermark file"):
+            watermark = self._sync_watermark.read()
         if watermark is None:
-            raise self._damage_error(self._last + 1, "the watermark file fails its checksum")
+            raise self._damage_error(self._last_index + 1, "the watermark file fails its checksum")
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
     def _lock_directory(self, create: bool) -> DirectoryLock:
         if not path_exists(self._path):
             if not create:
-                raise self._lost_error()
+                raise self._lost_disk_error()
             make_directory(self._path)
         return DirectoryLock(self._path)
 
@@ -307,71 +334,74 @@ class RocksLogStore:
         if path_exists(database):
             raise self._damage_error(1, f"the watermark file {path.name} is missing")
         if not create:
-            raise self._lost_error()
+            raise self._lost_disk_error()
         return SyncWatermark.create(path)
 
-    def _lost_error(self) -> LostDisk:
+    def _lost_disk_error(self) -> LostDisk:
         return LostDisk(
             f"the log {self._path} is gone, but its node was a member of the group. The node must not vote without "
             "its log: restore the directory, or replace the node (replace_node)"
         )
 
     def _load(self, watermark: SyncPoint | None, fresh: bool) -> None:
-        self._sequence = self._db.latest_sequence_number()
-        anchor = self._get(ANCHOR, records.decode_anchor, 1)
+        self._rocksdb_sequence = self._db.latest_sequence_number()
+        anchor = self._get(LOG_START_KEY, records.decode_log_start, 1)
         if anchor is None:
             if not fresh:
                 raise self._damage_error(1, "the record of where the log begins is missing")
-            self._put_anchor(self._anchor, self._hard_state, drop_below=1, last=0)
+            self._write_log_bounds(self._log_start, self._hard_state, drop_below=1, last=0)
             return
-        if anchor.format != records.FORMAT:
+        if anchor.format != records.LOG_FORMAT_VERSION:
             raise StorageError(
                 f"{self._path} has format {anchor.format}, but this version of rayraft reads format "
-                f"{records.FORMAT}: use a newer version"
+                f"{records.LOG_FORMAT_VERSION}: use a newer version"
             )
-        if anchor.owner != self._anchor.owner:
+        if anchor.owner != self._log_start.owner:
             raise WrongDirectory(
-                f"{self._path} holds the log of disk {anchor.owner!r}, not {self._anchor.owner!r}, so it came from "
+                f"{self._path} holds the log of disk {anchor.owner!r}, not {self._log_start.owner!r}, so it came from "
                 "another data directory. Move it back"
             )
-        self._anchor = anchor
+        self._log_start = anchor
         result = self._scan()
-        self._last, self._indexed_entries = result.last, result.indexed_entries
-        stored = self._get(HARD_STATE, records.decode_stored_state, self._last + 1)
+        self._last_index, self._configuration_and_repair_entries = (
+            result.last_index,
+            result.configuration_and_repair_entries,
+        )
+        stored = self._get(HARD_STATE, records.decode_hard_state_record, self._last_index + 1)
         if stored is None:
-            raise self._damage_error(self._last + 1, "the record of term and vote is missing")
+            raise self._damage_error(self._last_index + 1, "the record of term and vote is missing")
         self._hard_state = stored.hard_state
-        last_write = stored.number or self._sequence
+        last_write = stored.number or self._rocksdb_sequence
         self._check_watermark(watermark, last_write)
         try:
-            check_bounds(self, result.term)
+            check_bounds(self, result.last_term)
         except AssertionError as error:
-            raise self._damage_error(self._last + 1, str(error)) from error
+            raise self._damage_error(self._last_index + 1, str(error)) from error
         # RocksDB flushes recovered writes to a synced table while opening, so everything read is durable.
-        self._written = SyncPoint(last_write, self._last + 1, self._last)
+        self._last_written_point = SyncPoint(last_write, self._last_index + 1, self._last_index)
         self.sync()
 
     def _check_watermark(self, watermark: SyncPoint | None, last_write: int) -> None:
         """Raise DamagedLog if a synced write is missing."""
         if watermark is None:
             raise self._damage_error(
-                self._last + 1, "the watermark file fails its checksum: synced entries may be missing"
+                self._last_index + 1, "the watermark file fails its checksum: synced entries may be missing"
             )
-        if last_write < watermark.number:
+        if last_write < watermark.sequence_number:
             raise self._damage_error(
-                min(watermark.lowest_index, self._last + 1),
-                f"writes {last_write + 1}..{watermark.number} had been synced but are missing; the log was "
+                min(watermark.lowest_written_index, self._last_index + 1),
+                f"writes {last_write + 1}..{watermark.sequence_number} had been synced but are missing; the log was "
                 "acknowledged up "
-                f"to index {watermark.last_index} but ends at {self._last}",
+                f"to index {watermark.last_index} but ends at {self._last_index}",
             )
 
     def _scan(self) -> ScanResult:
         try:
-            return scan(self._db, self._anchor)
+            return scan(self._db, self._log_start)
         except DamagedEntry as bad:
             raise self._damage_error(bad.index, str(bad)) from bad
         except Exception as error:
-            raise disk_failed(self._path, error, "reading") from error
+            raise disk_failed_error(self._path, error, "reading") from error
 
     # --- disk access --------------------------------------------------------------------------------------------------
 
@@ -387,35 +417,43 @@ class RocksLogStore:
         """Write ``batch`` with the hard state as its last record, which crash recovery (`tail`) searches for."""
         if self._failure is not None:
             self._raise_failure()
-        if self._fence is not None:
-            self._fence()
-        written = self._written
-        number = self._sequence + len(batch) + 1
-        stored = StoredState(state.term, state.vote, state.commit, number, self._synced.number, self._log_number)
+        if self._check_directory_ownership is not None:
+            self._check_directory_ownership()
+        written = self._last_written_point
+        number = self._rocksdb_sequence + len(batch) + 1
+        stored = HardStateRecord(
+            state.term, state.vote, state.commit, number, self._last_synced_point.sequence_number, self._log_id
+        )
         batch.put(HARD_STATE, pack(HARD_STATE, stored))
         try:
             self._db.write(batch)
         except Exception as error:
-            raise self._fail("write", error) from error
-        self._sequence = number
-        self._written = SyncPoint(number, low if written is self._synced else min(low, written.lowest_index), last)
+            raise self._record_disk_failure("write", error) from error
+        self._rocksdb_sequence = number
+        self._last_written_point = SyncPoint(
+            number, low if written is self._last_synced_point else min(low, written.lowest_written_index), last
+        )
         self._hard_state = state
-        self._writes += 1
-        if not self._writes % WAL_CHECK_INTERVAL:
-            extend_wal(self._path / "rocksdb")
+        self._write_count += 1
+        if not self._write_count % WAL_CHECK_INTERVAL:
+            preallocate_wal(self._path / "rocksdb")
 
     def _raise_failure(self) -> NoReturn:
         raise DiskFailed(f"{self._path}: {self._failure}; no further writes are accepted")
 
-    def _fail(self, operation: str, error: Exception) -> DiskFailed:
+    def _record_disk_failure(self, operation: str, error: Exception) -> DiskFailed:
         self._failure = f"{operation} failed: {error}"
-        return disk_failed(self._path, error, operation)
+        return disk_failed_error(self._path, error, operation)
 
     def _read_error(self, index: int, error: Exception) -> StorageError:
         """Return the exception to raise for an ``error`` that occurred while reading ``index``."""
-        if self._failure == _CLOSED:
-            return StorageError(f"{self._path}: {_CLOSED}")
-        return self._damage_error(index, str(error)) if is_damage(error) else disk_failed(self._path, error, "reading")
+        if self._failure == _STORE_CLOSED_MESSAGE:
+            return StorageError(f"{self._path}: {_STORE_CLOSED_MESSAGE}")
+        return (
+            self._damage_error(index, str(error))
+            if is_corruption_error(error)
+            else disk_failed_error(self._path, error, "reading")
+        )
 
     def _damage_error(self, index: int, reason: str) -> DamagedLog:
-        return damaged_log(self._path, index, reason)
+        return damaged_log_error(self._path, index, reason)

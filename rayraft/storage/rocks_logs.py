@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 BLOCK_BYTES = 32 << 10
 _SECTOR_BYTES = 512  # the smallest unit that a disk writes atomically
-_HEADER = struct.Struct("<IHB")  # checksum, length, kind
+_FRAGMENT_HEADER = struct.Struct("<IHB")  # checksum, length, kind
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 _UINT32_MASK = (1 << 32) - 1
-_POLYNOMIAL = 0x82F63B78  # CRC-32C, reflected
+_CRC32C_POLYNOMIAL = 0x82F63B78  # CRC-32C, reflected
 _BATCH_HEADER = struct.Struct("<QI")  # a WAL record starts with its first sequence number and its operation count
 # Tags of the leading fields of a MANIFEST record; the file lists follow them.
 _NUMBER_TAGS, _STRING_TAGS, _MIN_LOG_TAG = {2, 3, 4, 9, 10, 203}, {1, 8193}, 10
@@ -24,18 +24,18 @@ _NUMBER_TAGS, _STRING_TAGS, _MIN_LOG_TAG = {2, 3, 4, 9, 10, 203}, {1, 8193}, 10
 class Record(NamedTuple):
     """An intact record and its position in the file."""
 
-    start: int
-    end: int
-    parts: tuple[memoryview, ...]
+    start_offset: int
+    end_offset: int
+    fragment_payloads: tuple[memoryview, ...]
 
     @property
     def content(self) -> bytes:
-        return b"".join(self.parts)
+        return b"".join(self.fragment_payloads)
 
     @property
     def sequence_range(self) -> tuple[int, int] | None:
         """The record's half-open range of sequence numbers, or None if it is not a WAL record."""
-        head = self.parts[0] if len(self.parts[0]) >= _BATCH_HEADER.size else self.content
+        head = self.fragment_payloads[0] if len(self.fragment_payloads[0]) >= _BATCH_HEADER.size else self.content
         if len(head) < _BATCH_HEADER.size:
             return None
         first, count = _BATCH_HEADER.unpack_from(head)
@@ -50,12 +50,12 @@ class _Fragment(NamedTuple):
 
 def _read_fragment(data: memoryview, at: int, checked: bool) -> _Fragment | None:
     """Return the fragment whose header is at ``at``, or None if it is not intact."""
-    if at + _HEADER.size > len(data):
+    if at + _FRAGMENT_HEADER.size > len(data):
         return None
-    checksum, length, kind = _HEADER.unpack_from(data, at)
-    begin = at + _HEADER.size
+    checksum, length, kind = _FRAGMENT_HEADER.unpack_from(data, at)
+    begin = at + _FRAGMENT_HEADER.size
     end = begin + length
-    if not kind or end > len(data) or at % BLOCK_BYTES + _HEADER.size + length > BLOCK_BYTES:
+    if not kind or end > len(data) or at % BLOCK_BYTES + _FRAGMENT_HEADER.size + length > BLOCK_BYTES:
         return None
     # RocksDB loops forever on some kinds that a damaged header can contain. A valid checksum vouches for the kind.
     intact = _checksum(data[begin - 1 : end]) == checksum if checked else kind <= _LAST
@@ -65,7 +65,7 @@ def _read_fragment(data: memoryview, at: int, checked: bool) -> _Fragment | None
 def _next_header(at: int) -> int:
     """Return the offset of the next header, skipping the padding at the end of a block."""
     remaining = BLOCK_BYTES - at % BLOCK_BYTES
-    return at if remaining >= _HEADER.size else at + remaining
+    return at if remaining >= _FRAGMENT_HEADER.size else at + remaining
 
 
 def read_records(data: bytes, *, checked: bool) -> Iterator[Record]:
@@ -91,7 +91,7 @@ def is_end_of_file(data: bytes, end: int) -> bool:
     return end == len(data) or (len(data) == _next_header(end) and not any(data[end:]))
 
 
-def count_later_fragments(data: bytes, end: int) -> int:
+def count_fragments_after_damage(data: bytes, end: int) -> int:
     """Count the intact fragments, at any offset, after the first damaged one.
 
     ``end`` is the end of the last intact record.
@@ -114,11 +114,11 @@ def has_flipped_bit(data: bytes, end: int) -> bool:
     """
     view = memoryview(data)
     at = _first_damaged_offset(view, end)
-    if at + _HEADER.size > len(view):
+    if at + _FRAGMENT_HEADER.size > len(view):
         return False
-    checksum, length, _ = _HEADER.unpack_from(view, at)
-    begin = at + _HEADER.size
-    max_length = min(BLOCK_BYTES - at % BLOCK_BYTES - _HEADER.size, len(view) - begin)
+    checksum, length, _ = _FRAGMENT_HEADER.unpack_from(view, at)
+    begin = at + _FRAGMENT_HEADER.size
+    max_length = min(BLOCK_BYTES - at % BLOCK_BYTES - _FRAGMENT_HEADER.size, len(view) - begin)
     changed = None
     for bit in range(16):
         fixed = length ^ 1 << bit
@@ -151,11 +151,11 @@ def _find_flipped_bit(actual: int, stored: int, size: int) -> int | None:
 
     A bit's effect on a CRC depends only on the number of bits that follow it.
     """
-    difference, effect = _unmasked(actual) ^ _unmasked(stored), _POLYNOMIAL
+    difference, effect = _unmask_crc(actual) ^ _unmask_crc(stored), _CRC32C_POLYNOMIAL
     for distance in range(8 * size):
         if effect == difference:
             return distance
-        effect = effect >> 1 ^ (_POLYNOMIAL if effect & 1 else 0)
+        effect = effect >> 1 ^ (_CRC32C_POLYNOMIAL if effect & 1 else 0)
     return None
 
 
@@ -166,18 +166,18 @@ def _checksum(data: memoryview) -> int:
     return ((crc >> 15 | crc << 17) + 0xA282EAD8) & _UINT32_MASK  # RocksDB stores masked checksums
 
 
-def _unmasked(checksum: int) -> int:
+def _unmask_crc(checksum: int) -> int:
     crc = (checksum - 0xA282EAD8) & _UINT32_MASK
     return (crc >> 17 | crc << 15) & _UINT32_MASK
 
 
-def oldest_wal(edit: bytes) -> int:
+def oldest_needed_wal_number(edit: bytes) -> int:
     """Return the number of the oldest WAL still needed, or 0 if this MANIFEST record does not specify it."""
     at = 0
     try:
         while at < len(edit):
-            tag, at = _varint(edit, at)
-            value, at = _varint(edit, at)
+            tag, at = _read_varint(edit, at)
+            value, at = _read_varint(edit, at)
             if tag == _MIN_LOG_TAG:
                 return value
             if tag in _STRING_TAGS:
@@ -189,7 +189,7 @@ def oldest_wal(edit: bytes) -> int:
     return 0
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     value = shift = 0
     while True:
         byte = data[at]

@@ -12,20 +12,22 @@ from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMod
 from rayraft.errors import DamagedLog, StorageError
 from rayraft.raft.types import EntryKind
 from rayraft.storage import records
-from rayraft.storage.locking import directory_in_use
-from rayraft.storage.records import ANCHOR, ENTRY_PREFIX, Anchor, entry_key, unpack
+from rayraft.storage.locking import directory_in_use_error
+from rayraft.storage.records import ENTRY_KEY_PREFIX, LOG_START_KEY, LogStartRecord, entry_key, unpack
 from rayraft.storage.rules import SyncedDataLost
-from rayraft.storage.space import disk_failed
+from rayraft.storage.space import disk_failed_error
 from rayraft.storage.sync_watermark import SyncPoint
 from rayraft.storage.tail import has_intact_tail, open_intact_prefix, truncate_torn_tail
 
 MIB = 1 << 20
 WRITE_BUFFER_BYTES = 8 * MIB  # RocksDB starts a new write-ahead log after about this many bytes
-INDEXED_KINDS = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})  # kinds that take effect before they are applied
+CONFIGURATION_AND_REPAIR_KINDS = frozenset(
+    {EntryKind.CONFIGURATION, EntryKind.REPAIR}
+)  # kinds that take effect before they are applied
 MIN_BLOB_BYTES = 4 << 10  # records of at least this size go to blob files instead of tables
 
 
-def is_damage(error: Exception) -> bool:
+def is_corruption_error(error: Exception) -> bool:
     """Return whether an ``error`` from opening or reading a log indicates lost or corrupted data.
 
     All other errors come from the system: the open file limit, lack of memory, or a full or missing disk. They may be
@@ -34,10 +36,10 @@ def is_damage(error: Exception) -> bool:
     if isinstance(error, (OSError, MemoryError)):
         return False
     # RocksDB raises plain Exception; subclasses mean bad records.
-    return type(error) is not Exception or _indicates_damage(str(error))
+    return type(error) is not Exception or _message_indicates_corruption(str(error))
 
 
-def _indicates_damage(message: str) -> bool:
+def _message_indicates_corruption(message: str) -> bool:
     """Return whether RocksDB's ``message`` indicates damage.
 
     RocksDB reports corruption whenever it cannot read its MANIFEST to the end, so the underlying file system error
@@ -103,17 +105,17 @@ def open_database(path: Path, owner: str, watermark: SyncPoint | None, *, create
         try:
             return _open(path, options(create=create))
         except Exception as error:
-            if watermark is None or not _indicates_damage(str(error)):
+            if watermark is None or not _message_indicates_corruption(str(error)):
                 raise _open_error(path, str(error)) from error
     _refuse_if_in_use(path)
     try:
-        truncate_torn_tail(path, records.log_number(owner), watermark.number)
+        truncate_torn_tail(path, records.log_id_for_disk(owner), watermark.sequence_number)
         return _open(path, options(create=create))
     except SyncedDataLost as loss:
         index = _first_damaged_index(path)
-        if loss.last_intact is not None and loss.last_intact < watermark.number:
-            index = min(index, watermark.lowest_index)
-        raise damaged_log(path.parent, index, str(loss)) from loss
+        if loss.last_intact_write is not None and loss.last_intact_write < watermark.sequence_number:
+            index = min(index, watermark.lowest_written_index)
+        raise damaged_log_error(path.parent, index, str(loss)) from loss
     except OSError:
         raise
     except Exception as error:
@@ -125,7 +127,7 @@ def _open(path: Path, o: Options) -> Rdict:
     return Rdict(str(path), o, column_families={"default": options()})
 
 
-def extend_wal(path: Path) -> None:
+def preallocate_wal(path: Path) -> None:
     """Extend the newest write-ahead log to its full length. RocksDB keeps writing at its current offset.
 
     If the file has grown, a sync must also commit the file system's journal, which takes up to three times as long.
@@ -150,20 +152,20 @@ def _refuse_if_in_use(path: Path) -> None:
     try:
         _open(path, o).close()
     except Exception as error:
-        if _indicates_in_use(str(error)):
+        if _message_indicates_lock_held(str(error)):
             raise _open_error(path, str(error)) from error
 
 
 @dataclass(frozen=True, slots=True)
 class ScanResult:
-    """The result of a full scan: the last index and term, and (index, kind) for entries of `INDEXED_KINDS`."""
+    """The result of a full scan: the last index and term, and (index, kind) for entries of `CONFIGURATION_AND_REPAIR_KINDS`."""
 
-    last: int
-    term: int
-    indexed_entries: list[tuple[int, int]]
+    last_index: int
+    last_term: int
+    configuration_and_repair_entries: list[tuple[int, int]]
 
 
-def scan(db: Rdict, anchor: Anchor) -> ScanResult:
+def scan(db: Rdict, anchor: LogStartRecord) -> ScanResult:
     """Read every entry record. Raises `DamagedEntry` at the first gap or corrupt record; other errors propagate.
 
     The scan starts with a seek to skip the tombstones that compaction left before the first entry. It uses an iterator
@@ -178,13 +180,13 @@ def scan(db: Rdict, anchor: Anchor) -> ScanResult:
         while cursor.valid():
             key = entry_key(index)
             if (actual_key := cursor.key()) != key:
-                if actual_key.startswith(ENTRY_PREFIX):
+                if actual_key.startswith(ENTRY_KEY_PREFIX):
                     raise DamagedEntry(index, f"entry {index} is missing, but later entries exist")
                 break
             head = records.decode_entry_header(unpack(key, cursor.value()))
             if head.index != index or head.term < term:
                 raise DamagedEntry(index, f"the record of entry {index} has index {head.index}, term {head.term}")
-            if head.kind in INDEXED_KINDS:
+            if head.kind in CONFIGURATION_AND_REPAIR_KINDS:
                 indexed.append((index, head.kind))
             index, term = index + 1, head.term
             cursor.next()
@@ -192,7 +194,7 @@ def scan(db: Rdict, anchor: Anchor) -> ScanResult:
     except DamagedEntry:
         raise
     except Exception as error:
-        if not is_damage(error):
+        if not is_corruption_error(error):
             raise
         raise DamagedEntry(index, str(error)) from error
     finally:
@@ -200,21 +202,21 @@ def scan(db: Rdict, anchor: Anchor) -> ScanResult:
     return ScanResult(index - 1, term, indexed)
 
 
-def _indicates_in_use(message: str) -> bool:
+def _message_indicates_lock_held(message: str) -> bool:
     return "lock hold by current process" in message or "While lock file" in message
 
 
 def _open_error(path: Path, message: str) -> StorageError:
     directory = path.parent
-    if _indicates_in_use(message):
-        return directory_in_use(directory, f". RocksDB says: {message}")
-    if not _indicates_damage(message):
-        return disk_failed(directory, message, "opening")
+    if _message_indicates_lock_held(message):
+        return directory_in_use_error(directory, f". RocksDB says: {message}")
+    if not _message_indicates_corruption(message):
+        return disk_failed_error(directory, message, "opening")
     index = _first_damaged_index(path)
-    return damaged_log(directory, index, f"RocksDB says: {message}")
+    return damaged_log_error(directory, index, f"RocksDB says: {message}")
 
 
-def damaged_log(directory: Path, index: int, reason: str) -> DamagedLog:
+def damaged_log_error(directory: Path, index: int, reason: str) -> DamagedLog:
     message = (
         f"the log in {directory} cannot be trusted from index {index} on: {reason}. Replace the node (replace_node) "
         "while a majority of the group is healthy. If there is no other node, restore a backup (`rayraft restore`)"
@@ -226,8 +228,8 @@ def _first_damaged_index(path: Path) -> int:
     """Return the index after the last readable entry of a database that fails to open, or 1 if there is none."""
     try:
         with open_intact_prefix(path) as db:
-            anchor = records.decode_anchor(unpack(ANCHOR, db.get(ANCHOR)))
-            return scan(db, anchor).last + 1
+            anchor = records.decode_log_start(unpack(LOG_START_KEY, db.get(LOG_START_KEY)))
+            return scan(db, anchor).last_index + 1
     except DamagedEntry as bad:
         return bad.index
     except Exception:

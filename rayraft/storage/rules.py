@@ -13,7 +13,7 @@ class SyncedDataLost(Exception):
 
     def __init__(self, reason: str, last_intact: int | None = None) -> None:
         super().__init__(reason)
-        self.last_intact = last_intact
+        self.last_intact_write = last_intact
 
 
 def last_write_to_keep(last_intact: int, watermark: int, later_synced: Iterable[int]) -> int:

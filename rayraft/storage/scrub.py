@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from rayraft.storage.rocks import RocksLogStore
 
-SLICE_ENTRIES = 512
-SLICE_BYTES = 256 << 10  # reading this much blocks the log's thread for about 1 ms
+MAX_ENTRIES_PER_READ = 512
+MAX_BYTES_PER_READ = 256 << 10  # reading this much blocks the log's thread for about 1 ms
 
 
 class Scrubber:
@@ -18,14 +18,14 @@ class Scrubber:
     def __init__(self, store: RocksLogStore) -> None:
         self._store = store
         self._next_index = 0
-        self.rounds = 0
+        self.completed_passes = 0
 
-    def read_slice(self) -> None:
+    def verify_next_entries(self) -> None:
         """Read the next slice. Raises DamagedLog."""
         store = self._store
         low, last = max(self._next_index, store.first_index()), store.last_index()
-        entries = store.entries(low, min(low + SLICE_ENTRIES, last + 1), SLICE_BYTES)
+        entries = store.entries(low, min(low + MAX_ENTRIES_PER_READ, last + 1), MAX_BYTES_PER_READ)
         self._next_index = low + len(entries)
         if self._next_index > last:
             store.verify_metadata()
-            self._next_index, self.rounds = 0, self.rounds + 1
+            self._next_index, self.completed_passes = 0, self.completed_passes + 1

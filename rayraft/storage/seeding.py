@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from rayraft.errors import WrongDirectory
 from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
-from rayraft.storage.identity import Identity, record_seeded
+from rayraft.storage.identity import Identity, record_backup_restored
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
@@ -40,4 +40,4 @@ def finish_seeding(
         snapshots.finish(meta)
     with closing(RocksLogStore(directory / "log", meta.configuration, owner=identity.disk_id)) as log:
         log.install(meta, HardState(meta.term, NO_NODE, meta.index))
-    return record_seeded(directory)
+    return record_backup_restored(directory)

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 _MAGIC = b"rayraft\x01"  # the last byte is the format version
-_FIELDS = struct.Struct(">8sQQQI")  # magic, index, term, content length, CRC-32 of the content
+_HEADER_FIELDS_STRUCT = struct.Struct(">8sQQQI")  # magic, index, term, content length, CRC-32 of the content
 _CRC = struct.Struct(">I")  # CRC-32 of the fields
-HEADER_BYTES = _FIELDS.size + _CRC.size
+HEADER_BYTES = _HEADER_FIELDS_STRUCT.size + _CRC.size
 _CHUNK_BYTES = 1 << 20
 
 
@@ -29,7 +29,7 @@ class _Header(NamedTuple):
     crc: int
 
     def pack(self) -> bytes:
-        fields = _FIELDS.pack(*self)
+        fields = _HEADER_FIELDS_STRUCT.pack(*self)
         return fields + _CRC.pack(zlib.crc32(fields))
 
 
@@ -75,7 +75,7 @@ def verify_snapshot(file: BinaryIO, meta: SnapshotMeta, name: str) -> None:
     head = file.read(HEADER_BYTES)
     if len(head) < HEADER_BYTES:
         raise DamagedSnapshot(f"snapshot {name} is truncated: its header has {len(head)} of {HEADER_BYTES} bytes")
-    header = _Header(*_FIELDS.unpack_from(head))
+    header = _Header(*_HEADER_FIELDS_STRUCT.unpack_from(head))
     if head != header.pack() or header.magic != _MAGIC:
         raise DamagedSnapshot(f"snapshot {name} has a damaged header or a different format")
     if (header.last_index, header.term) != (meta.index, meta.term):

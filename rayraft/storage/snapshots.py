@@ -15,12 +15,12 @@ from rayraft.errors import DamagedSnapshot, DiskFull
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.files import make_directory, private_opener, sync_directory
 from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
-from rayraft.storage.space import check_free_space, disk_errors
+from rayraft.storage.space import check_free_space, translate_disk_errors
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-_SUFFIX = ".snapshot"
+_SNAPSHOT_FILE_SUFFIX = ".snapshot"
 _PARTIAL_SUFFIX = ".part"  # partially received
 _TEMPORARY_SUFFIX = ".tmp"  # partially saved
 _BUFFER_BYTES = 1 << 20
@@ -43,15 +43,15 @@ class _LowPriorityWriter(io.BufferedWriter):
     def __init__(self, path: Path) -> None:
         super().__init__(io.FileIO(path, "wb", opener=private_opener), _BUFFER_BYTES)
         self._directory = path.parent
-        self._unsynced = 0
+        self._unsynced_bytes = 0
 
     def write(self, data: ReadableBuffer, /) -> int:
         size = memoryview(data).nbytes
         check_free_space(self._directory, size)
         written = super().write(data)
-        self._unsynced += size
-        if self._unsynced >= _SYNC_INTERVAL_BYTES:
-            self._unsynced = 0
+        self._unsynced_bytes += size
+        if self._unsynced_bytes >= _SYNC_INTERVAL_BYTES:
+            self._unsynced_bytes = 0
             self.flush()
             getattr(os, "fdatasync", os.fsync)(self.fileno())
         return written
@@ -69,7 +69,7 @@ class FileSnapshotStore:
     def __init__(self, directory: str | Path) -> None:
         """Open or create the directory and remove partially saved snapshots. Raises DiskFailed."""
         self._directory = Path(directory)
-        with disk_errors(self._directory):
+        with translate_disk_errors(self._directory):
             make_directory(self._directory)
             for path in self._directory.iterdir():
                 if path.suffix == _TEMPORARY_SUFFIX:
@@ -82,7 +82,7 @@ class FileSnapshotStore:
         """
         final = self._path(meta)
         temporary = self._temporary_path(meta, os.getpid())
-        with disk_errors(final):
+        with translate_disk_errors(final):
             try:
                 with _LowPriorityWriter(temporary) as file:
                     size = write_snapshot(file, meta, write)
@@ -96,10 +96,10 @@ class FileSnapshotStore:
 
     def bytes_saved_so_far(self, meta: SnapshotMeta, process: int) -> int | None:
         """Return how many bytes a forked child has saved so far, or None if it has not started or has finished."""
-        with disk_errors(self._directory):
+        with translate_disk_errors(self._directory):
             return _size(self._temporary_path(meta, process))
 
-    def abandon(self, meta: SnapshotMeta, process: int) -> None:
+    def remove_unfinished_save(self, meta: SnapshotMeta, process: int) -> None:
         """Remove the partially saved snapshot of a forked child that has exited."""
         if self.bytes_saved_so_far(meta, process) is not None:
             _remove_in_background([self._temporary_path(meta, process)])
@@ -111,14 +111,14 @@ class FileSnapshotStore:
         return size
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
-        with disk_errors(self._path(meta)), self._open(meta) as file:
+        with translate_disk_errors(self._path(meta)), self._open(meta) as file:
             return os.pread(file.fileno(), length, offset)
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
         """See `SnapshotStore`. The file is read twice, so that unverified data is never returned."""
         file = self._open(meta)
         try:
-            with disk_errors(self._path(meta)):
+            with translate_disk_errors(self._path(meta)):
                 verify_snapshot(file, meta, str(self._path(meta)))
                 file.seek(HEADER_BYTES)
         except BaseException:
@@ -131,7 +131,7 @@ class FileSnapshotStore:
 
         Raises DamagedSnapshot, or NoSnapshot if it does not exist.
         """
-        with self._open(meta) as file, disk_errors(self._path(meta)):
+        with self._open(meta) as file, translate_disk_errors(self._path(meta)):
             if hasattr(os, "posix_fadvise"):
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             verify_snapshot(file, meta, str(self._path(meta)))
@@ -142,7 +142,7 @@ class FileSnapshotStore:
         if whole is not None:
             return whole
         part = self._partial_path(meta)
-        with self._discard_if_full(part):
+        with self._discard_partial_if_disk_full(part):
             stored = _size(part) or 0
             if offset != stored:
                 return stored
@@ -160,7 +160,7 @@ class FileSnapshotStore:
             return
         if _size(part) is None:
             raise KeyError(f"nothing received for {self._path(meta)}")
-        with self._discard_if_full(part):
+        with self._discard_partial_if_disk_full(part):
             try:
                 with open(part, "r+b") as file:
                     verify_snapshot(file, meta, str(part))
@@ -173,37 +173,37 @@ class FileSnapshotStore:
 
     def discard_except(self, keep: SnapshotMeta) -> None:
         """See `SnapshotStore`. Keeps a snapshot that a forked child is still saving. Raises DiskFailed."""
-        with disk_errors(self._directory):
+        with translate_disk_errors(self._directory):
             keep_path, old = self._path(keep), []
             for path in self._directory.iterdir():
                 newer = path.suffix == _PARTIAL_SUFFIX and path.stem > keep_path.stem
-                if path.suffix in (_SUFFIX, _PARTIAL_SUFFIX) and path != keep_path and not newer:
+                if path.suffix in (_SNAPSHOT_FILE_SUFFIX, _PARTIAL_SUFFIX) and path != keep_path and not newer:
                     old.append(path.rename(path.with_name(f"{path.name}.old{_TEMPORARY_SUFFIX}")))
         if old:
             _remove_in_background(old)
 
     def discard_partial(self) -> None:
         """Remove partially received snapshots to free space. Raises DiskFailed."""
-        with disk_errors(self._directory):
+        with translate_disk_errors(self._directory):
             for path in self._directory.iterdir():
                 if path.suffix == _PARTIAL_SUFFIX:
                     path.unlink(missing_ok=True)
 
     @contextlib.contextmanager
-    def _discard_if_full(self, part: Path) -> Iterator[None]:
+    def _discard_partial_if_disk_full(self, part: Path) -> Iterator[None]:
         try:
-            with disk_errors(part):
+            with translate_disk_errors(part):
                 yield
         except DiskFull:
             self.discard_partial()
             raise
 
     def _path(self, meta: SnapshotMeta) -> Path:
-        return self._directory / f"{meta.index:020d}-{meta.term:020d}{_SUFFIX}"
+        return self._directory / f"{meta.index:020d}-{meta.term:020d}{_SNAPSHOT_FILE_SUFFIX}"
 
     def _temporary_path(self, meta: SnapshotMeta, process: int) -> Path:
         """Return the temporary path. It includes the PID, so that a forked child and its parent never share one."""
-        return self._path(meta).with_suffix(f"{_SUFFIX}.{process}{_TEMPORARY_SUFFIX}")
+        return self._path(meta).with_suffix(f"{_SNAPSHOT_FILE_SUFFIX}.{process}{_TEMPORARY_SUFFIX}")
 
     def _partial_path(self, meta: SnapshotMeta) -> Path:
         return self._path(meta).with_suffix(_PARTIAL_SUFFIX)

@@ -21,15 +21,15 @@ import msgspec
 
 from rayraft.storage.files import write_file
 
-_SYNC_POINT = struct.Struct(">QQQ")
+_SYNC_POINT_STRUCT = struct.Struct(">QQQ")
 _CRC = struct.Struct(">I")
 
 
 class SyncPoint(msgspec.Struct, frozen=True):
     """A point in the log's write history, with the indexes to report if that write is missing."""
 
-    number: int  # RocksDB's sequence number of the last operation in the last write
-    lowest_index: int  # the lowest index written since the previous sync point
+    sequence_number: int  # RocksDB's sequence number of the last operation in the last write
+    lowest_written_index: int  # the lowest index written since the previous sync point
     last_index: int  # the last index of the log
 
 
@@ -48,12 +48,12 @@ class SyncWatermark:
 
     def read(self) -> SyncPoint | None:
         """Return the sync point, or None if the file is damaged. An all-zero file records no synced writes."""
-        data = os.pread(self._fd, _SYNC_POINT.size + _CRC.size, 0)
+        data = os.pread(self._fd, _SYNC_POINT_STRUCT.size + _CRC.size, 0)
         if not any(data):
             return SyncPoint(0, 0, 0)
-        if len(data) < _SYNC_POINT.size + _CRC.size:
+        if len(data) < _SYNC_POINT_STRUCT.size + _CRC.size:
             return None
-        point = SyncPoint(*_SYNC_POINT.unpack_from(data))
+        point = SyncPoint(*_SYNC_POINT_STRUCT.unpack_from(data))
         return point if data == _pack(point) else None
 
     def store(self, point: SyncPoint) -> None:
@@ -67,5 +67,5 @@ class SyncWatermark:
 
 
 def _pack(point: SyncPoint) -> bytes:
-    data = _SYNC_POINT.pack(point.number, point.lowest_index, point.last_index)
+    data = _SYNC_POINT_STRUCT.pack(point.sequence_number, point.lowest_written_index, point.last_index)
     return data + _CRC.pack(zlib.crc32(data))

@@ -10,7 +10,7 @@ A synced write must never be missing, because it may have been acknowledged. The
    applies to all earlier ones.
 2. The watermark file holds the number of the last synced write. It is not synced itself, so after a power loss its
    number may be too low, but never too high.
-3. Each write records which writes were synced before it (`records.StoredState`). Later writes can supply this even if
+3. Each write records which writes were synced before it (`records.HardStateRecord`). Later writes can supply this even if
    an earlier one is damaged.
 4. A power loss affects whole sectors. If only one bit is wrong, the damage has another cause.
 
@@ -22,7 +22,7 @@ Let ``last_intact`` be the last write before the first damaged one:
    the remainder, as if the power had failed right after ``last_intact``. No other node needs to be consulted.
 7. Truncation proceeds from the newest file back to the end of ``last_intact``, and each change is made durable. If the
    power fails again, the next attempt finds the same ``last_intact``.
-8. Trailing zeros do not indicate a loss, because files are extended before they are written (`extend_wal`). They are
+8. Trailing zeros do not indicate a loss, because files are extended before they are written (`preallocate_wal`). They are
    truncated first. Sequence numbers reveal whether writes are missing between two files.
 
 One case cannot be detected from the disk: if something else destroys the last synced sector, and the power fails before
@@ -46,29 +46,31 @@ import msgspec
 from rocksdict import AccessType, Options, Rdict
 
 from rayraft.storage.files import sync_directory
-from rayraft.storage.records import HARD_STATE, BadRecord, StoredState, decode_stored_state, unpack
+from rayraft.storage.records import HARD_STATE, BadRecord, HardStateRecord, decode_hard_state_record, unpack
 from rayraft.storage.rocks_logs import (
-    count_later_fragments,
+    count_fragments_after_damage,
     has_flipped_bit,
     is_end_of_file,
-    oldest_wal,
+    oldest_needed_wal_number,
     read_records,
 )
 from rayraft.storage.rules import SyncedDataLost, last_write_to_keep
 
 # Prefix of the batch operation that puts the hard state; its length and value follow.
-_HARD_STATE_PUT = re.compile(rb"\x01\x01" + HARD_STATE)
+_HARD_STATE_RECORD_PATTERN = re.compile(rb"\x01\x01" + HARD_STATE)
 
 
 @dataclass(frozen=True, slots=True)
-class _IntactEnd:
+class _EndOfIntactWrites:
     """The end of the intact writes when more data follows: offset ``at`` in the file ``path``."""
 
     path: Path
-    at: int
+    offset: int
     next_sequence: int | None  # the expected next sequence number; None if no file has an intact write
     later_files: Sequence[Path]
-    next_is_damaged: bool  # True: the next record is damaged. False: it is intact, but writes are missing before it
+    next_record_is_damaged: (
+        bool  # True: the next record is damaged. False: it is intact, but writes are missing before it
+    )
 
 
 def has_intact_tail(database: Path) -> bool:
@@ -77,12 +79,12 @@ def has_intact_tail(database: Path) -> bool:
     Raises OSError.
     """
     try:
-        if (manifest := _manifest(database)) is None:
+        if (manifest := _current_manifest_path(database)) is None:
             return True
         data = manifest.read_bytes()
         return (
             _intact_length(data, checked=False) is None
-            and _find_end(_unflushed_wals(database, data), checked=False) is None
+            and _find_end_of_intact_writes(_unflushed_wals(database, data), checked=False) is None
         )
     except FileNotFoundError:  # a process has the database open and has just removed an old file
         return True
@@ -91,27 +93,27 @@ def has_intact_tail(database: Path) -> bool:
 def truncate_torn_tail(database: Path, log: int, watermark: int) -> None:
     """Truncate everything after the last intact write. The database must not be in use.
 
-    ``log`` is its `log_number`, and ``watermark`` is the last synced write according to the watermark file. Raises
+    ``log`` is its `log_id_for_disk`, and ``watermark`` is the last synced write according to the watermark file. Raises
     SyncedDataLost, leaving all writes unchanged, or OSError.
     """
-    manifest = _manifest(database)
+    manifest = _current_manifest_path(database)
     if manifest is None:
         return
     data = manifest.read_bytes()
     if (intact_bytes := _intact_length(data, checked=True)) is not None:
-        if has_flipped_bit(data, intact_bytes) or count_later_fragments(data, intact_bytes) > 1:
+        if has_flipped_bit(data, intact_bytes) or count_fragments_after_damage(data, intact_bytes) > 1:
             raise SyncedDataLost(f"{manifest.name}, RocksDB's list of files, is damaged")
         _truncate(manifest, intact_bytes)
         data = data[:intact_bytes]
     wals = _unflushed_wals(database, data)
     for path in wals:
         _truncate_zeros(path)
-    end = _find_end(wals, checked=True)
+    end = _find_end_of_intact_writes(wals, checked=True)
     if end is not None:
         _check_no_synced_loss(database, end, log, watermark)
         for later in reversed(end.later_files):
             _remove(later)
-        _truncate(end.path, end.at)
+        _truncate(end.path, end.offset)
 
 
 def _truncate_zeros(wal: Path) -> None:
@@ -122,19 +124,19 @@ def _truncate_zeros(wal: Path) -> None:
         _truncate(wal, intact_bytes)
 
 
-def _check_no_synced_loss(database: Path, end: _IntactEnd, log: int, watermark: int) -> None:
+def _check_no_synced_loss(database: Path, end: _EndOfIntactWrites, log: int, watermark: int) -> None:
     with open_intact_prefix(database) as db:
         value = db.get(HARD_STATE)
         try:
-            last_intact = 0 if value is None else decode_stored_state(unpack(HARD_STATE, value)).number
+            last_intact = 0 if value is None else decode_hard_state_record(unpack(HARD_STATE, value)).number
         except (BadRecord, msgspec.DecodeError) as error:
             raise SyncedDataLost(str(error)) from error
         if not last_intact:  # written by an older version of rayraft
             last_intact = end.next_sequence - 1 if end.next_sequence is not None else int(db.latest_sequence_number())
     rest = end.path.read_bytes()
-    if end.next_is_damaged and has_flipped_bit(rest, end.at):
+    if end.next_record_is_damaged and has_flipped_bit(rest, end.offset):
         raise SyncedDataLost(f"a bit of write {last_intact + 1} has changed in {end.path.name}", last_intact)
-    later_states = list(_scan_hard_states(rest[end.at :]))
+    later_states = list(_scan_hard_states(rest[end.offset :]))
     for path in end.later_files:
         later_states += _scan_hard_states(path.read_bytes())
     last_write_to_keep(last_intact, watermark, [state.synced for state in later_states if state.log == log])
@@ -147,17 +149,17 @@ def open_intact_prefix(database: Path) -> Iterator[Rdict]:
     The rest is hidden from RocksDB, which loops forever on some damaged logs. Raises SyncedDataLost, OSError and
     RocksDB's exceptions.
     """
-    manifest = _manifest(database)
+    manifest = _current_manifest_path(database)
     data = b"" if manifest is None else manifest.read_bytes()
     if not data or _intact_length(data, checked=True) is not None:
         raise SyncedDataLost("RocksDB's list of files is damaged")
     wals = _unflushed_wals(database, data)
-    end = _find_end(wals, checked=True)
+    end = _find_end_of_intact_writes(wals, checked=True)
     with tempfile.TemporaryDirectory() as directory:
         for path in wals:
             part = Path(directory, path.name)
             if end is not None and path == end.path:
-                part.write_bytes(path.read_bytes()[: end.at])
+                part.write_bytes(path.read_bytes()[: end.offset])
                 break
             part.symlink_to(path.resolve())
         options = Options(raw_mode=True)
@@ -169,7 +171,7 @@ def open_intact_prefix(database: Path) -> Iterator[Rdict]:
             db.close()
 
 
-def _manifest(database: Path) -> Path | None:
+def _current_manifest_path(database: Path) -> Path | None:
     try:
         name = (database / "CURRENT").read_text().strip()
     except (FileNotFoundError, UnicodeDecodeError):
@@ -182,18 +184,20 @@ def _intact_length(data: bytes, *, checked: bool) -> int | None:
     """Return the offset at which the intact records end, or None if they reach the end of the file."""
     end = 0
     for record in read_records(data, checked=checked):
-        end = record.end
+        end = record.end_offset
     return None if is_end_of_file(data, end) else end
 
 
 def _unflushed_wals(database: Path, manifest: bytes) -> list[Path]:
     """Return the write-ahead logs whose writes have not been flushed to a table, oldest first."""
-    oldest = max((oldest_wal(record.content) for record in read_records(manifest, checked=False)), default=0)
+    oldest = max(
+        (oldest_needed_wal_number(record.content) for record in read_records(manifest, checked=False)), default=0
+    )
     numbers = {int(path.stem): path for path in database.glob("*.log") if path.stem.isdecimal()}
     return [numbers[number] for number in sorted(numbers) if number >= oldest]
 
 
-def _find_end(wals: Sequence[Path], *, checked: bool) -> _IntactEnd | None:
+def _find_end_of_intact_writes(wals: Sequence[Path], *, checked: bool) -> _EndOfIntactWrites | None:
     """Return where the consecutive writes end, or None if nothing follows."""
     next_sequence = None
     for number, path in enumerate(wals):
@@ -202,21 +206,21 @@ def _find_end(wals: Sequence[Path], *, checked: bool) -> _IntactEnd | None:
             if (operations := record.sequence_range) is None:
                 break
             if next_sequence not in (None, operations[0]):
-                return _IntactEnd(path, at, next_sequence, wals[number + 1 :], next_is_damaged=False)
-            next_sequence, at = operations[1], record.end
+                return _EndOfIntactWrites(path, at, next_sequence, wals[number + 1 :], next_record_is_damaged=False)
+            next_sequence, at = operations[1], record.end_offset
         if not is_end_of_file(data, at):
-            return _IntactEnd(path, at, next_sequence, wals[number + 1 :], next_is_damaged=True)
+            return _EndOfIntactWrites(path, at, next_sequence, wals[number + 1 :], next_record_is_damaged=True)
         if next_sequence is None and any(later.stat().st_size for later in wals[number + 1 :]):
-            return _IntactEnd(path, 0, next_sequence, wals[number + 1 :], next_is_damaged=False)
+            return _EndOfIntactWrites(path, 0, next_sequence, wals[number + 1 :], next_record_is_damaged=False)
     return None
 
 
-def _scan_hard_states(data: bytes) -> Iterator[StoredState]:
+def _scan_hard_states(data: bytes) -> Iterator[HardStateRecord]:
     """Yield every intact hard state record in a write-ahead log's bytes, regardless of surrounding damage."""
-    for match in _HARD_STATE_PUT.finditer(data):
+    for match in _HARD_STATE_RECORD_PATTERN.finditer(data):
         length, value = data[match.end() : match.end() + 1], data[match.end() + 1 : match.end() + 128]
         try:
-            yield decode_stored_state(unpack(HARD_STATE, value[: length[0]]))
+            yield decode_hard_state_record(unpack(HARD_STATE, value[: length[0]]))
         except (BadRecord, msgspec.DecodeError, IndexError):
             continue
 

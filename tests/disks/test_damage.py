@@ -129,7 +129,7 @@ def test_damage_that_nobody_reads_is_found_under_a_running_node(disk: Path, tmp_
 
 
 def test_a_scrub_reads_every_entry(disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.storage.scrub.SLICE_ENTRIES", 3)
+    monkeypatch.setattr("rayraft.storage.scrub.MAX_ENTRIES_PER_READ", 3)
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
@@ -145,9 +145,9 @@ def test_a_scrub_reads_every_entry(disk: Path, tmp_path: Path, monkeypatch: pyte
                 return found
 
             monkeypatch.setattr(replica._store, "entries", reading)
-            rounds = loop.scrub.rounds
-            while loop.scrub.rounds < rounds + 2:
-                loop.scrub.read_slice()
+            rounds = loop.scrub.completed_passes
+            while loop.scrub.completed_passes < rounds + 2:
+                loop.scrub.verify_next_entries()
             return set(range(replica._store.first_index(), replica._store.last_index() + 1))
 
         everything = loop.run(record)

@@ -111,7 +111,7 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypat
         node._disk_monitor.check_disk()
         assert not handed
         monkeypatch.setattr("rayraft.storage.space.MAX_RESERVE_BYTES", 1 << 62)
-        monkeypatch.setattr("rayraft.storage.space.RESERVE_DIVISOR", 1)
+        monkeypatch.setattr("rayraft.storage.space.DISK_SIZE_TO_RESERVE_RATIO", 1)
         node._disk_monitor.check_disk()
         node._disk_monitor.check_disk()
         assert len(handed) == 1, "and not again at every look"

@@ -34,7 +34,7 @@ from rayraft.ray.survey import (
     write_locations,
 )
 from rayraft.ray.survey_tasks import survey
-from rayraft.storage.identity import FoundingClass, Identity, create_identity, read_identity, retire, seal
+from rayraft.storage.identity import FoundingClass, Identity, create_identity, read_identity, record_node_removed, seal
 
 FOUNDERS = (1, 2, 3)
 
@@ -273,7 +273,7 @@ def test_a_copy_of_the_disk_of_a_removed_node_does_not_bring_it_back(
     for node in FOUNDERS:
         founded(tmp_path / f"node-{node}", node)
     shutil.copytree(tmp_path / "node-3", tmp_path / "node-9")
-    retire(tmp_path / "node-3")
+    record_node_removed(tmp_path / "node-3")
     assert set(resumed(monkeypatch, tmp_path).node_locations) == {1, 2}
 
 

@@ -124,7 +124,7 @@ def test_refusing_only_the_reads_at_hand_is_caught(monkeypatch: pytest.MonkeyPat
 
 def test_a_snapshot_that_is_not_verified_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def finish(self: MemorySnapshotStore, meta: Any) -> None:
-        self._saved[meta.index, meta.term] = bytes(self._partial.pop((meta.index, meta.term)))
+        self._saved[meta.index, meta.term] = bytes(self._partially_received.pop((meta.index, meta.term)))
 
     monkeypatch.setattr(MemorySnapshotStore, "finish", finish)
     with pytest.raises(Exception, match=r"."):
@@ -133,7 +133,7 @@ def test_a_snapshot_that_is_not_verified_is_caught(monkeypatch: pytest.MonkeyPat
 
 def test_chunks_that_are_appended_wherever_they_belong_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def receive(self: MemorySnapshotStore, meta: Any, offset: int, data: bytes, total: int = 0) -> int:
-        part = self._partial.setdefault((meta.index, meta.term), bytearray())
+        part = self._partially_received.setdefault((meta.index, meta.term), bytearray())
         part += data
         return len(part)
 
@@ -190,7 +190,7 @@ def test_forgetting_what_is_half_received_at_the_start_is_caught(monkeypatch: py
 
     def discard_all(self: MemorySnapshotStore, keep: SnapshotMeta) -> None:
         discard_except(self, keep)
-        self._partial.clear()
+        self._partially_received.clear()
 
     monkeypatch.setattr(MemorySnapshotStore, "discard_except", discard_all)
     with pytest.raises(AssertionError):

@@ -377,7 +377,7 @@ class Full(MemorySnapshotStore):
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         self.asked += 1
         if self.full:
-            self._partial.clear()
+            self._partially_received.clear()
             raise DiskFull("no room")
         return super().receive(meta, offset, data, total)
 

@@ -26,8 +26,13 @@ def test_a_killed_process_leaves_its_place(tmp_path: Path) -> None:
         ended = subprocess.run([sys.executable, "-c", PROGRAM, str(tmp_path / "applying")], check=False)
         assert ended.returncode == -signal.SIGKILL
         if count == 2:
-            deaths = CrashMarker.on_disk(tmp_path / "applying")
-            assert (deaths.suspect, deaths.count, deaths.position, deaths.highest_applied) == (7, 2, (2, 1), 6)
+            deaths = CrashMarker.open_file(tmp_path / "applying")
+            assert (
+                deaths.crashed_entry_index,
+                deaths.crash_count,
+                deaths.crashed_call_position,
+                deaths.highest_applied,
+            ) == (7, 2, (2, 1), 6)
 
 
 @pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="maps are looked up in /proc")
@@ -37,7 +42,7 @@ def test_the_disk_is_free_after_the_end_and_in_copies(tmp_path: Path) -> None:
     def maps() -> str:
         return Path("/proc/self/maps").read_text()
 
-    deaths = CrashMarker.on_disk(path)
+    deaths = CrashMarker.open_file(path)
     assert str(path) in maps()
     copy = fork(lambda: b"busy" if str(path) in maps() else b"free")
     assert copy.wait(60) == b"free"
@@ -45,7 +50,7 @@ def test_the_disk_is_free_after_the_end_and_in_copies(tmp_path: Path) -> None:
     deaths.close()
     deaths.record.applying = 4
     assert str(path) not in maps()
-    assert CrashMarker.on_disk(path).suspect == 3
+    assert CrashMarker.open_file(path).crashed_entry_index == 3
 
 
 def again(notes: CrashRecord) -> CrashMarker:
@@ -57,11 +62,11 @@ def test_who_ends_between_two_entries_has_no_suspect() -> None:
     notes = CrashRecord()
     deaths = again(notes)
     deaths.record.applying = deaths.record.applied = 4
-    assert again(notes).suspect == 0
+    assert again(notes).crashed_entry_index == 0
     deaths = again(notes)
     deaths.record.applying = 5
     deaths.record_handled_error()  # an error that the process has noticed
-    assert again(notes).suspect == 0
+    assert again(notes).crashed_entry_index == 0
 
 
 def test_deaths_are_counted_at_one_entry() -> None:
@@ -69,8 +74,8 @@ def test_deaths_are_counted_at_one_entry() -> None:
     for index, count in ((5, 1), (5, 2), (9, 1), (5, 1), (5, 2), (5, 3)):
         again(notes).record.applying = index
         deaths = again(notes)
-        assert (deaths.suspect, deaths.count) == (index, count)
-    assert again(notes).count == 3, "a process that did not get there changes nothing"
+        assert (deaths.crashed_entry_index, deaths.crash_count) == (index, count)
+    assert again(notes).crash_count == 3, "a process that did not get there changes nothing"
 
 
 def test_a_repair_gives_new_chances_once() -> None:
@@ -79,9 +84,9 @@ def test_a_repair_gives_new_chances_once() -> None:
         again(notes).record.applying = 5
     deaths = again(notes)
     deaths.record_repairs(1)
-    assert deaths.count == 0
+    assert deaths.crash_count == 0
     deaths.record.applying = 5
     deaths = again(notes)
     deaths.record_repairs(0)  # it does not know the repair yet
     deaths.record_repairs(1)
-    assert deaths.count == 1
+    assert deaths.crash_count == 1

@@ -106,7 +106,7 @@ def test_a_copy_is_told_from_a_directory_that_was_moved(hosts: Hosts, tmp_path: 
     hosts.holder("a")
     shutil.copytree(hosts.directory, tmp_path / "copy")
     hosts.directory.rename(tmp_path / "moved")
-    assert [read_lease(tmp_path / name).is_copy for name in ("copy", "moved")] == [True, False]
+    assert [read_lease(tmp_path / name).was_file_copied for name in ("copy", "moved")] == [True, False]
 
 
 @pytest.mark.parametrize("content", [b"", bytes(200), b"7\n{"])
@@ -149,7 +149,7 @@ def test_two_hosts_never_have_a_valid_lease_at_once(tmp_path: Path) -> None:
 
 
 def test_a_successor_that_does_not_wait_for_expiry_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease_module, "CLOCK_DRIFT", 0.0)
+    monkeypatch.setattr(lease_module, "MAX_CLOCK_RATE_RATIO", 0.0)
     with pytest.raises(AssertionError, match="1: one valid lease"):
         [contend(tmp_path / str(seed), seed) for seed in range(20)]
 

@@ -164,7 +164,7 @@ class MemoryMachine(LogMachine):
     @invariant()
     def knows_what_is_unsynced(self) -> None:
         assert isinstance(self.store, MemoryLogStore)
-        assert self.store.unsynced == len(self.images) - 1
+        assert self.store.unsynced_write_count == len(self.images) - 1
 
     def lose_power(self, keep: int, torn: int) -> None:
         assert isinstance(self.store, MemoryLogStore)

@@ -48,7 +48,7 @@ def a_write_only_appends(patch: pytest.MonkeyPatch) -> None:
     write = MemoryLogStore.write
 
     def mutant(self: MemoryLogStore, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        rest = self._entries[entries[-1].index + 1 - self._first :] if entries else []
+        rest = self._entries[entries[-1].index + 1 - self._first_index :] if entries else []
         write(self, hard_state, entries)
         self._entries += rest
 
@@ -61,7 +61,7 @@ def compaction_forgets_the_term_before(patch: pytest.MonkeyPatch) -> None:
 
     def mutant(self: MemoryLogStore, snapshot: SnapshotMeta, first_index: int) -> None:
         compact(self, snapshot, first_index)
-        self._base_term = 0
+        self._term_before_first_entry = 0
 
     patch.setattr(MemoryLogStore, "compact", mutant)
 
@@ -134,7 +134,7 @@ def chunks_anywhere(patch: pytest.MonkeyPatch) -> None:
     receive = MemorySnapshotStore.receive
 
     def mutant(self: MemorySnapshotStore, meta: SnapshotMeta, offset: int, data: bytes) -> int:
-        return receive(self, meta, len(self._partial.get((meta.index, meta.term), b"")), data)
+        return receive(self, meta, len(self._partially_received.get((meta.index, meta.term), b"")), data)
 
     patch.setattr(MemorySnapshotStore, "receive", mutant)
 

@@ -53,7 +53,7 @@ def reopen(directory: Path) -> RocksLogStore:
 def test_the_most_advanced_log_becomes_the_truth(tmp_path: Path) -> None:
     long, newer = disk(tmp_path, 1, [1, 1, 1, 1]), disk(tmp_path, 4, [1, 1, 2], commit=2)
     plan = plan_recovery([long, newer])
-    assert (plan.best.node, plan.lost_voters) == (4, [2, 3, 5])
+    assert (plan.most_advanced_survivor.node, plan.lost_voters) == (4, [2, 3, 5])
     assert "ends at index 3" in plan.explain()
     assert "first 2 entries are known to be committed" in plan.explain()
     assert f"USED: {long}, {newer}. List every surviving disk in this one call" in plan.explain()
@@ -82,7 +82,7 @@ def test_a_disk_that_can_not_be_read_is_named_and_retired(tmp_path: Path) -> Non
     good, bad = disk(tmp_path, 1, [1]), disk(tmp_path, 2, [1])
     (bad / "log" / "acknowledged").write_bytes(b"nonsense")
     plan = plan_recovery([good, bad])
-    assert list(plan.unreadable) == [bad]
+    assert list(plan.unreadable_directories) == [bad]
     recover(plan)
     identity = read_identity(bad)
     assert identity is not None
@@ -228,7 +228,7 @@ def test_only_members_vote_and_the_others_have_left(tmp_path: Path) -> None:
     best, learner = (disk(tmp_path, node, [1, 1], changed=members) for node in (1, 6))
     away, joining = disk(tmp_path, 2, [1]), disk(tmp_path, 7, [2, 2, 2], changed=members)
     plan = plan_recovery([best, learner, away, joining])
-    assert plan.best.node == 1
+    assert plan.most_advanced_survivor.node == 1
     assert plan.configuration == Configuration(voters=(1, 6), highest_id=7)
     assert "nodes [2, 7]" in plan.explain()
     assert f"USED: {best}, {learner}. " in plan.explain()
@@ -284,5 +284,5 @@ def test_a_disk_counts_after_a_power_loss(tmp_path: Path) -> None:
     log = wal(after / "log")
     log.write_bytes(log.read_bytes()[:size].ljust(size + 10_000, b"\0"))
     plan = plan_recovery([after])
-    assert not plan.unreadable
-    assert plan.best.last_index == 4
+    assert not plan.unreadable_directories
+    assert plan.most_advanced_survivor.last_index == 4

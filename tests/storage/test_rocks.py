@@ -12,7 +12,7 @@ from rocksdict import Options, Rdict
 
 from rayraft.errors import DamagedLog, DirectoryInUse, DiskFailed, LostDisk, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration, Entry, HardState, SnapshotMeta
-from rayraft.storage.records import ANCHOR, HARD_STATE, entry_key, pack
+from rayraft.storage.records import HARD_STATE, LOG_START_KEY, entry_key, pack
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.rocks_logs import read_records
 from rayraft.storage.rocks_open import MIN_BLOB_BYTES
@@ -114,7 +114,7 @@ class TestDamage:
         """RocksDB never ends to read a record of the kind that some of these bits make."""
         killed(tmp_path, HUNDRED)
         data = wal(tmp_path).read_bytes()
-        at = list(read_records(data, checked=True))[50].start + 6
+        at = list(read_records(data, checked=True))[50].start_offset + 6
         wal(tmp_path).write_bytes(data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :])
         assert damage(tmp_path).index == 50
 
@@ -192,7 +192,7 @@ class TestDamage:
         assert damage(tmp_path).index == 100
 
     @pytest.mark.parametrize(
-        ("key", "index"), [(HARD_STATE, 101), (ANCHOR, 1)], ids=["term and vote", "beginning of the log"]
+        ("key", "index"), [(HARD_STATE, 101), (LOG_START_KEY, 1)], ids=["term and vote", "beginning of the log"]
     )
     def test_lost_or_bad_state(self, tmp_path: Path, key: bytes, index: int) -> None:
         with opened(tmp_path) as store:

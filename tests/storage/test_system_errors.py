@@ -16,7 +16,7 @@ from rayraft.raft.types import HardState
 from rayraft.storage import rocks
 from rayraft.storage.records import BadRecord
 from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.rocks_open import MIN_BLOB_BYTES, is_damage
+from rayraft.storage.rocks_open import MIN_BLOB_BYTES, is_corruption_error
 from rayraft.storage.scrub import Scrubber
 from rayraft.storage.sync_watermark import SyncWatermark
 from tests.storage.helpers import ALL, THREE, entry, opened, run
@@ -40,18 +40,18 @@ OF_THE_DATA = [
 
 @pytest.mark.parametrize("words", OF_THE_SYSTEM)
 def test_what_the_system_refuses_is_no_damage(words: str) -> None:
-    assert not is_damage(Exception(words))
+    assert not is_corruption_error(Exception(words))
 
 
 @pytest.mark.parametrize("words", OF_THE_DATA)
 def test_what_is_gone_or_changed_is_damage(words: str) -> None:
-    assert is_damage(Exception(words))
+    assert is_corruption_error(Exception(words))
 
 
 def test_errors_of_python_are_told_apart_too() -> None:
-    assert is_damage(BadRecord("fails its checksum"))
-    assert not is_damage(MemoryError())
-    assert not is_damage(OSError(errno.ESTALE, "Stale file handle"))
+    assert is_corruption_error(BadRecord("fails its checksum"))
+    assert not is_corruption_error(MemoryError())
+    assert not is_corruption_error(OSError(errno.ESTALE, "Stale file handle"))
 
 
 @contextmanager
@@ -127,7 +127,7 @@ def test_a_guard_that_cannot_be_read_now_is_not_damaged(tmp_path: Path, monkeypa
         store.sync()
         monkeypatch.setattr(SyncWatermark, "read", read)
         with pytest.raises(DiskFailed, match="Input/output error"):
-            Scrubber(store).read_slice()
+            Scrubber(store).verify_next_entries()
 
 
 def test_a_directory_that_cannot_be_asked_has_not_lost_its_guard(

@@ -14,7 +14,7 @@ from rayraft.lab.simulation.network import Scheduler
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.types import Configuration, Entry, HardState, NodeId, SnapshotMeta
 from rayraft.replica.snapshotter import SnapshotNotSaved
-from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore, Undo
+from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore, UndoRecord
 from rayraft.storage.records import HARD_STATE, BadRecord, entry_key, pack, unpack
 from rayraft.storage.rules import last_write_to_keep
 
@@ -75,7 +75,7 @@ class SimulatedLog(MemoryLogStore):
         self.first_unsynced_index = MAX_INDEX
         self.truncated_entry_count = 0  # entries overwritten since the node's last iteration
         self._synced_writes = 0  # total number of synced writes
-        self._synced_undo_records: list[Undo] = []  # undo records for the most recent synced writes
+        self._synced_undo_records: list[UndoRecord] = []  # undo records for the most recent synced writes
         self._corrupt_record: tuple[bytes, bytes] | None = None
         self._drive = drive
         self._effects = drive.effects
@@ -96,8 +96,8 @@ class SimulatedLog(MemoryLogStore):
     def sync(self, then: Callable[[], None] | None = None) -> None:
         self._effects.fault_point(effects.LOG_SYNC)
         self._drive.sync()
-        self._synced_writes += self.unsynced
-        self._synced_undo_records = [*self._synced_undo_records, *self._undo][-MAX_SYNC_WATERMARK_LAG_WRITES:]
+        self._synced_writes += self.unsynced_write_count
+        self._synced_undo_records = [*self._synced_undo_records, *self._undo_records][-MAX_SYNC_WATERMARK_LAG_WRITES:]
         super().sync()
         self._mark_durable()
         self._effects.fault_point(effects.LOG_SYNC)
@@ -123,7 +123,7 @@ class SimulatedLog(MemoryLogStore):
 
     def crash(self, keep: int = 0, rng: random.Random | None = None) -> None:
         """Simulate a power loss. The first lost write may be torn, which its checksum must detect."""
-        if rng is not None and self._entries and keep < self.unsynced:
+        if rng is not None and self._entries and keep < self.unsynced_write_count:
             key = entry_key(self.last_index())
             whole = pack(key, self._entries[-1])
             try:
@@ -133,9 +133,9 @@ class SimulatedLog(MemoryLogStore):
             else:
                 raise self._invariants.fail("damage", f"node {self.node} accepted a partially written record")
         kept = self._last_surviving_write(self._synced_writes + keep)
-        undone, self._undo, self._synced_undo_records = (
+        undone, self._undo_records, self._synced_undo_records = (
             self._synced_undo_records,
-            [*self._synced_undo_records, *self._undo],
+            [*self._synced_undo_records, *self._undo_records],
             [],
         )
         super().crash(kept - self._synced_writes + len(undone))
@@ -149,7 +149,11 @@ class SimulatedLog(MemoryLogStore):
         """
         rng = random.Random(held)  # a separate generator, so these draws do not affect the rest of the run
         watermark = self._synced_writes - rng.randint(0, len(self._synced_undo_records))
-        behind = [self._synced_writes] if held < self._synced_writes + self.unsynced and rng.random() < 0.5 else []
+        behind = (
+            [self._synced_writes]
+            if held < self._synced_writes + self.unsynced_write_count and rng.random() < 0.5
+            else []
+        )
         return last_write_to_keep(held, watermark, behind)
 
     def flip_bit(self, rng: random.Random) -> None:

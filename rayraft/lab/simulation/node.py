@@ -272,7 +272,7 @@ class Node:
             self._terminate(kind)
 
     def _terminate(self, kind: str, how: str = "exits") -> None:
-        world, unsynced = self.world, self.store.unsynced
+        world, unsynced = self.world, self.store.unsynced_write_count
         kept = self.rng.randint(0, unsynced)
         world.trace.log_fault(
             kind, "node {} {}; {} of {} unsynced writes reached its disk", self.id, how, kept, unsynced

@@ -2,7 +2,7 @@
 
 1. The node stops at the next check (`RaftLoop.wait`) if its data directory was deleted or replaced.
 2. A leader whose disk is nearly full transfers leadership before the disk fills up.
-3. Cold data is scrubbed: each entry once per (entries / `SLICE_ENTRIES`) checks, and the snapshot every
+3. Cold data is scrubbed: each entry once per (entries / `MAX_ENTRIES_PER_READ`) checks, and the snapshot every
    `SNAPSHOT_SCRUB_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next
    process reads the whole log and does not serve if it is corrupt.
 4. An abandoned backup is deleted.
@@ -87,7 +87,7 @@ class DiskMonitor:
 
     def _scrub(self, replica: Replica) -> int:
         """Verify the next slice of the log, and return the number of snapshots that followers have rejected."""
-        self._loop.scrub.read_slice()
+        self._loop.scrub.verify_next_entries()
         return replica.counters.snapshots_refused
 
     def _check_files_exist(self) -> None:

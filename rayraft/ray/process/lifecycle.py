@@ -70,7 +70,7 @@ from rayraft.storage.identity import (
     create_identity,
     read_identity,
     record_initial_class,
-    retire,
+    record_node_removed,
     seal,
 )
 from rayraft.storage.lease import DirectoryLease
@@ -177,7 +177,9 @@ class Lifecycle:
                 on_failure=self._fail,
                 on_removed=self._on_removed,
                 runtime=self._runtime,
-                fence=self._lease.ensure_valid if self._lease is not None and self._lease.shared else None,
+                fence=self._lease.ensure_valid
+                if self._lease is not None and self._lease.on_shared_file_system
+                else None,
             )
         except (DamagedSnapshot, NoSnapshot) as error:
             raise damaged_snapshot_error(self._spec.directory, error) from error
@@ -253,7 +255,7 @@ class Lifecycle:
         """Mark the disk as removed so that this node never rejoins the group."""
         on_disk, own = read_identity(self._spec.directory), self._identity
         if on_disk is not None and own is not None and on_disk.disk_id == own.disk_id:  # not emptied or reused
-            self._identity = retire(self._spec.directory)
+            self._identity = record_node_removed(self._spec.directory)
         _release_lease(self)
         self._state, self._loop = NodeState.REMOVED, None
         self._runtime.report_vitals(None)

@@ -136,7 +136,7 @@ class RaftLoop:
                 clock=raft_time,
                 digester=ForkDigester(),
                 on_divergence=self._find_divergence_cause,
-                deaths=CrashMarker.on_disk(directory / "log" / "applying"),
+                deaths=CrashMarker.open_file(directory / "log" / "applying"),
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
             )

@@ -12,7 +12,7 @@ from rayraft.errors import DamagedBackup
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.storage.backup import BackupHeader, verify_backup
 from rayraft.storage.files import TEMPORARY_SUFFIX, sync_directory
-from rayraft.storage.space import disk_errors
+from rayraft.storage.space import translate_disk_errors
 
 _BACKUP_NAME = re.compile(rf"{SHARD_DIRECTORY_PREFIX}\d+-of-(\d{{1,4}})\.backup")
 
@@ -77,13 +77,13 @@ def replacing_backup(directory: Path, groups: int) -> Iterator[list[Path]]:
     The old files are deleted first, so a crash leaves an incomplete set, which is rejected, and never a mix. Raises
     DiskFailed.
     """
-    with disk_errors(directory):
+    with translate_disk_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)
         staging = tempfile.TemporaryDirectory(TEMPORARY_SUFFIX, "backup.", directory)
     with staging:
         files = backup_files(Path(staging.name), groups)
         yield files
-        with disk_errors(directory):
+        with translate_disk_errors(directory):
             for old in [file for file in directory.iterdir() if _BACKUP_NAME.fullmatch(file.name)]:
                 old.unlink()
             sync_directory(directory)

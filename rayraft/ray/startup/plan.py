@@ -38,7 +38,7 @@ from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.start_warnings import warn_about_machines
 from rayraft.ray.survey import Disk, DiskKind, DiskSurvey, alive_machines
 from rayraft.ray.survey_tasks import survey
-from rayraft.storage.identity import Identity, created_at
+from rayraft.storage.identity import Identity, cluster_creation_time
 
 DISK_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
 OUTSIDE_PLACEMENT_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
@@ -357,7 +357,7 @@ def _directories_of(cluster_id: str, disks: Iterable[Disk]) -> str:
         (disk.directory, disk.file): disk for disk in disks if disk.identity and disk.identity.cluster_id == cluster_id
     }
     where = ", ".join(f"{disk.directory} on {disk.place}" for disk in own.values())
-    seconds = created_at(cluster_id)
+    seconds = cluster_creation_time(cluster_id)
     created = time.strftime(", created %Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds)) if seconds else ""
     return f"cluster {cluster_id}{created}: {where}"
 
