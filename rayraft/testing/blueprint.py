@@ -21,8 +21,8 @@ from rayraft.raft.types import Entry
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.startup.options import pickle_initial_class
 
-SEARCH_SECONDS = 30.0  # time limit for identifying a nondeterministic command
-_linted: WeakSet[type] = WeakSet()
+DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command
+_linted_classes: WeakSet[type] = WeakSet()
 
 
 class Blueprint:
@@ -31,33 +31,33 @@ class Blueprint:
     def __init__(self, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.cls = cls
         self.is_builtin = cls.__module__.startswith("rayraft.")
-        self._pickled_constructor = pickle_initial_class(cls, args, kwargs)
+        self._pickled_class_and_arguments = pickle_initial_class(cls, args, kwargs)
         self._class_state = ClassState(cls, empty=self.is_builtin)
-        self._names = ShippedClasses()
+        self._shipped_classes = ShippedClasses()
         pickle_with_visitor((cls, args, kwargs), self._remember_class)
 
     def _remember_class(self, value: Any) -> None:
         """Remember a class that is pickled by value, since unpickling it would overwrite the original's methods."""
         if isinstance(value, type) and not cloudpickle.cloudpickle._should_pickle_by_reference(value):
-            self._names[value.__module__, value.__name__] = value
+            self._shipped_classes[value.__module__, value.__name__] = value
 
-    def reset_class(self) -> None:
+    def reset_class_attributes(self) -> None:
         """Undo changes that commands made to class attributes, as a process restart would."""
         self._class_state.restore_attributes({})
 
     def lint(self) -> None:
         """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""
-        if not self.is_builtin and self.cls not in _linted:
-            _linted.add(self.cls)
+        if not self.is_builtin and self.cls not in _linted_classes:
+            _linted_classes.add(self.cls)
             for warning in filter(None, (class_state_warning(self.cls), determinism_warning(self.cls))):
                 warn_once(warning, warning)
 
     def build(self) -> ReplicatedMachine:
         """Return the initial state machine. Raises BadConfiguration."""
-        self.reset_class()
-        _, args, kwargs = loads(self._pickled_constructor, self._names)
+        self.reset_class_attributes()
+        _, args, kwargs = loads(self._pickled_class_and_arguments, self._shipped_classes)
         try:
-            machine = ObjectMachine(self.cls, args, kwargs, self._names)
+            machine = ObjectMachine(self.cls, args, kwargs, self._shipped_classes)
         except RayraftError:
             raise
         except Exception as error:
@@ -67,7 +67,7 @@ class Blueprint:
         machine.check_picklable()
         return ReplicatedMachine(machine)
 
-    def verify(self, entries: list[Entry], digest: bytes) -> None:
+    def verify_replay(self, entries: list[Entry], digest: bytes) -> None:
         """Raise StateDiverged unless replaying ``entries`` on a second replica produces ``digest``."""
         second = self.build()
         for entry in entries:
@@ -77,7 +77,7 @@ class Blueprint:
         difference = None
         with suppress(CommandFailed):
             difference = find_first_divergence(
-                self._pickled_constructor, Evidence(b"", entries), timeout_s=SEARCH_SECONDS
+                self._pickled_class_and_arguments, Evidence(b"", entries), timeout_s=DIVERGENCE_SEARCH_TIMEOUT_SECONDS
             )
         cause = difference or "a command depends on something that has since changed, or a query modified the object"
         raise StateDiverged(

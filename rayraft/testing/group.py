@@ -16,7 +16,7 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.marks import marked_methods
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
-from rayraft.testing.node import LIFETIME_SECONDS, LocalNode, as_node
+from rayraft.testing.node import SESSION_LIFETIME_SECONDS, LocalNode, replica_execution_context
 from rayraft.testing.workers import LocalWorkers
 
 SANDBOX_CLOSED_MESSAGE = "this handle's sandbox is closed: use a handle only in the test that started its object"
@@ -32,29 +32,31 @@ class LocalGroup:
         self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
         self.queries = frozenset(marks) - self.commands
         self.sealed: SealedArguments = vars(blueprint.cls).get("__rayraft_sealed__", {})
-        self.should_verify = verify and not blueprint.is_builtin
+        self.should_verify_replay = verify and not blueprint.is_builtin
         self.run_host = LocalWorkers(clock, self.connect)
-        self._key = secrets.token_hex(8)
+        self._registry_key = secrets.token_hex(8)
         self._lock = threading.RLock()
         self._clients: list[Client] = []
-        self._accesses: list[ClientProvider] = []
+        self._client_providers: list[ClientProvider] = []
         self.node = LocalNode(blueprint, clock, self._disconnect)
-        _open_groups[self._key] = self
+        _open_groups[self._registry_key] = self
 
     def connect(self, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
         """Return a handle with its own client."""
-        return Handle(self._new_access(config or ClientConfig(), shared=False), self, timeout_s)
+        return Handle(self._new_client_provider(config or ClientConfig(), shared=False), self, timeout_s)
 
-    def _new_access(self, config: ClientConfig, *, shared: bool) -> ClientProvider:
+    def _new_client_provider(self, config: ClientConfig, *, shared: bool) -> ClientProvider:
         with self._lock:
             client = self._shared_client[0] if shared else self._new_client(config)
-            self._accesses.append(access := ClientProvider(lambda _: (client, client.hold()), config, shared=shared))
+            self._client_providers.append(
+                access := ClientProvider(lambda _: (client, client.hold()), config, shared=shared)
+            )
         return access
 
     def _new_client(self, config: ClientConfig) -> Client:
         if self.node.shutdown_error is not None:
             raise self.node.shutdown_error
-        self._clients.append(client := Client(self.node, replace(config, session_ttl=LIFETIME_SECONDS)))
+        self._clients.append(client := Client(self.node, replace(config, session_ttl=SESSION_LIFETIME_SECONDS)))
         return client
 
     @cached_property
@@ -64,7 +66,7 @@ class LocalGroup:
         return client, client.hold()
 
     @cached_property
-    def observer(self) -> Handle | None:
+    def workflow_inspection_handle(self) -> Handle | None:
         """The handle that the sandbox uses to inspect workflow runs, or None if this is not a coordinator."""
         return self.connect() if "begin_run" in self.commands else None
 
@@ -75,36 +77,36 @@ class LocalGroup:
         return self
 
     def access(self) -> ClientProvider:
-        return self._new_access(ClientConfig(), shared=True)
+        return self._new_client_provider(ClientConfig(), shared=True)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _find, (self._key, self.name)
+        return _find_open_group, (self._registry_key, self.name)
 
     def restart(self) -> None:
-        with as_node():
+        with replica_execution_context():
             try:
-                self.node.restart(verify=self.should_verify)
+                self.node.restart(verify=self.should_verify_replay)
             except StateDiverged:
-                self.should_verify = False  # report it only once
+                self.should_verify_replay = False  # report it only once
                 raise
 
     def close(self) -> None:
         """Disconnect all handles, stop the node, and verify its log. Raises StateDiverged."""
         has_failed = self.node.shutdown_error is not None
-        for access in [*self._accesses]:
+        for access in [*self._client_providers]:
             if access.mailbox is not None:  # notify lock holders and workflow runs
                 access.close()
         self.node.stop(closed := ClientClosed(SANDBOX_CLOSED_MESSAGE))
         self._disconnect(closed)
         self.run_host.join()
         self.blueprint.lint()
-        with as_node():
+        with replica_execution_context():
             try:
-                if self.should_verify and not has_failed:
-                    self.node.verify()
+                if self.should_verify_replay and not has_failed:
+                    self.node.verify_replay()
             finally:
-                self.blueprint.reset_class()
-                del _open_groups[self._key]
+                self.blueprint.reset_class_attributes()
+                del _open_groups[self._registry_key]
 
     def _disconnect(self, reason: RayraftError) -> None:
         with self._lock:
@@ -113,7 +115,7 @@ class LocalGroup:
             client.close(reason)
 
 
-def _find(key: str, name: str) -> LocalGroup:
+def _find_open_group(key: str, name: str) -> LocalGroup:
     if key not in _open_groups:
         raise NoSuchGroup(
             f"this handle for {name!r} comes from a rayraft.testing.Sandbox and works only in that process while the "

@@ -25,21 +25,21 @@ from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 
-NODE = 1
-LIFETIME_SECONDS = 9e8  # sandbox seconds (28 years) before a session expires or a process is declared dead
+SANDBOX_NODE_ID = 1
+SESSION_LIFETIME_SECONDS = 9e8  # sandbox seconds (28 years) before a session expires or a process is declared dead
 _UNLIMITED = sys.maxsize
 # Only `LocalNode.restart` takes snapshots, so that it can save the entries they replace.
-_CONFIG = ReplicaConfig(
-    RaftConfig(NODE, max_clock_drift=0.01),
+_REPLICA_CONFIG = ReplicaConfig(
+    RaftConfig(SANDBOX_NODE_ID, max_clock_drift=0.01),
     snapshot_entries=_UNLIMITED,
     snapshot_bytes=_UNLIMITED,
-    silence=2 * LIFETIME_SECONDS,
+    silence=2 * SESSION_LIFETIME_SECONDS,
 )
 _replica_lock = threading.RLock()  # `APPLY_CONTEXT` is process-wide, so only one replica runs at a time
 
 
 @contextmanager
-def as_node() -> Iterator[None]:
+def replica_execution_context() -> Iterator[None]:
     """Take the lock for running replica code, and restore the recursion limit and log time on exit."""
     with _replica_lock:
         limit, time = sys.getrecursionlimit(), APPLY_CONTEXT.time
@@ -52,50 +52,51 @@ def as_node() -> Iterator[None]:
 
 
 class LocalNode:
-    """Implements `Endpoints` for clients and `Transport` for the replica. Use the replica only in `as_node`."""
+    """Implements `Endpoints` for clients and `Transport` for the replica. Use the replica only in `replica_execution_context`."""
 
-    nodes = (NODE,)
+    nodes = (SANDBOX_NODE_ID,)
 
     def __init__(self, blueprint: Blueprint, clock: SandboxClock, on_failure: Callable[[RayraftError], None]) -> None:
         self.shutdown_error: RayraftError | None = None
         self._blueprint, self._clock, self._on_failure = blueprint, clock, on_failure
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=self.nodes)), MemorySnapshotStore()
-        self._entries: list[Entry] = []  # the complete log, for `verify`
+        self._archived_log_entries: list[Entry] = []  # the complete log, for `verify`
         self._cluster_id = new_cluster_id()
-        self._downtime = 0.0  # keeps log time from falling behind the sandbox clock
+        self._clock_offset_seconds = 0.0  # keeps log time from falling behind the sandbox clock
         self._inbox: SimpleQueue[Callable[[Replica], object]] = SimpleQueue()
-        with as_node():
-            self._boot()
-        self._thread = threading.Thread(target=self._main, name="rayraft-sandbox-node", daemon=True)
+        with replica_execution_context():
+            self._start_replica()
+        self._thread = threading.Thread(target=self._run_event_loop, name="rayraft-sandbox-node", daemon=True)
         self._thread.start()
 
     def _now(self) -> float:
-        return self._clock.monotonic() + self._downtime
+        return self._clock.monotonic() + self._clock_offset_seconds
 
-    def _boot(self) -> bytes:
+    def _start_replica(self) -> bytes:
         """Start a replica from storage. Return the digest of its snapshot, if any."""
         self._replica = replica = Replica(
-            _CONFIG,
+            _REPLICA_CONFIG,
             self._log,
             self._snapshots,
             InlineSnapshotter(self._snapshots),
             self._blueprint.build(),
             self,
-            rng=random.Random(NODE),
-            now=self._now() - 2 * _CONFIG.raft.election_timeout,  # skip the wait for the previous lease to expire
+            rng=random.Random(SANDBOX_NODE_ID),
+            now=self._now()
+            - 2 * _REPLICA_CONFIG.raft.election_timeout,  # skip the wait for the previous lease to expire
             wall_clock=self._clock.now,
             clock=self._now,
             cluster_id=self._cluster_id,
         )
         digest = replica.machine.digest() if replica.recorded_snapshot.index else b""
-        self._turn()
+        self._run_loop_iteration()
         replica.raft.campaign()
-        self._turn()
-        self._downtime += max(0.0, self._clock.now() - self._log_time() / 1000)
+        self._run_loop_iteration()
+        self._clock_offset_seconds += max(0.0, self._clock.now() - self._log_time() / 1000)
         self._inbox.put(_noop)
         return digest
 
-    def _main(self) -> None:
+    def _run_event_loop(self) -> None:
         timeout = 0.0
         while self.shutdown_error is None:
             try:
@@ -103,11 +104,11 @@ class LocalNode:
             except Empty:
                 work = _noop
             try:
-                with as_node():
+                with replica_execution_context():
                     if self.shutdown_error is None:
                         APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
                         work(self._replica)
-                        self._turn()
+                        self._run_loop_iteration()
                         timeout = min(max(0.0, self._replica.next_deadline - self._now()), 60.0)
             except BaseException as error:  # a real node's process would exit here
                 self.shutdown_error = (
@@ -115,42 +116,44 @@ class LocalNode:
                 )
                 self._on_failure(self.shutdown_error)
 
-    def _turn(self) -> None:
+    def _run_loop_iteration(self) -> None:
         APPLY_CONTEXT.time = self._replica.machine.time
         self._replica.turn(self._now())
 
     def _log_time(self) -> int:
         return self._replica.log_time.read(self._now())
 
-    # --- test controls, called within `as_node` -----------------------------------------------------------------------
+    # --- test controls, called within `replica_execution_context` -----------------------------------------------------------------------
 
-    def next_timer(self) -> float:
+    def seconds_until_next_timer(self) -> float:
         """Return the seconds until the next call scheduled with `rayraft.after`."""
         due = self._replica.machine.services.timers.next_due_time
         return inf if due is None else max(0.0, (due - self._log_time()) / 1000)
 
-    def catch_up(self) -> None:
+    def advance_log_time(self) -> None:
         """Append the current time to the log, so that queries see it, and run the timers that are due."""
         replica = self._replica
-        self._turn()
+        self._run_loop_iteration()
         replica.raft.propose(
             [encode_batch(CommandBatch(self._log_time(), [], replica.log_time.bootstrap_time, opened=True))]
         )
-        self._turn()
+        self._run_loop_iteration()
         self._inbox.put(_noop)  # the thread's deadline has moved
 
-    def verify(self) -> None:
+    def verify_replay(self) -> None:
         """Replay the log on a second object and compare. Class attributes keep the second object's values."""
         self._archive_entries()
-        self._blueprint.verify(self._entries, self._replica.machine.digest())
+        self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.digest())
 
     def _archive_entries(self) -> None:
-        self._entries += self._log.entries(len(self._entries) + 1, self._replica.raft.log.applied + 1, _UNLIMITED)
+        self._archived_log_entries += self._log.entries(
+            len(self._archived_log_entries) + 1, self._replica.raft.log.applied + 1, _UNLIMITED
+        )
 
     def restart(self, *, verify: bool) -> None:
         """Replace the replica with one restored from a snapshot. Clients retry the requests in flight."""
         old = self._replica
-        self.catch_up()
+        self.advance_log_time()
         self._archive_entries()
         old.compaction.request_snapshot()
         while old.compaction.is_saving_snapshot:  # skip the event loop, where a timer could change the state
@@ -161,10 +164,10 @@ class LocalNode:
         old.reject_all(reply(Status.BUSY))
         try:
             if verify:
-                self.verify()
+                self.verify_replay()
         finally:
             old.close()
-            restored = self._boot()
+            restored = self._start_replica()
         if verify and restored != before:
             raise StateDiverged(
                 f"{self._blueprint.cls.__name__} has a different state after being restored from a snapshot. Check "
@@ -172,7 +175,7 @@ class LocalNode:
             )
 
     def stop(self, reason: RayraftError) -> None:
-        with as_node():
+        with replica_execution_context():
             self.shutdown_error = self.shutdown_error or reason
             self._replica.close()
         self._inbox.put(_noop)
@@ -204,8 +207,8 @@ class LocalNode:
         self._inbox.put(lambda replica: replica.watch(poll, done))
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
-        if leader != NODE:
-            self._inbox.put(lambda replica: done(View(replica.raft.term, NODE, self.nodes).encode()))
+        if leader != SANDBOX_NODE_ID:
+            self._inbox.put(lambda replica: done(View(replica.raft.term, SANDBOX_NODE_ID, self.nodes).encode()))
 
 
 def _noop(replica: Replica) -> None:

@@ -21,14 +21,16 @@ from rayraft.ray.starting import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.group import SANDBOX_CLOSED_MESSAGE, LocalGroup
-from rayraft.testing.node import as_node
+from rayraft.testing.node import replica_execution_context
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
     from rayraft.ray.typed import ClassOf
 
-MAX_YEARS = 25  # the total that the clock can advance; below `rayraft.testing.node.LIFETIME_SECONDS`
-SETTLE_SECONDS = 5.0  # how long `advance` waits for a running step
+MAX_CLOCK_ADVANCE_YEARS = (
+    25  # the total that the clock can advance; below `rayraft.testing.node.SESSION_LIFETIME_SECONDS`
+)
+RUNNING_STEP_WAIT_SECONDS = 5.0  # how long `advance` waits for a running step
 # Runs count as idle after this many consecutive idle polls, since events may be in transit between threads.
 IDLE_POLLS, POLL_SECONDS = 3, 0.002
 _DEPLOYMENT_OPTIONS = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
@@ -135,23 +137,27 @@ class Sandbox:
         stuck: list[dict[str, int]] = []
         while True:
             due = self._wait_until_idle(stuck)
-            with as_node():
-                jump = min(due, self._next_timer()) - self.now()
+            with replica_execution_context():
+                jump = min(due, self._next_timer_time()) - self.now()
                 if left <= 0 and jump > 0:
                     return
                 jump = min(left, max(0.0, jump))
-                self._clock.skipped += jump
+                self._clock.skipped_seconds += jump
                 left -= jump
                 for group in self._running_groups():
-                    group.node.catch_up()
+                    group.node.advance_log_time()
 
     def _running_groups(self) -> list[LocalGroup]:
         return [group for group in self._groups.values() if group.node.shutdown_error is None]
 
-    def _next_timer(self) -> float:
+    def _next_timer_time(self) -> float:
         """Return the wall-clock time of the next timer in any object or run."""
-        with as_node():
-            waits = [part.next_timer() for group in self._running_groups() for part in (group.node, group.run_host)]
+        with replica_execution_context():
+            waits = [
+                part.seconds_until_next_timer()
+                for group in self._running_groups()
+                for part in (group.node, group.run_host)
+            ]
             return self.now() + min(waits, default=inf)
 
     def _total_seconds(self, seconds: float | timedelta, minutes: float, hours: float, days: float) -> float:
@@ -162,9 +168,9 @@ class Sandbox:
                     f"advance takes a non-negative number or a timedelta, not {part!r}: the clock cannot go back"
                 )
         span = parts[0] + 60 * (minutes + 60 * (hours + 24 * days))
-        if self._clock.skipped + span > MAX_YEARS * 365.25 * 86400:
+        if self._clock.skipped_seconds + span > MAX_CLOCK_ADVANCE_YEARS * 365.25 * 86400:
             raise BadCall(
-                f"the clock can advance by {MAX_YEARS} years in total, and another {span:g} s would exceed that"
+                f"the clock can advance by {MAX_CLOCK_ADVANCE_YEARS} years in total, and another {span:g} s would exceed that"
             )
         return span
 
@@ -174,11 +180,15 @@ class Sandbox:
         That time is read before the final poll, so a timer that fires afterwards is not skipped. ``stuck`` holds the
         runs' progress at the previous timeout, so a blocked step is waited for only once.
         """
-        hosts = [(group.run_host, handle) for group in self._running_groups() if (handle := group.observer) is not None]
-        deadline, quiet, before = time.monotonic() + SETTLE_SECONDS, 0, None
+        hosts = [
+            (group.run_host, handle)
+            for group in self._running_groups()
+            if (handle := group.workflow_inspection_handle) is not None
+        ]
+        deadline, quiet, before = time.monotonic() + RUNNING_STEP_WAIT_SECONDS, 0, None
         while True:
-            due = self._next_timer()
-            polls = [host.progress(handle) for host, handle in hosts]
+            due = self._next_timer_time()
+            polls = [host.idle_status_and_progress(handle) for host, handle in hosts]
             progress = [counters for _, counters in polls]
             is_idle = progress == stuck or all(is_idle for is_idle, _ in polls)
             quiet, before = quiet + 1 if is_idle and progress == before else 0, progress

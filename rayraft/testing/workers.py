@@ -19,8 +19,8 @@ from rayraft.errors import CommandTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.pools import SHARED_POOL
 from rayraft.testing.clock import SandboxClock
 
-RECHECK_SECONDS = 0.02  # how often a waiting run checks whether the clock has advanced
-JOIN_SECONDS = 1.0  # time for runs to unwind on close; Python cannot interrupt a step that takes longer
+CLOCK_POLL_SECONDS = 0.02  # how often a waiting run checks whether the clock has advanced
+THREAD_JOIN_TIMEOUT_SECONDS = 1.0  # time for runs to unwind on close; Python cannot interrupt a step that takes longer
 
 
 class LocalWorkers(WorkflowEnvironment):
@@ -29,14 +29,14 @@ class LocalWorkers(WorkflowEnvironment):
     def __init__(self, clock: SandboxClock, connect: Callable[[], Handle]) -> None:
         self._clock, self._connect = clock, connect
         self._lock = threading.Lock()
-        self._server: threading.Thread | None = None
+        self._dispatcher_thread: threading.Thread | None = None
         self._threads: list[threading.Thread] = []
 
     def now(self) -> float:
         return self._clock.now()
 
     def seconds_to_wait(self, until: float) -> float:
-        return min(super().seconds_to_wait(until), RECHECK_SECONDS)
+        return min(super().seconds_to_wait(until), CLOCK_POLL_SECONDS)
 
     async def sleep_until(self, until: float) -> None:
         while left := self.seconds_to_wait(until):
@@ -47,14 +47,14 @@ class LocalWorkers(WorkflowEnvironment):
 
     def ensure_workers(self, coordinator: Handle, *modules: str) -> str:
         with self._lock:
-            if self._server is None:
-                self._server = _start_thread("rayraft-sandbox-worker", self._serve, self._connect())
+            if self._dispatcher_thread is None:
+                self._dispatcher_thread = _start_thread("rayraft-sandbox-worker", self._dispatch_runs, self._connect())
         return SHARED_POOL
 
     def restore_workers(self, coordinator: Handle) -> None:
         self.ensure_workers(coordinator)
 
-    def _serve(self, coordinator: Handle) -> None:
+    def _dispatch_runs(self, coordinator: Handle) -> None:
         with suppress(RayraftError):  # the sandbox is closed
             while True:
                 with suppress(CommandTimeout, LockLost):  # the node was paused at a breakpoint or restarted
@@ -64,32 +64,35 @@ class LocalWorkers(WorkflowEnvironment):
 
     def join(self) -> None:
         """Wait for the threads to exit. Call this after closing the group's clients."""
-        deadline = time.monotonic() + JOIN_SECONDS
-        if self._server is not None:
-            self._server.join(JOIN_SECONDS)
+        deadline = time.monotonic() + THREAD_JOIN_TIMEOUT_SECONDS
+        if self._dispatcher_thread is not None:
+            self._dispatcher_thread.join(THREAD_JOIN_TIMEOUT_SECONDS)
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     # --- for advancing the clock --------------------------------------------------------------------------------------
 
-    def _runs(self) -> list[RunExecution]:
+    def _executing_runs(self) -> list[RunExecution]:
         """Return the executing runs, whether in a worker thread or in a thread that called `Flow.result`."""
         return [run for run in [*workflow_runtime.runs] if run.environment is self]
 
-    def next_timer(self) -> float:
+    def seconds_until_next_timer(self) -> float:
         """Return the seconds until the next timer of a run that is not suspended."""
         now = self.now()
-        return min((until - now for run in self._runs() for until in _timers(run) if until > now), default=inf)
+        return min(
+            (until - now for run in self._executing_runs() for until in _timer_deadlines(run) if until > now),
+            default=inf,
+        )
 
-    def progress(self, coordinator: Handle) -> tuple[bool, dict[str, int]]:
+    def idle_status_and_progress(self, coordinator: Handle) -> tuple[bool, dict[str, int]]:
         """Return whether all runs are waiting for a timer, a message or each other, and their progress counters."""
-        counts, runs = Flows(coordinator).counts(), self._runs()
+        counts, runs = Flows(coordinator).counts(), self._executing_runs()
         all_here = not counts.get("waiting") and counts.get("working", 0) <= len(runs)
-        is_idle = all_here and all(self._is_idle(run, coordinator) for run in runs)
+        is_idle = all_here and all(self._is_run_idle(run, coordinator) for run in runs)
         return is_idle, counts | {run.ticket: run.history.version for run in runs}
 
-    def _is_idle(self, run: RunExecution, coordinator: Handle) -> bool:
-        operations, pauses, timers = {**run.background_operations}, {**run.suspensions}, _timers(run)
+    def _is_run_idle(self, run: RunExecution, coordinator: Handle) -> bool:
+        operations, pauses, timers = {**run.background_operations}, {**run.suspensions}, _timer_deadlines(run)
         children = [name for key, name in [*run.awaited_runs.items()] if key not in run.history.entries]
         if run.running_steps or run.stop_exception is not None or not run.history.is_settled:
             return False
@@ -105,7 +108,7 @@ class LocalWorkers(WorkflowEnvironment):
         return bool(timers or pauses or children) and min(timers, default=inf) > self.now()
 
 
-def _timers(run: RunExecution) -> list[float]:
+def _timer_deadlines(run: RunExecution) -> list[float]:
     pauses = [pause.until for pause in [*run.suspensions.values()] if pause.until is not None]
     return [*pauses, *run.timer_deadlines.values(), *run.step_retry_times.values()]
 

@@ -135,7 +135,7 @@ def test_a_schedule_starts_a_run_at_each_tick(sandbox: Sandbox, coord: Any, kv: 
 
 
 def test_a_blocked_step_does_not_block_the_clock(sandbox: Sandbox, coord: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sandbox_module, "SETTLE_SECONDS", 0.05)
+    monkeypatch.setattr(sandbox_module, "RUNNING_STEP_WAIT_SECONDS", 0.05)
     entered, released = threading.Event(), threading.Event()
     block = rayraft.step(lambda: (entered.set(), released.wait(PATIENCE))[1])
     waiter = Thread(Flow(coord, "run", lambda: block()).result)
