@@ -147,7 +147,9 @@ def _split(parameters: str) -> Iterator[str]:
 def _prose(docstring: str | None) -> str:
     """Convert a Google-style docstring to Markdown, without its list of invariants."""
     paragraphs = []
-    for paragraph in re.sub(r"``(?!`)([^`]+)``", r"`\1`", docstring or "").split("\n\n"):
+    for paragraph in (
+        re.sub(r"(?<!`)``([^`]+)``(?!`)", r"`\1`", docstring or "").replace("```python", "```py").split("\n\n")
+    ):
         if paragraph.startswith(("Invariants", "1. ")):
             continue
         if heading := re.match(r"(Args|Raises|Returns|Attributes):\n", paragraph):

@@ -200,7 +200,7 @@ class FakeCluster:
 
     def __init__(self, name: str) -> None:
         if name != "ledger":
-            raise NoSuchGroup(f"no group {name!r} runs in this Ray cluster\n(running: ledger)")
+            raise NoSuchGroup(f"no group {name!r} is running in this Ray cluster\n(running: ledger)")
 
     def status(self) -> dict[int, NodeReport | Exception]:
         damaged = DamagedLog("entry 5 fails its checksum", directory="data/node-3", index=5)

@@ -97,7 +97,9 @@ class Pipeline(ABC):
 
     @abstractmethod
     def _run_due_work(self) -> float | None:
-        """Call `_send_due_requests` and return when to run again, or None to stop the thread. Called without the lock."""
+        """Call `_send_due_requests` and return when to run again, or None to stop the thread. Called without the
+        lock.
+        """
 
     @abstractmethod
     def _on_ray_shutdown(self, error: BaseException) -> None:

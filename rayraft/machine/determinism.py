@@ -88,8 +88,8 @@ def find_first_divergence(founding: bytes, evidence: Evidence, *, timeout_s: flo
     """Return the first state in ``evidence`` that differs between two processes, or None.
 
     ``founding`` is the cloudpickle of (class, args, kwargs). The search takes a few passes. In each, two processes
-    apply the entries and hash the state at most `STATE_DIGESTS_PER_REPLAY` times. Raises CommandFailed if the replay fails or
-    takes longer than ``timeout_s`` seconds.
+    apply the entries and hash the state at most `STATE_DIGESTS_PER_REPLAY` times. Raises CommandFailed if the replay
+    fails or takes longer than ``timeout_s`` seconds.
     """
     low, high = (
         0,

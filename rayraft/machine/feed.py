@@ -24,9 +24,10 @@ class Poll(msgspec.Struct, frozen=True, array_like=True):
     """A request for the events after number ``after``, for one topic or for a topic prefix.
 
     ``home`` identifies the group that numbered the events, because numbers are reused after a restore or recovery.
-    `POLL_FROM_CURRENT_POSITION` requests the current state, or only the current position if ``state`` is False. A ``whole`` poll is
-    rejected by a shard that may own only some of the topics. With ``old``, the response includes the previous values of
-    deleted topics. With ``pieces``, the client can fetch a large state in chunks (`rayraft.machine.pieces`).
+    `POLL_FROM_CURRENT_POSITION` requests the current state, or only the current position if ``state`` is False. A
+    ``whole`` poll is rejected by a shard that may own only some of the topics. With ``old``, the response includes the
+    previous values of deleted topics. With ``pieces``, the client can fetch a large state in chunks
+    (`rayraft.machine.pieces`).
     """
 
     home: str
@@ -83,8 +84,8 @@ class ChangeFeed:
 
     1. Events are numbered 1, 2, 3, … in log order. ``events`` holds the newest ones without gaps, ending at number
        ``last``.
-    2. `trim` retains at most ``max_events`` events and `MAX_RETAINED_BYTES`. It runs only between command packets, so `truncate`
-       can always roll back all of a command's events.
+    2. `trim` retains at most ``max_events`` events and `MAX_RETAINED_BYTES`. It runs only between command packets, so
+       `truncate` can always roll back all of a command's events.
     3. ``old`` holds the previous value for retained deletion events, by event number.
     """
 

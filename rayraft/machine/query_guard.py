@@ -84,9 +84,9 @@ class QueryGuard:
        every call checked, so no result reflects another query's side effects.
     2. While the state is small, the first calls of each query and occasional later ones get a full check: the whole
        state is compared, and restored if it differs. A query that has mutated the object is checked on every call.
-    3. Cached properties that commands read (all but `query_only_cached_properties`) are removed from the object after a query
-       fills them, because commands must see the same state on every node. Later queries get the cached values back.
-       Call `invalidate` before running commands.
+    3. Cached properties that commands read (all but `query_only_cached_properties`) are removed from the object after a
+       query fills them, because commands must see the same state on every node. Later queries get the cached values
+       back. Call `invalidate` before running commands.
     4. If a query is interrupted (`Interrupter`), the outline is restored, including caches.
     """
 

@@ -227,7 +227,8 @@ class Raft:
     def propose_preferred_leaders(self, nodes: Sequence[NodeId]) -> int:
         """Append the list of preferred leaders, most preferred first, and return the entry's index.
 
-        Leadership moves to a preferred node whenever it is healthy. Raise the same exceptions as `propose_membership_changes`.
+        Leadership moves to a preferred node whenever it is healthy. Raise the same exceptions as
+        `propose_membership_changes`.
         """
         return self._require_leader_role().propose_configuration(
             with_preferred_leaders(self.configuration, nodes), careful=False

@@ -27,8 +27,8 @@ _get_node_id = itemgetter(-1)
 class Standbys:
     """The followers that a leader does not need for its quorum (standbys), whose messages it delays and batches.
 
-    ``send_entries_at`` is when their delayed entries are sent, and ``confirm_reads_at`` is when they are asked to confirm reads.
-    Each is `FOREVER` while nothing is delayed.
+    ``send_entries_at`` is when their delayed entries are sent, and ``confirm_reads_at`` is when they are asked to
+    confirm reads. Each is `FOREVER` while nothing is delayed.
 
     1. The set of standbys, ``nodes``, is fixed while entries are delayed, and empty otherwise.
     """

@@ -327,7 +327,8 @@ def _check_memory_for_upgrade(node: Node, pickled: int) -> None:
     if needed > free:
         raise UpgradeFailed(
             f"node {node._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
-            f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. Add memory, or "
+            f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. "
+            "Add memory, or "
             "shrink the object first"
         )
 

@@ -245,9 +245,9 @@ def plan(
 ) -> dict[NodeId, Place]:
     """Choose locations for new ``nodes``, given existing nodes at ``homes``. Raises NotEnoughMachines.
 
-    Nodes are spread over machines, then over zones, and then prefer the lowest `Machine.placement_cost`. An explicit list of
-    machines is used in order. Each group starts at a different machine, so groups do not crowd the first few. Each
-    shard continues where the previous shard left off, so node counts per machine differ by at most one. ``others``
+    Nodes are spread over machines, then over zones, and then prefer the lowest `Machine.placement_cost`. An explicit
+    list of machines is used in order. Each group starts at a different machine, so groups do not crowd the first few.
+    Each shard continues where the previous shard left off, so node counts per machine differ by at most one. ``others``
     lists machines that cannot be chosen but provide the zones of ``homes``.
     """
     machines = list(machines)

@@ -152,7 +152,9 @@ def _wait_for_result(
             if now > begun + timeout_s:
                 raise NoQuorum(
                     f"machine {machine.name} is up but did not report the contents of "
-                    f"{data_dir.replace(MACHINE_NAME_PLACEHOLDER, machine.name)} within {timeout_s:.0f} s, after trying "
+                    f"{data_dir.replace(MACHINE_NAME_PLACEHOLDER, machine.name)} within {timeout_s:.0f} s, "
+                    "after trying "
+                    ""
                     f"{workers} Ray worker(s): {reason}. Check whether it is overloaded, or exclude it with "
                     "placement=, and try again"
                 )

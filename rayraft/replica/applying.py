@@ -25,8 +25,8 @@ MAX_CRASHES_PER_ENTRY = 3  # process crashes allowed per entry; the second one i
 class EntryApplier:
     """Applies log entries to the replicated object.
 
-    1. An entry that has crashed the process `MAX_CRASHES_PER_ENTRY` times is not applied again until it is repaired, an operator
-       requests a retry, or a later state arrives from another node.
+    1. An entry that has crashed the process `MAX_CRASHES_PER_ENTRY` times is not applied again until it is repaired, an
+       operator requests a retry, or a later state arrives from another node.
     2. An entry is applied as all its repairs in the log specify. The core holds it back until they are committed.
     3. If a node reaches a repair after applying its target without it, the node's state is incorrect.
     4. After an entry has halted the node, nothing is applied until `restore` or `try_resume`.

@@ -279,8 +279,8 @@ class DivergenceCheck:
     def _investigate_divergence(self, divergence: Divergence) -> None:
         """Pass the last verified state and later entries to the callback that finds the cause, once per divergence.
 
-        Entries beyond `MAX_REPLAY_ENTRY_BYTES` are omitted. Everything is read immediately, because the rebuild replaces
-        it.
+        Entries beyond `MAX_REPLAY_ENTRY_BYTES` are omitted. Everything is read immediately, because the rebuild
+        replaces it.
         """
         if self._on_divergence is None or divergence.index == self._last_investigated_index:
             return

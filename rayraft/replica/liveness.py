@@ -20,9 +20,9 @@ class Liveness:
     2. A process is **declared dead** only if its status cannot be checked and the leader has had no keepalive from it
        for ``silence`` seconds, counted within this leadership and excluding the leader's own stalls.
     3. A long poll counts as a keepalive. Its response grants a lease, counted from the request, during which the
-       process will not be declared dead (`lease_seconds`). The lease is `LEASE_FRACTION_OF_TIMEOUT` of the timeout, minus the time
-       since the leader was last confirmed. A process whose lease expires treats its locks as lost, before any other
-       process can acquire them.
+       process will not be declared dead (`lease_seconds`). The lease is `LEASE_FRACTION_OF_TIMEOUT` of the timeout,
+       minus the time since the leader was last confirmed. A process whose lease expires treats its locks as lost,
+       before any other process can acquire them.
     4. A process that was declared dead gets no lease until its exit callbacks have run. It then starts afresh.
     """
 

@@ -75,7 +75,9 @@ class _MemoryLimitedWriter(io.RawIOBase):
             grown = heap_bytes() - self._initial_heap_bytes
             if grown > MIN_MEMORY_BUDGET_BYTES and (grown > self._memory_budget_bytes or headroom() < 0):
                 raise MemoryError(
-                    f"pickling needs more than the {format_megabytes(grown)} that were free below the OOM threshold. Give "
+                    f"pickling needs more than the {format_megabytes(grown)} that were free "
+                    "below the OOM threshold. Give "
+                    ""
                     "the node more memory, or make the object smaller"
                 )
         return self._target.write(data)

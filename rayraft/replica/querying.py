@@ -91,8 +91,8 @@ class DeferredQuery:
 class QueryRunner:
     """Runs the queries that are ready to be served.
 
-    1. A packet runs on the node's thread until it exceeds its time limit or `ResultSizeBudget`, then is deferred. Once a
-       turn has used up its time for queries, the remaining packets are deferred too.
+    1. A packet runs on the node's thread until it exceeds its time limit or `ResultSizeBudget`, then is deferred. Once
+       a turn has used up its time for queries, the remaining packets are deferred too.
     2. All results of a packet come from one state, because a forked child has its own copy and a thread pauses the
        node.
     3. A method that was slow does not run on the node's thread again until it has been fast. Neither does a query of a

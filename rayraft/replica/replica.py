@@ -261,7 +261,9 @@ class Replica:
             self._read_handler.submit(queries, answer)
 
     def watch(self, poll: bytes, answer: ReplyCallback, link: object = None) -> None:
-        """Accept a client's encoded long poll for events. ``link`` identifies its connection for `drop_polls_for_link`."""
+        """Accept a client's encoded long poll for events. ``link`` identifies its connection for
+        `drop_polls_for_link`.
+        """
         if self._must_hold_requests():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:

@@ -214,7 +214,8 @@ def _decode(content: bytes, path: Path) -> Identity:
         raise StorageError(f"{path} cannot be read by this version of rayraft: {error}") from error
     if identity.format != IDENTITY_FORMAT_VERSION:
         raise StorageError(
-            f"{path} has format {identity.format}, but this version of rayraft reads format {IDENTITY_FORMAT_VERSION}: use a newer "
+            f"{path} has format {identity.format}, but this version of rayraft reads format "
+            f"{IDENTITY_FORMAT_VERSION}: use a newer "
             "version"
         )
     return identity

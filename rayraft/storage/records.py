@@ -41,9 +41,9 @@ class LogStartRecord(msgspec.Struct, frozen=True, array_like=True):
 class HardStateRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The `HardState` plus the sequence number of its write. Every write ends with this record.
 
-    ``synced`` is the last write known to be synced before this one (see `tail`). ``log`` is the `log_id_for_disk`, needed
-    because blocks of a deleted log can reappear in another log's files. Older versions of rayraft neither write nor
-    read these three numbers.
+    ``synced`` is the last write known to be synced before this one (see `tail`). ``log`` is the `log_id_for_disk`,
+    needed because blocks of a deleted log can reappear in another log's files. Older versions of rayraft neither write
+    nor read these three numbers.
     """
 
     term: int

@@ -55,7 +55,8 @@ class RocksLogStore:
     1. There is one entry record for each index in ``[first, last]`` and none outside that range; its key, index and
        checksum agree. Terms never decrease, and none is below the anchor's ``base_term``.
     2. ``commit`` is at most the last index, and no entry has a term above the hard state's. `write` checks this.
-    3. ``_log_start``, ``_last``, ``_hard_state``, ``_configuration_and_repair_entries`` and ``_rocksdb_sequence`` match what RocksDB holds.
+    3. ``_log_start``, ``_last``, ``_hard_state``, ``_configuration_and_repair_entries`` and ``_rocksdb_sequence`` match
+       what RocksDB holds.
     4. The watermark never exceeds what is durable (see `sync_watermark`), and ``_written`` is at least the watermark.
     5. Once ``_failure`` is set, the disk is never written again.
     6. The directory is locked from before the first read until `close`.

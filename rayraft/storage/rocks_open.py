@@ -158,7 +158,9 @@ def _refuse_if_in_use(path: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ScanResult:
-    """The result of a full scan: the last index and term, and (index, kind) for entries of `CONFIGURATION_AND_REPAIR_KINDS`."""
+    """The result of a full scan: the last index and term, and (index, kind) for entries of
+    `CONFIGURATION_AND_REPAIR_KINDS`.
+    """
 
     last_index: int
     last_term: int

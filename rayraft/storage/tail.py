@@ -10,8 +10,8 @@ A synced write must never be missing, because it may have been acknowledged. The
    applies to all earlier ones.
 2. The watermark file holds the number of the last synced write. It is not synced itself, so after a power loss its
    number may be too low, but never too high.
-3. Each write records which writes were synced before it (`records.HardStateRecord`). Later writes can supply this even if
-   an earlier one is damaged.
+3. Each write records which writes were synced before it (`records.HardStateRecord`). Later writes can supply this even
+   if an earlier one is damaged.
 4. A power loss affects whole sectors. If only one bit is wrong, the damage has another cause.
 
 Let ``last_intact`` be the last write before the first damaged one:
@@ -22,8 +22,8 @@ Let ``last_intact`` be the last write before the first damaged one:
    the remainder, as if the power had failed right after ``last_intact``. No other node needs to be consulted.
 7. Truncation proceeds from the newest file back to the end of ``last_intact``, and each change is made durable. If the
    power fails again, the next attempt finds the same ``last_intact``.
-8. Trailing zeros do not indicate a loss, because files are extended before they are written (`preallocate_wal`). They are
-   truncated first. Sequence numbers reveal whether writes are missing between two files.
+8. Trailing zeros do not indicate a loss, because files are extended before they are written (`preallocate_wal`). They
+   are truncated first. Sequence numbers reveal whether writes are missing between two files.
 
 One case cannot be detected from the disk: if something else destroys the last synced sector, and the power fails before
 the system has written back the watermark (about 30 s), that sector's writes appear never to have been synced.

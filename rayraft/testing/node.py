@@ -52,7 +52,9 @@ def replica_execution_context() -> Iterator[None]:
 
 
 class LocalNode:
-    """Implements `Endpoints` for clients and `Transport` for the replica. Use the replica only in `replica_execution_context`."""
+    """Implements `Endpoints` for clients and `Transport` for the replica. Use the replica only in
+    `replica_execution_context`.
+    """
 
     nodes = (SANDBOX_NODE_ID,)
 
@@ -123,7 +125,7 @@ class LocalNode:
     def _log_time(self) -> int:
         return self._replica.log_time.read(self._now())
 
-    # --- test controls, called within `replica_execution_context` -----------------------------------------------------------------------
+    # --- test controls, called within `replica_execution_context` -----------------------------------------------------
 
     def seconds_until_next_timer(self) -> float:
         """Return the seconds until the next call scheduled with `rayraft.after`."""

@@ -170,7 +170,8 @@ class Sandbox:
         span = parts[0] + 60 * (minutes + 60 * (hours + 24 * days))
         if self._clock.skipped_seconds + span > MAX_CLOCK_ADVANCE_YEARS * 365.25 * 86400:
             raise BadCall(
-                f"the clock can advance by {MAX_CLOCK_ADVANCE_YEARS} years in total, and another {span:g} s would exceed that"
+                f"the clock can advance by {MAX_CLOCK_ADVANCE_YEARS} years in total, and another {span:g} s would "
+                "exceed that"
             )
         return span
 

@@ -26,7 +26,7 @@ import os, signal, sys, threading, types
 import rayraft
 from rayraft.cli import guarded_job
 if not hasattr(os, "waitid"):  # the guard loads sitecustomize too
-    guarded_job.GUARD[1:3] = []
+    guarded_job.GUARD_COMMAND[1:3] = []
 held = types.SimpleNamespace(fence="coord/lock/a:7", lost=threading.Event())
 signal.signal(signal.SIGUSR1, lambda *_: held.lost.set())
 with guarded_job.guarded_job(sys.argv[1:]) as job:

@@ -197,7 +197,7 @@ def test_a_step_can_be_a_method(processes: Processes) -> None:
         def sell(self, what: str) -> str:
             return f"{self.name} sells {what}"
 
-        def background_operations(self) -> list[str]:
+        def open(self) -> list[str]:
             return [self.sell("tea"), self.sell.remote("cups").result()]
 
     _, coord = processes.new()

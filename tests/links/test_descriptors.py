@@ -42,7 +42,8 @@ def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
     hard = min(4096, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     program = (
         f"import resource, runpy; resource.setrlimit(resource.RLIMIT_NOFILE, (64, {hard})); "
-        f"module = runpy.run_path({descriptors.__file__!r}); module['raise_limit'](); print(module['limit']())"
+        f"module = runpy.run_path({descriptors.__file__!r}); "
+        "module['raise_open_files_limit'](); print(module['limit']())"
     )
     assert int(subprocess.check_output([sys.executable, "-I", "-c", program])) == hard
 

@@ -116,7 +116,9 @@ def test_the_founding_class_outlives_its_files(files: Files) -> None:
 
 def test_a_class_that_is_not_kept_is_noticed(files: Files) -> None:
     files.run(
-        KEEP.replace("store_initial_class", "founding.with_sources = lambda machine: machine; store_initial_class")
+        KEEP.replace(
+            "store_initial_class", "founding.attach_module_sources = lambda machine: machine; store_initial_class"
+        )
     )
     files.write(TALLY, WORTH.replace("* 1", "* 100"))
     assert not files.run(ADD).startswith("5 tally")

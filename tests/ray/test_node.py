@@ -81,5 +81,5 @@ def test_a_digest_that_takes_too_long_is_an_error(node: Node, monkeypatch: pytes
 
     monkeypatch.setattr(ObjectMachine, "digest", hang)
     monkeypatch.setattr("rayraft.ray.node.DIGEST_TIMEOUT_SECONDS", 0.0)
-    with pytest.raises(StorageError, match="not done within"):
+    with pytest.raises(StorageError, match="did not finish within"):
         node.digest()

@@ -78,11 +78,11 @@ def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
 
 def test_a_drained_node_on_a_volume_is_not_rebuilt_before_its_successor_can_mount_it() -> None:
     assert step(view(member(3, Health.DRAINING))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
-    assert "replaced in 100 s" in notes(view(member(3, Health.DRAINING, on_volume=True)))
+    assert "replaced in 100 s" in notes(view(member(3, Health.DRAINING, disk_outlives_machine=True)))
 
 
 def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None:
-    assert "may still move" in notes(view(member(3, Health.DAMAGED, 500, may_move_soon=True)))
+    assert "may still move" in notes(view(member(3, Health.DAMAGED, 500, may_relocate_soon=True)))
 
 
 def test_nodes_that_are_down_move_together() -> None:
@@ -200,7 +200,7 @@ def test_a_removed_node_that_came_back_is_told() -> None:
     back = NonMember(3, was_member=True, first_seen_at=NOW - REMOVED_NODE_GRACE_SECONDS)
     assert step(view(member(4), non_members=(back,))) == RepairOperation(Action.STOP_NON_MEMBER, 3)
     assert step(view(member(4), non_members=(replace(back, first_seen_at=NOW),))) is None
-    assert step(view(member(4), unmarked_disks=frozenset({3}))) == RepairOperation(Action.RETIRE_DISK, 3)
+    assert step(view(member(4), disks_to_retire=frozenset({3}))) == RepairOperation(Action.RETIRE_DISK, 3)
 
 
 def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:

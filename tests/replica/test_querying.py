@@ -85,7 +85,7 @@ class Reports:
 def forking(machine: type, limit: float = PATIENCE) -> Iterator[tuple[Solo, Any]]:
     """Start a node that forks, and interrupts queries after ``limit`` seconds."""
     with solo(machine) as group, group.connect() as handle:
-        group.do(lambda: vars(group.replica.query_runner).update(_forks=True, _limit=limit))
+        group.do(lambda: vars(group.replica.query_runner).update(_may_fork=True, _limit=limit))
         try:
             yield group, handle
         finally:
@@ -327,7 +327,9 @@ def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.Monkey
 
 def test_a_turn_defers_the_queries_for_which_it_has_no_time() -> None:
     group, leader = filled()
-    vars(leader.query_runner).update(_forks=True, _turn_start=leader._turn_clock.turn_start, _spent=PATIENCE)
+    vars(leader.query_runner).update(
+        _may_fork=True, _turn_start=leader._turn_clock.turn_start, _query_seconds_this_turn=PATIENCE
+    )
     answers = ask(leader, "count")
     group.step(0.0)
     assert not answers

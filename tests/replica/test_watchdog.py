@@ -249,10 +249,19 @@ STANDSTILL = 30.0
 def calm(seed: int, **changes: Any) -> Plan:
     """Return a plan without faults."""
     return replace(
-        random_plan(seed, 3, 60.0), faults=(), admin_operations=(), election_timeout=1.0, heartbeat_interval=0.1,
-        message_loss_probability=0.0, message_duplicate_probability=0.0, median_message_delay=0.001, message_delay_sigma=0.2, sync_latency=0.001, max_clock_drift=None,
+        random_plan(seed, 3, 60.0),
+        faults=(),
+        admin_operations=(),
+        election_timeout=1.0,
+        heartbeat_interval=0.1,
+        message_loss_probability=0.0,
+        message_duplicate_probability=0.0,
+        median_message_delay=0.001,
+        message_delay_sigma=0.2,
+        sync_latency=0.001,
+        max_clock_drift=None,
         **changes,
-    )  # fmt: skip
+    )
 
 
 def standstill(kind: SideEffect, patch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,8 @@ def quick() -> CampaignTotals:
 
 
 def told(totals: CampaignTotals) -> str:
-    return f"{totals.report_field_sums['simulated_seconds']:,.0f} simulated seconds, {totals.simulated_seconds_per_cpu_second:.0f} per second of one core"
+    speed = totals.simulated_seconds_per_cpu_second
+    return f"{totals.report_field_sums['simulated_seconds']:,.0f} simulated seconds, {speed:.0f} per CPU second"
 
 
 def test_seeds(quick: CampaignTotals) -> None:

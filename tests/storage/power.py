@@ -1,8 +1,8 @@
 """A model of a disk that loses power, for the files of a log: what was synced stays, and the rest is in any state.
 
 Each sector that was written later may be there, be zeros, or hold something older. The file may end anywhere after its
-synced part, zeros may follow (`preallocate_wal`), and newer files may be there or not. The guard, which is never synced,
-has one of its earlier contents.
+synced part, zeros may follow (`preallocate_wal`), and newer files may be there or not. The guard, which is never
+synced, has one of its earlier contents.
 """
 
 from __future__ import annotations

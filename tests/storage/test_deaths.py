@@ -15,8 +15,8 @@ from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 PROGRAM = """
 import os, pathlib, signal, sys
 from rayraft.storage.crash_marker import CrashMarker
-deaths = CrashMarker.on_disk(pathlib.Path(sys.argv[1]))
-deaths.notes.applying = deaths.notes.applied = 6; deaths.notes.applying = 7; deaths.begin_call(2, 1)
+deaths = CrashMarker.open_file(pathlib.Path(sys.argv[1]))
+deaths.record.applying = deaths.record.applied = 6; deaths.record.applying = 7; deaths.begin_call(2, 1)
 os.kill(os.getpid(), signal.SIGKILL)
 """
 

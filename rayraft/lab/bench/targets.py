@@ -343,7 +343,14 @@ TARGETS: Final = (
 def targets_table(report: Report, *, only_measured: bool = False) -> Table:
     """Return a table of the targets and whether each is met, based on the median over the repeats."""
     output = make_table("Performance targets", "", "target", "measured", "met")
-    output.caption = f"{TARGETS_FOOTNOTE}\n{baselines.RELAY_BASELINE_FOOTNOTE}\n{baselines.CALL_BASELINE_FOOTNOTE}\n{baselines.PIPE_BASELINE_FOOTNOTE}"
+    output.caption = "\n".join(
+        (
+            TARGETS_FOOTNOTE,
+            baselines.RELAY_BASELINE_FOOTNOTE,
+            baselines.CALL_BASELINE_FOOTNOTE,
+            baselines.PIPE_BASELINE_FOOTNOTE,
+        )
+    )
     for target in TARGETS:
         what, measured = target.label.format_map(report.settings), target.measured_value(report)
         bound = f"{'≥' if target.comparator is ge else '≤'} {target.unit.display(target.bound)}"

@@ -154,7 +154,8 @@ def run_with_progress(
             totals.add(outcome)
             if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_PRINTED_FAILURE_TRACES:
                 _print_plain(out, f"{outcome.result.story}\nto replay: {setting.replay_command(outcome.result.seed)}\n")
-            note = f"{totals.simulated_seconds_per_cpu_second:.0f} simulated s per CPU second, {len(totals.failures)} failed"
+            speed = totals.simulated_seconds_per_cpu_second
+            note = f"{speed:.0f} simulated s per CPU second, {len(totals.failures)} failed"
             progress.update(task, advance=1, note=note)
     _print_totals(totals, out)
     return totals

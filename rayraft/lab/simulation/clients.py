@@ -177,7 +177,8 @@ class SessionClient(ABC, Generic[Purpose]):
 class Client(SessionClient[list[int]]):
     """A simulated key-value client that sends random commands and reads, and records them in `ClientHistory`.
 
-    At most `Plan.max_requests_in_flight` requests are in flight. A request's ``purpose`` lists the IDs of its recorded operations.
+    At most `Plan.max_requests_in_flight` requests are in flight. A request's ``purpose`` lists the IDs of its recorded
+    operations.
     """
 
     def __init__(self, world: World, record: ClientHistory, number: int) -> None:

@@ -377,7 +377,8 @@ class Invariants:
         if upto and upto >= raft.log.first_index() - 1 and raft.log.term(upto) != self._committed_entry_terms[upto - 1]:
             raise self.fail(
                 "leader completeness",
-                f"leader {raft.id} of term {raft.term} lacks entry {upto} of term {self._committed_entry_terms[upto - 1]}",
+                f"leader {raft.id} of term {raft.term} lacks entry {upto} of term "
+                f"{self._committed_entry_terms[upto - 1]}",
             )
 
     def _check_commit(self, raft: Raft) -> None:

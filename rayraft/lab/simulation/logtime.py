@@ -35,7 +35,8 @@ class LogTimeChecker:
         self._last_heartbeats: dict[NodeId, LastHeartbeat] = {}
         self._last_clock_readings: dict[NodeId, float] = {}  # the last reading of each node's clock
         self._fastest_clock_elapsed = 0.0  # seconds since the start, by whichever clock was fastest at each moment
-        # For each entry: how far log time was ahead of `_fastest_clock_elapsed` at the last command, and that command's term.
+        # For each entry: how far log time was ahead of `_fastest_clock_elapsed` at the last command, and that command's
+        # term.
         self._seconds_ahead_by_entry: dict[tuple[int, int], tuple[float, int]] = {}
 
     def update_elapsed_time(self) -> None:

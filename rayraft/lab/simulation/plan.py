@@ -148,15 +148,19 @@ class Plan:
         return (
             f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
             f" {self.election_timeout} s\n"
-            f"network: loss {self.message_loss_probability:.0%}, duplicates {self.message_duplicate_probability:.0%} (late by up to "
+            f"network: loss {self.message_loss_probability:.0%}, duplicates "
+            f"{self.message_duplicate_probability:.0%} (late by up to "
             f"{self.max_duplicate_delay:.1f} s),"
-            f" delay {1000 * self.median_message_delay:.2f} ms (spread {self.message_delay_sigma}); sync {1000 * self.sync_latency:.2f} ms\n"
-            f"workload: {self.clients} clients, each with up to {self.max_requests_in_flight} requests in flight; a snapshot every"
+            f" delay {1000 * self.median_message_delay:.2f} ms (spread {self.message_delay_sigma}); sync "
+            f"{1000 * self.sync_latency:.2f} ms\n"
+            f"workload: {self.clients} clients, each with up to {self.max_requests_in_flight} requests in flight; "
+            "a snapshot every"
             f" {self.snapshot_entries} entries, keeping {self.snapshot_trailing}\n"
             f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, drift bound {self.max_clock_drift};"
             f" session TTL {ttl}, ended early {self.session_end_probability:.0%};"
             f" reads: {', '.join(one.name.lower() for one in self.consistencies)}\n"
-            f"operators: {', '.join(one.value for one in self.admin_operations) or 'none'}; witnesses: {self.witnesses}\n"
+            f"operators: {', '.join(one.value for one in self.admin_operations) or 'none'}; witnesses: "
+            f"{self.witnesses}\n"
             f"faults: {faults}; partitions: {cuts}"
         )
 

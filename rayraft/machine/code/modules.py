@@ -42,7 +42,8 @@ _STDLIB_PATHS = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
 _PROCESS_START_TIME = time.time()
 _LOGICAL_LINE_PATTERN = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
 _IMPORT_STATEMENT_PATTERN = re.compile(
-    rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LOGICAL_LINE_PATTERN})|import[ \t]+({_LOGICAL_LINE_PATTERN}))",
+    rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LOGICAL_LINE_PATTERN})"
+    rf"|import[ \t]+({_LOGICAL_LINE_PATTERN}))",
     re.MULTILINE,
 )
 _DOTTED_NAME_PATTERN = re.compile(r"\w+(?:\.\w+)*")

@@ -165,7 +165,8 @@ class GroupActors:
             description = max(map(str, self._divergences()), key=len, default="")
             same = f"nodes {differing} have applied the log up to entry {digests[differing[0]][0]} and have different"
             return StateDiverged(
-                f"the replicas of {self._name!r} have diverged: {description or f'{same} states; {UNKNOWN_DIVERGENCE_CAUSE_HINT}'}"
+                f"the replicas of {self._name!r} have diverged: "
+                f"{description or f'{same} states; {UNKNOWN_DIVERGENCE_CAUSE_HINT}'}"
             )
         lines = [
             f"  node {node}: {f'has applied entry {digests[node][0]}' if node in digests else error_message(answer)}"

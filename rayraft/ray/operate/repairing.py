@@ -287,12 +287,12 @@ def _wait_until_unstuck(cluster: GroupActors, before: Stuck) -> Reports:
             return reports
         now = stuck_command(reports)
         if now is not None and now.index >= before.index and (now.index, now.place) != (before.index, before.place):
-            raise RayraftError(f"{before.command} was repaired, but the nodes are now stuck at another command: {now}")
+            raise RayraftError(f"{before.command} was repaired, but the nodes are now stuck on another command: {now}")
     raise NoQuorum(f"{cluster.name!r} is not available yet. {now or 'Its nodes are starting'}")
 
 
 def _not_stuck_error(cluster: GroupActors) -> RayraftError:
     return RayraftError(
-        f"{cluster.name!r} is not stuck at any command: see `rayraft status {cluster.name}` or cluster.status() for "
+        f"{cluster.name!r} is not stuck on any command: see `rayraft status {cluster.name}` or cluster.status() for "
         "the state of its nodes"
     )

@@ -119,5 +119,6 @@ class MemoryPressureMonitor:
 def _describe_pressure(memory: MemoryUsage) -> str:
     return (
         f"is low on memory: {format_megabytes(memory.used)} of {format_megabytes(memory.limit)} are in use, "
-        f"{format_megabytes(heap_bytes())} by this node, and OOM kills begin at {format_megabytes(memory.ray_kill_threshold)}. {OOM_ADVICE}"
+        f"{format_megabytes(heap_bytes())} by this node, and OOM kills begin at "
+        f"{format_megabytes(memory.ray_kill_threshold)}. {OOM_ADVICE}"
     )

@@ -80,8 +80,8 @@ class Peer:
     def can_start_remote_call(self, now: float) -> bool:
         """Return whether another remote call may be started.
 
-        With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_OVERDUE_SECONDS`, then at growing intervals,
-        because Ray retains every pending call.
+        With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_OVERDUE_SECONDS`, then at growing
+        intervals, because Ray retains every pending call.
         """
         opened = list(self.pending_calls.values())
         if len(opened) < MAX_CALLS_IN_FLIGHT:

@@ -20,7 +20,8 @@ def describe_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> str:
 def _evidence_of_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> Iterator[str]:
     if survey.copied_directories:
         yield (
-            f"its data is in {', '.join(survey.copied_directories)}, which was copied or renamed and may be stale. To use it, "
+            f"its data is in {', '.join(survey.copied_directories)}, which was copied or renamed and may be "
+            "stale. To use it, "
             f"move it to {data_dir} under the name of a machine that is up; to start fresh, move it elsewhere"
         )
     if names := sorted(str(place) for place, has_data in survey.machines_without_rayraft.items() if has_data):

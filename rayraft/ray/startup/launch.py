@@ -175,7 +175,8 @@ def _bootstrap(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId,
         options.seed_disks(cluster)
     elif options.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
         raise BadConfiguration(
-            f"{options.class_description.name}.__init__ is not deterministic: the nodes created different objects, so the "
+            f"{options.class_description.name}.__init__ is not deterministic: the nodes created different "
+            "objects, so the "
             "group was not bootstrapped. Make __init__ depend only on its arguments, and pass timestamps, random "
             "numbers and IDs in args or kwargs"
         )

@@ -46,7 +46,7 @@ def test_what_has_changed_is_said_in_words() -> None:
         ("the nodes of the group are 1, 2, 4; before: 1, 2, 3", True),
         ("the group's class was upgraded, to its version 2", True),
         ("has a new snapshot up to entry 7", False),
-        ("no snapshot: no room", False),
+        ("could not take a snapshot: no room", False),
     ]
     assert describe_changes(replace(old, diverged=True), 0, old, 0) == [("matches the other replicas again", False)]
 

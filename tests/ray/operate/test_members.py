@@ -161,7 +161,7 @@ def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id
             raise KeyboardInterrupt
         change(group, what, *rest)
 
-    for node, step in enumerate(["_change", "publish_locations"], 4):
+    for node, step in enumerate(["_change_membership", "publish_locations"], 4):
         with monkeypatch.context() as patch:
             patch.setattr(members, step, interrupted)
             with pytest.raises(KeyboardInterrupt):

@@ -103,7 +103,7 @@ class Offered:
     def __init__(self, *outcomes: OSError | None) -> None:
         self.outcomes = list(outcomes)
 
-    def accept(self, *_: object) -> tuple[str, int]:
+    def connect(self, *_: object) -> tuple[str, int]:
         if (outcome := self.outcomes.pop(0)) is not None:
             raise outcome
         return "a connection", 1

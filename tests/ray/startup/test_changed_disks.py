@@ -58,9 +58,9 @@ def test_the_emptied_directory_of_a_running_node_is_used_again(start_group: Star
 
 SECOND_TERMINAL = """
 import logging, sys, ray, rayraft
-from rayraft.ray.operate import start_plan
+from rayraft.ray.startup import plan
 ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
-start_plan.RELEASE_SECONDS = 0.0
+plan.DISK_RELEASE_TIMEOUT_SECONDS = 0.0
 try:
     rayraft.start(rayraft.KeyValue, name="terminals", nodes=1, data_dir=sys.argv[1])
 except rayraft.DirectoryInUse as error:

@@ -32,4 +32,4 @@ SECTIONS: Final[dict[str, SectionFunction]] = {
     )
 }  # fmt: skip
 
-__all__ = ["SECTIONS", "Measure", "Plan"]
+__all__ = ["SECTIONS", "Plan", "SectionFunction"]
