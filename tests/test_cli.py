@@ -429,7 +429,7 @@ def test_a_report_of_a_run_that_ended_early(tmp_path: Path, no_ray: None, monkey
         report.ended_early = "in section memory: NoQuorum: nobody leads"
         raise NoQuorum("nobody leads")
 
-    monkeypatch.setattr("rayraft.cli.lab.bench.run", run)
+    monkeypatch.setattr("rayraft.cli.lab.bench.run_sections", run)
     monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda address: contextlib.nullcontext(Console()))
     file = tmp_path / "new" / "bench.json"
     result = invoke("bench", "--only", "kills,memory", "--json", str(file))

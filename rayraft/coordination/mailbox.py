@@ -51,7 +51,15 @@ class Waiter:
     """
 
     __slots__ = (
-        *("__weakref__", "_mailbox", "answer", "arrival", "is_settled", "is_withdrawn", "latest", "place", "ticket"),
+        "__weakref__",
+        "_mailbox",
+        "early_response",
+        "is_settled",
+        "is_withdrawn",
+        "latest_response",
+        "pending_response",
+        "place",
+        "ticket",
     )
 
     def __init__(self, mailbox: Mailbox, ticket: str, place: str) -> None:

@@ -255,7 +255,7 @@ def test_steps_beside_a_cancelled_run_are_cancelled(processes: Processes, monkey
         finally:
             log.do("cancelled")
 
-    monkeypatch.setattr("rayraft.coordination.replay.calls.launch", launch)
+    monkeypatch.setattr("rayraft.coordination.replay.calls.launch_step", launch)
     _, coord = processes.new()
     works = Thread(Flow(coord, "main", lambda: wait([do.remote(1), do.remote(2)])).result)
     until(lambda: len(log) == 2)

@@ -57,7 +57,7 @@ def the_cache_forgets_the_state(patch: Patch) -> None:
 
 def the_cache_forgets_the_operations(patch: Patch) -> None:
     is_new = _Search._is_new
-    patch.setattr(_Search, "_is_new", lambda self, here: is_new(self, here._replace(done=0)))
+    patch.setattr(_Search, "_is_new", lambda self, here: is_new(self, here._replace(linearized_bitset=0)))
 
 
 def the_cache_forgets_what_was_used(patch: Patch) -> None:

@@ -108,7 +108,9 @@ def backward_zones_may_lie_anywhere(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         zones,
         "_zones_are_consistent",
-        lambda clusters: _zones_are_consistent([each for each in clusters if each.returned < each.invoked]),
+        lambda clusters: _zones_are_consistent(
+            [each for each in clusters if each.earliest_return < each.latest_invocation]
+        ),
     )
 
 

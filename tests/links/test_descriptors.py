@@ -43,7 +43,7 @@ def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
     program = (
         f"import resource, runpy; resource.setrlimit(resource.RLIMIT_NOFILE, (64, {hard})); "
         f"module = runpy.run_path({descriptors.__file__!r}); "
-        "module['raise_open_files_limit'](); print(module['limit']())"
+        "module['raise_open_files_limit'](); print(module['open_files_limit']())"
     )
     assert int(subprocess.check_output([sys.executable, "-I", "-c", program])) == hard
 

@@ -39,7 +39,7 @@ def replies_dropped_too_early(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         SessionTable,
         "cache_reply",
-        lambda self, header, answer: record(self, header._replace(answered=header.number - 1), answer),
+        lambda self, header, answer: record(self, header._replace(last_reply_received=header.number - 1), answer),
     )
 
 

@@ -15,7 +15,7 @@ import pytest
 from tests.macos.site.sitecustomize import LINUX_ONLY
 from tests.macos.support import ROOT, without_linux
 
-ONLY_NAMES = {"outside.py"}  # a table of the functions that commands must not call
+ONLY_NAMES = {"impure_calls.py"}  # a table of the functions that commands must not call
 IMPORT_ALL = """
 import importlib, pkgutil, rayraft
 for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):

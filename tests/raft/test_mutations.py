@@ -757,7 +757,7 @@ BUGS = [
         "A candidate does not ask a node that has crashed for its vote, even after that node has come back.",
         Failover,
         "crashed_node_to_skip",
-        property(lambda self: self.crashed_leader if self.until != NEVER else NO_NODE),
+        property(lambda self: self.crashed_leader if self.expires_at != NEVER else NO_NODE),
         test_hunt.test_a_node_that_came_back_is_asked_when_the_hunt_is_over,
     ),
     Bug(
@@ -804,7 +804,7 @@ BUGS = [
         "standbys of one half of a joint quorum",
         "In a joint phase, a leader sends entries at once to a quorum of the new voters only.",
         Standbys,
-        "choose",
+        "choose_standbys",
         standbys_without_the_old_half,
         standby.test_in_a_joint_phase_both_quorums_get_entries_at_once,
     ),

@@ -65,13 +65,13 @@ def test_a_node_that_stays_away_is_replaced_when_its_time_is_over() -> None:
 @pytest.mark.parametrize("health", [Health.DOWN, Health.NO_ACTOR, Health.DAMAGED])
 def test_a_node_follows_its_disk_at_once_also_without_a_leader(health: Health) -> None:
     for ill_for in (0, 500):
-        assert step(view(member(3, health, ill_for, can_move=True), has_leader=False)) == RepairOperation(
-            Action.MOVE_NODE, 3
-        )
+        assert step(
+            view(member(3, health, ill_for, disk_is_on_other_machine=True), has_leader=False)
+        ) == RepairOperation(Action.MOVE_NODE, 3)
 
 
 def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
-    leaving = member(3, Health.DRAINING, can_move=True)
+    leaving = member(3, Health.DRAINING, disk_is_on_other_machine=True)
     assert step(view(leaving)) == RepairOperation(Action.MOVE_NODE, 3)
     assert step(GroupView((member(1), member(2, Health.DOWN), leaving))) is None
 
@@ -86,7 +86,9 @@ def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None
 
 
 def test_nodes_that_are_down_move_together() -> None:
-    seen = GroupView((member(1), *(member(node, Health.DOWN, can_move=True) for node in (2, 3))), has_leader=False)
+    seen = GroupView(
+        (member(1), *(member(node, Health.DOWN, disk_is_on_other_machine=True) for node in (2, 3))), has_leader=False
+    )
     assert supervision.operations_of(seen, decide(seen, RULES, NOW)) == [
         RepairOperation(Action.MOVE_NODE, 2),
         RepairOperation(Action.MOVE_NODE, 3),
@@ -128,33 +130,35 @@ def test_a_change_of_somebody_else_is_waited_for() -> None:
 
 
 def test_a_replacement_is_finished_by_whoever_sees_it() -> None:
-    learner = member(4, is_voter=False, replaces=3)
+    learner = member(4, is_voter=False, replaces_node=3)
     assert step(view(member(3, Health.DOWN, 500), learner)) == RepairOperation(Action.FINISH_REPLACEMENT, 3, 4)
 
 
 def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_took_the_place() -> None:
-    assert step(view(member(3), member(4, is_voter=False, replaces=3))) == RepairOperation(
+    assert step(view(member(3), member(4, is_voter=False, replaces_node=3))) == RepairOperation(
         Action.WITHDRAW_REPLACEMENT, 4
     )
-    assert step(view(member(4, replaces=3), member(5, is_voter=False, replaces=3))) == RepairOperation(
+    assert step(view(member(4, replaces_node=3), member(5, is_voter=False, replaces_node=3))) == RepairOperation(
         Action.WITHDRAW_REPLACEMENT, 5
     )
     two = view(
-        member(3, Health.DOWN, 500), member(4, is_voter=False, replaces=3), member(5, is_voter=False, replaces=3)
+        member(3, Health.DOWN, 500),
+        member(4, is_voter=False, replaces_node=3),
+        member(5, is_voter=False, replaces_node=3),
     )
     assert step(two) == RepairOperation(Action.WITHDRAW_REPLACEMENT, 5)
 
 
 def test_a_replacement_that_does_not_come_up_is_given_up() -> None:
     old = member(3, Health.DOWN, 500)
-    assert "is not responding" in notes(view(old, member(4, Health.DOWN, 5, is_voter=False, replaces=3)))
-    slow = member(4, Health.DOWN, REPLACEMENT_GRACE_SECONDS, is_voter=False, replaces=3)
+    assert "is not responding" in notes(view(old, member(4, Health.DOWN, 5, is_voter=False, replaces_node=3)))
+    slow = member(4, Health.DOWN, REPLACEMENT_GRACE_SECONDS, is_voter=False, replaces_node=3)
     assert step(view(old, slow)) == RepairOperation(Action.WITHDRAW_REPLACEMENT, 4)
 
 
 def test_a_node_that_took_a_place_is_a_member_like_any_other() -> None:
-    assert step(view(member(4, replaces=3))) is None
-    assert step(view(member(4, Health.DOWN, 500, replaces=3))) == RepairOperation(Action.BEGIN_REPLACEMENT, 4)
+    assert step(view(member(4, replaces_node=3))) is None
+    assert step(view(member(4, Health.DOWN, 500, replaces_node=3))) == RepairOperation(Action.BEGIN_REPLACEMENT, 4)
 
 
 def test_an_actor_that_ray_gave_up_is_created_again_where_its_machine_is_up_also_without_a_leader() -> None:
@@ -164,7 +168,7 @@ def test_an_actor_that_ray_gave_up_is_created_again_where_its_machine_is_up_also
 
 
 def silent(node: int, seconds: float, ended: int = 0, **rest: object) -> Member:
-    return member(node, Health.DOWN, seconds, silence=UnresponsivePeriod(NOW - seconds, ended), **rest)
+    return member(node, Health.DOWN, seconds, unresponsive_period=UnresponsivePeriod(NOW - seconds, ended), **rest)
 
 
 def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
@@ -189,11 +193,11 @@ def test_a_node_that_hangs_again_and_again_is_replaced() -> None:
 
 def test_a_learner_that_was_given_up_is_removed_and_not_replaced() -> None:
     for ill_for in (0, 500):
-        learner = member(4, Health.DOWN, ill_for, is_voter=False, retired=True)
+        learner = member(4, Health.DOWN, ill_for, is_voter=False, disk_is_retired=True)
         assert step(view(member(3), learner)) == RepairOperation(Action.REMOVE_LEARNER, 4)
     assert step(view(member(3), learner, has_leader=False)) is None
     assert step(view(member(3), learner, is_reconfiguring=True)) is None
-    assert step(view(member(3, Health.DOWN, retired=True))) is None
+    assert step(view(member(3, Health.DOWN, disk_is_retired=True))) is None
 
 
 def test_a_removed_node_that_came_back_is_told() -> None:
@@ -204,7 +208,7 @@ def test_a_removed_node_that_came_back_is_told() -> None:
 
 
 def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:
-    new = member(4, is_voter=False, replaces=3, operator_requested=True)
+    new = member(4, is_voter=False, replaces_node=3, operator_requested=True)
     assert "an operator is replacing node 3" in notes(view(member(3), new))
     assert "an operator is replacing node 3" in notes(view(member(3, Health.DOWN, 500), new))
     old_order = replace(new, health_since=NOW - REPLACEMENT_GRACE_SECONDS)
@@ -212,7 +216,7 @@ def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_wi
     assert step(view(member(3), member(5, Health.DOWN, 500), member(6), old_order)) == RepairOperation(
         Action.FINISH_REPLACEMENT, 3, 4
     ), "then the next"
-    assert step(view(member(4, replaces=3, operator_requested=True))) is None, "it is done"
+    assert step(view(member(4, replaces_node=3, operator_requested=True))) is None, "it is done"
 
 
 def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
@@ -229,7 +233,7 @@ def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
 def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
     leaving = member(3, Health.DRAINING, machine_up=False)
     assert step(view(leaving)) == RepairOperation(Action.BEGIN_REPLACEMENT, 3), "at once"
-    assert step(view(leaving, member(4, is_voter=False, replaces=3))) == RepairOperation(
+    assert step(view(leaving, member(4, is_voter=False, replaces_node=3))) == RepairOperation(
         Action.FINISH_REPLACEMENT, 3, 4
     )
     assert step(view(member(3, Health.DRAINING), member(4, Health.DRAINING), member(5))) == RepairOperation(
@@ -242,7 +246,7 @@ def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
 def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> None:
     leader = member(3, Health.DRAINING, is_leader=True)
     assert step(view(leader)) == RepairOperation(Action.TRANSFER_LEADERSHIP, 3, 1)
-    assert step(GroupView((member(1, may_lead=False), member(2), leader))) == RepairOperation(
+    assert step(GroupView((member(1, can_be_leader=False), member(2), leader))) == RepairOperation(
         Action.TRANSFER_LEADERSHIP, 3, 2
     )
     assert step(GroupView((member(1, Health.DRAINING), member(2, Health.DRAINING), leader))) == RepairOperation(
@@ -263,10 +267,10 @@ members = st.lists(
             is_voter=votes,
             machine_up=up,
             has_spare_machine=room,
-            replaces=replaces if replaces != node else 0,
+            replaces_node=replaces if replaces != node else 0,
             operator_requested=ordered,
-            silence=silence,
-            can_move=can_move,
+            unresponsive_period=silence,
+            disk_is_on_other_machine=can_move,
         ),
         st.integers(1, 6),
         st.booleans(),

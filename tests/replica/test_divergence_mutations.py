@@ -47,11 +47,11 @@ def as_if_not_halted(patch: pytest.MonkeyPatch, method: str) -> None:
 
 def it_goes_on_answering(patch: pytest.MonkeyPatch) -> None:
     """A node that knows that its state is wrong still answers reads from it."""
-    as_if_not_halted(patch, "begin")
+    as_if_not_halted(patch, "start_new_reads")
 
 
 def it_goes_on_answering_what_takes_no_turn(patch: pytest.MonkeyPatch) -> None:
-    as_if_not_halted(patch, "is_ready")
+    as_if_not_halted(patch, "can_serve_now")
 
 
 def it_goes_on_leading(patch: pytest.MonkeyPatch) -> None:

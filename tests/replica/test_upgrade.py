@@ -337,7 +337,7 @@ def test_every_command_runs_on_the_class_of_its_place_in_the_log() -> None:
 
 
 def test_a_class_that_a_restart_forgets_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ObjectMachine, "restore", lambda self, stream: self._replace(_state_in(stream)))
+    monkeypatch.setattr(ObjectMachine, "restore", lambda self, stream: self._replace_object(_state_in(stream)))
     with pytest.raises((AssertionError, UpgradeFailed)):
         check_stories(range(25))
 

@@ -310,7 +310,9 @@ def check_leadership_is_not_passed_on_and_on() -> None:
     """The leader is killed while every disk takes 0.2 s, and each turn needs one or two syncs."""
     leaders = 0
     for seed in (1, 4):
-        busy = replace(calm(seed, snapshot_entries=100_000, clients=5, window=6, think_time=0.01), sync_latency=0.2)
+        busy = replace(
+            calm(seed, snapshot_entries=100_000, clients=5, max_requests_in_flight=6, think_time=0.01), sync_latency=0.2
+        )
         simulation = Simulation(busy)
         nodes, scheduler = simulation.world.nodes, simulation.scheduler
         scheduler.run_until(5.0)

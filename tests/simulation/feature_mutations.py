@@ -95,7 +95,7 @@ def a_truncated_configuration_stays_in_force(patch: Patch) -> None:
 @mutation
 def a_configuration_is_in_force_when_committed(patch: Patch) -> None:
     """A node uses a new configuration only when it is committed, not as soon as it is in the log."""
-    patch.setattr(Raft, "configuration", property(lambda self: self.log.configurations.at(self.log.commit)))
+    patch.setattr(Raft, "configuration", property(lambda self: self.log.configurations.in_effect_at(self.log.commit)))
 
 
 @mutation
@@ -173,7 +173,7 @@ def a_witness_campaigns_before_it_is_told(patch: Patch) -> None:
 
     Until then it can stand for election.
     """
-    at_applied = property(lambda self: self.id in self.log.configurations.at(self.log.applied).witnesses)
+    at_applied = property(lambda self: self.id in self.log.configurations.in_effect_at(self.log.applied).witnesses)
     patch.setattr(Raft, "is_witness", at_applied)
     patch.setattr(Elections, "_may_campaign", core.campaign_as_a_witness)
 

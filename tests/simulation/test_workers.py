@@ -82,7 +82,7 @@ def a_job_can_be_put_after_it_was_done(patch: pytest.MonkeyPatch) -> None:
 
 def an_event_at_the_edge_is_missed(patch: pytest.MonkeyPatch) -> None:
     """A watch that is one event too far behind is not told so."""
-    patch.setattr(ChangeFeed, "first_event_number", property(lambda self: self.last - len(self.events)))
+    patch.setattr(ChangeFeed, "first_event_number", property(lambda self: self.last_event_number - len(self.events)))
 
 
 def a_watch_skips_what_came_meanwhile(patch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ groups:
         expr: max by (group) (ray_rayraft_stuck) == 1
         labels: {severity: critical}
         annotations:
-          summary: "Group {{ $labels.group }} is stuck at a poison command that crashes its nodes"
+          summary: "Group {{ $labels.group }} is stuck on a poison command that crashes its nodes"
           description: "To see the command and the repair options, run: rayraft status {{ $labels.group }}"
 
       - alert: RayraftDiskFull

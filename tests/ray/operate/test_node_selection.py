@@ -265,7 +265,7 @@ def test_a_group_starts_without_the_disks_of_a_minority() -> None:
 
 
 def launched(*, is_new: bool, plant: Any = None) -> launch.Launch:
-    options: Any = SimpleNamespace(plant=plant)
+    options: Any = SimpleNamespace(seed_disks=plant)
     return launch.Launch(StartPlan(options, is_new, [], {}, {}, {}), cast("Any", SimpleNamespace(name="g")))
 
 

@@ -96,7 +96,7 @@ def test_a_command_at_which_all_are_stuck_is_skipped() -> None:
 
 
 def test_nothing_is_skipped_where_nothing_is_stuck_or_one_may_go_on() -> None:
-    with pytest.raises(RayraftError, match="'pictures' is not stuck at any command"):
+    with pytest.raises(RayraftError, match="'pictures' is not stuck on any command"):
         skipped(ScriptedGroup({1: None, 2: None}))
     group = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: None})
     with pytest.raises(RayraftError, match="node 3 may be able to apply it"):
