@@ -85,7 +85,8 @@ class Found:
         if len(machines) == 1 < len(self.places):
             where = f"its {len(self.places)} nodes share the machine {machines.pop()}"
         data = f" in {self.data_dir}" if self.data_dir else ""
-        text = f"{self.origin.value}{data}; {where}"
+        origin = "already running" if self.origin is Origin.RUNNING else self.origin.value  # the values are public
+        text = f"{origin}{data}; {where}"
         if self.lost:
             text += "; without " + ", ".join(f"node {node} ({why})" for node, why in sorted(self.lost.items()))
         for node, directory in sorted(self.unfinished.items()):

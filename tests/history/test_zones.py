@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 from rayraft.lab.history import History, Operation, Verdict, check, zones
@@ -42,6 +42,7 @@ def by_search(operations: list[Operation]) -> bool:
 def agrees_with_the_search(examples: int = 400) -> None:
     @settings(max_examples=examples, derandomize=True, deadline=None, database=None, phases=[Phase.generate])
     @given(registers())
+    @example([write(1, 0, 1), write(2, 2, 3), read(1, 4, 5), read(2, 6, 7)])  # overlapping forward zones are rare
     def check_one(operations: list[Operation]) -> None:
         assert check_zones(operations, None) == by_search(operations)
 

@@ -83,7 +83,7 @@ def test_a_rolling_restart_to_a_version_that_can_not_run_beside_the_others_touch
         patch.setattr(wire, "PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
         patch.setattr(wire, "OLDEST_PROTOCOL", PROTOCOL_VERSION + 1)
         for attempt in (handle.cluster.restart_nodes, handle.cluster.status, lambda: rayraft.connect("versions")):
-            with pytest.raises(rayraft.WrongVersion, match="shut the group down with `rayraft shutdown versions`"):
+            with pytest.raises(rayraft.WrongVersion, match="Shut the group down with `rayraft shutdown versions`"):
                 attempt()
     assert pids() == before
 

@@ -59,7 +59,7 @@ def test_the_page_follows_a_change_of_leader(
     wait_until(lambda: f"node {other} leads" in str(told(address, "seen")["events"]))
     page = shown(f"{address}#seen", tmp_path)
     assert f"Node {other} is the leader." in page
-    assert f"node {other} leads, in term" in page
+    assert f"node {other} became the leader in term" in page
 
 
 def test_names_are_text_and_a_button_works(

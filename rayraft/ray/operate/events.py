@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 from rayraft.raft.types import NodeId
@@ -10,6 +11,12 @@ from rayraft.ray.operate.actors import errors_by_node, gather
 from rayraft.storage.event_log import Event
 
 RESPONSE_TIMEOUT_SECONDS = 10.0
+# Group-wide events as version 0.1 records them. They are merged by text, so both wordings must become one.
+OLDER_WORDINGS = (
+    (re.compile(r"(node \d+) leads, in (term \d+)"), r"\1 became the leader in \2"),
+    (re.compile(r"the nodes of the group are (.*); before: (.*)"), r"membership changed from \2 to \1"),
+    (re.compile(r"the group's class was upgraded, to its (version \d+)"), r"the class was upgraded to \1"),
+)
 
 
 class MergedEvent(NamedTuple):
@@ -36,10 +43,15 @@ def merge_events(recorded: dict[NodeId, list[tuple[float, str, bool]]]) -> list[
     merged: list[MergedEvent] = []
     newest: dict[str, MergedEvent] = {}
     for event, node in sorted((Event(*event[:3]), node) for node, events in recorded.items() for event in events):
-        same = newest.get(event.what)
+        what = _current_wording(event.what) if event.of_group else event.what
+        same = newest.get(what)
         if event.of_group and same is not None and node not in same.nodes:
             same.nodes.append(node)
             continue
-        merged.append(MergedEvent(event.time, [node], event.what, event.of_group))
-        newest[event.what] = merged[-1]
+        merged.append(MergedEvent(event.time, [node], what, event.of_group))
+        newest[what] = merged[-1]
     return merged
+
+
+def _current_wording(text: str) -> str:
+    return next((match.expand(new) for old, new in OLDER_WORDINGS if (match := old.fullmatch(text))), text)

@@ -68,7 +68,7 @@ class LeaderChange(NamedTuple):
     reason: str  # why the previous leader was lost, if this node knows
 
     def __str__(self) -> str:
-        return f"node {self.leader} leads, in term {self.term}"
+        return f"node {self.leader} became the leader in term {self.term}"
 
 
 class RaftLoop:

@@ -96,16 +96,16 @@ def vitals_of(status: ReplicaStatus, *, well: bool) -> Vitals:
 def describe_changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, version: int) -> list[tuple[str, bool]]:
     """Describe each change, with a flag for whether it is a group-wide event.
 
-    `rayraft events` merges group-wide events by their text, so the text must match across versions.
+    `rayraft events` merges group-wide events by their text, so a change of wording needs a row in `OLDER_WORDINGS`.
     """
     events: list[tuple[str, bool]] = []
     if old.configuration.members() != new.configuration.members():
         before, now = (", ".join(map(str, each.configuration.members())) for each in (old, new))
-        events.append((f"the nodes of the group are {now}; before: {before}", True))
+        events.append((f"membership changed from {before} to {now}", True))
     if version != old_version:
-        events.append((f"the group's class was upgraded, to its version {version}", True))
+        events.append((f"the class was upgraded to version {version}", True))
     if new.snapshot > old.snapshot:
-        events.append((f"has a new snapshot up to entry {new.snapshot}", False))
+        events.append((f"has a new snapshot at index {new.snapshot}", False))
     if new.snapshot_error and new.snapshot_error != old.snapshot_error:
         events.append((f"could not take a snapshot: {new.snapshot_error}", False))
     if new.diverged != old.diverged:

@@ -20,7 +20,7 @@ from tests.replica.support import Group
 
 
 def test_what_all_have_noted_comes_once() -> None:
-    leads, fewer = "node 1 leads, in term 1", "the nodes of the group are 1, 2; before: 1, 2, 3"
+    leads, fewer = "node 1 became the leader in term 1", "membership changed from 1, 2, 3 to 1, 2"
     found = merge_events(
         {
             1: [(1.0, "has started", False), (3.0, leads, True), (5.0, fewer, True), (9.0, fewer, True)],
@@ -38,14 +38,27 @@ def test_what_all_have_noted_comes_once() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("node 2 leads, in term 7", "node 2 became the leader in term 7"),
+        ("the nodes of the group are 1, 2; before: 1, 2, 3", "membership changed from 1, 2, 3 to 1, 2"),
+        ("the group's class was upgraded, to its version 2", "the class was upgraded to version 2"),
+    ],
+)
+def test_events_recorded_by_two_versions_are_merged(old: str, new: str) -> None:
+    [event] = merge_events({1: [(1.0, old, True)], 2: [(2.0, new, True)]})
+    assert (event.what, event.nodes) == (new, [1, 2])
+
+
 def test_what_has_changed_is_said_in_words() -> None:
     old = Group().elect().status()
     assert describe_changes(old, 0, old, 0) == []
     new = replace(old, configuration=Configuration(voters=(1, 2, 4)), snapshot=7, snapshot_error="no room")
     assert describe_changes(old, 0, new, 2) == [
-        ("the nodes of the group are 1, 2, 4; before: 1, 2, 3", True),
-        ("the group's class was upgraded, to its version 2", True),
-        ("has a new snapshot up to entry 7", False),
+        ("membership changed from 1, 2, 3 to 1, 2, 4", True),
+        ("the class was upgraded to version 2", True),
+        ("has a new snapshot at index 7", False),
         ("could not take a snapshot: no room", False),
     ]
     assert describe_changes(replace(old, diverged=True), 0, old, 0) == [("matches the other replicas again", False)]
@@ -68,6 +81,6 @@ def test_the_end_of_a_leader_is_told(start_group: Callable[..., rayraft.Handle])
     wait_until(lambda: f"lost its connection to the leader, node {leader}" in told())
     wait_until(lambda: "is unreachable: its events" not in told(), what="the killed node")
     lines = told().splitlines()
-    assert len([line for line in lines if "leads, in term" in line]) >= 2
+    assert len([line for line in lines if "became the leader" in line]) >= 2
     assert CliRunner().invoke(app, ["events", "eventful", "--hours", "0"]).output.strip() == ""
     assert CliRunner().invoke(app, ["events", "nobody"]).exit_code == 1

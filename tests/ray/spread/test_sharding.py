@@ -173,7 +173,7 @@ def test_one_group_is_not_started_as_many(options: dict[str, Any], start_group: 
     handle = start_group(KeyValue, "whole", nodes=1, data_dir=data_dir)
     handle.put("a", 1)
     for where in (data_dir, data_dir.parent / "elsewhere"):
-        with pytest.raises(BadConfiguration, match="'whole' is one group: start it without shards="):
+        with pytest.raises(BadConfiguration, match="'whole' is not sharded: start it without shards="):
             rayraft.start(KeyValue, shards=2, **{**options, "name": "whole", "data_dir": where})
     with pytest.raises(BadConfiguration, match=r"is not sharded.*back it up.*shards=4"):
         handle.cluster.reshard(4)
