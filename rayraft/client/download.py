@@ -11,9 +11,8 @@ from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, decode_reply_chunk, 
 from rayraft.raft.types import NodeId
 
 MAX_UNANSWERED_FETCHES = 2  # consecutive fetches before the node counts as lost and the query goes to another node
-FETCH_TIMEOUT_MARGIN_SECONDS = (
-    FETCH_LONG_POLL_SECONDS + 1.0
-)  # extra time allowed for a fetch, compared with other requests
+# Extra time allowed for a fetch, compared with other requests.
+FETCH_TIMEOUT_MARGIN_SECONDS = FETCH_LONG_POLL_SECONDS + 1.0
 
 
 @dataclass(slots=True)

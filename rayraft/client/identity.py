@@ -111,9 +111,8 @@ def _start_time(process: int) -> int | None:
         fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return None
-    has_ended = (
-        fields[_STATE_FIELD] == "Z" and int(fields[_THREADS_FIELD]) <= 1
-    )  # otherwise only its main thread has exited
+    # Otherwise only its main thread has exited.
+    has_ended = fields[_STATE_FIELD] == "Z" and int(fields[_THREADS_FIELD]) <= 1
     return 0 if has_ended else int(fields[_START_TIME_FIELD])
 
 

@@ -65,7 +65,8 @@ class CallLane:
 
     ``reads`` is None for commands.
 
-    1. Each packet is in exactly one place. If Ctrl-C leaves it in several, ``sent`` takes precedence, then ``waiting``.
+    1. Each packet is in exactly one place. If Ctrl-C leaves it in several, ``sent`` takes precedence, then
+       ``queued_packets``.
     """
 
     node_errors: NodeErrors

@@ -48,7 +48,7 @@ SESSION_EXPIRED_MESSAGE = (
 # A request's retry timeout is extended by its transfer time at this rate. Retrying a large request too soon would keep
 # the group from replying to the first attempt.
 MIN_TRANSFER_BYTES_PER_SECOND = 4 << 20
-OPEN_SESSION_REQUEST_NUMBER = -1  # the key in `Lane.sent_requests` of the request that opens the session
+OPEN_SESSION_REQUEST_NUMBER = -1  # the key in `CallLane.sent_requests` of the request that opens the session
 
 
 class Pipeline(ABC):
@@ -86,12 +86,10 @@ class Pipeline(ABC):
         self._session_used_at = clock()
         self._session_renewed = False  # the session replaces an expired one and has had no reply yet
         self._thread: threading.Thread | None = None
-        self._wakeups: SimpleQueue[None] = (
-            SimpleQueue()
-        )  # reentrant: the garbage collector may call `_wake` at any time
-        self._wake_thread: Callable[[], None] = partial(
-            self._wakeups.put, None
-        )  # makes the thread call `_run_due_work`
+        # Reentrant: the garbage collector may call `_wake_thread` at any time.
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        # Makes the thread call `_run_due_work`.
+        self._wake_thread: Callable[[], None] = partial(self._wakeups.put, None)
         self._wake_on_every_reply = False  # whether every reply wakes the thread
         self._next_wakeup_at = inf  # when the thread next runs without a wakeup
 
@@ -163,7 +161,7 @@ class Pipeline(ABC):
         return result
 
     def _send_queued(self, lane: CallLane, awaited: Packet | None = None) -> None:
-        """Send every request that `Lane.next_packets` allows. The caller will block on ``awaited`` immediately."""
+        """Send every request that `CallLane.next_packets` allows. The caller will block on ``awaited`` immediately."""
         held = lane.coalescer.expected_callers > 0 and lane.coalescer.should_wait(time.monotonic())
         if self.halted:
             return
@@ -201,7 +199,8 @@ class Pipeline(ABC):
         else:
             answered = min(lane.sent_requests, default=number) - 1
             data = encode_request(self._session, number, answered, calls)
-        # The request is in flight from this line on. After Ctrl-C, `_repair` derives the remaining state from it.
+        # The request is in flight from this line on. After Ctrl-C, `_repair_after_interrupt` derives the remaining
+        # state from it.
         lane.sent_requests[number] = sent = SentRequest(number, packets, data, sent_at, traces=traced)
         lane.last_request_number = number
         for _ in packets:
@@ -211,9 +210,8 @@ class Pipeline(ABC):
     def _send_attempt(self, lane: CallLane, sent: SentRequest, awaited: Packet | None = None) -> None:
         """Send or resend a request to a node."""
         now, data = time.monotonic(), sent.data
-        timeout = (
-            self.config.attempt_timeout + len(data) / MIN_TRANSFER_BYTES_PER_SECOND
-        )  # seconds until another node is tried
+        # Seconds until another node is tried.
+        timeout = self.config.attempt_timeout + len(data) / MIN_TRANSFER_BYTES_PER_SECOND
         if lane.reads is None:
             sent.node = self._leader_tracker.target_node(now)
         else:
@@ -424,9 +422,8 @@ class Pipeline(ABC):
         due = latest
         for lane in self._lanes():
             for number, sent in sorted(lane.sent_requests.items()):
-                if (
-                    sent.next_attempt_at <= now and lane.sent_requests.get(number) is sent
-                ):  # it may have completed during this loop
+                # It may have completed during this loop.
+                if sent.next_attempt_at <= now and lane.sent_requests.get(number) is sent:
                     if lane.reads is not None and sent.is_abandoned(now):
                         self._fail(
                             lane,

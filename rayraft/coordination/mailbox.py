@@ -29,9 +29,8 @@ if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
 
 _ticket_numbers = itertools.count(1)
-_unsent_commands: dict[
-    str, list[tuple[str, tuple[Any, ...]]]
-] = {}  # commands that a closed client could not send, by group
+# Commands that a closed client could not send, by group.
+_unsent_commands: dict[str, list[tuple[str, tuple[Any, ...]]]] = {}
 _creation_lock = threading.Lock()
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
 _deferred_callbacks: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # pairs of due time and callback
@@ -108,7 +107,7 @@ class Mailbox:
 
     1. A ticket is registered before its command is sent, so no response is missed.
     2. Every waiting ticket gets one response or an error.
-    3. A command sent with `post` arrives unless the process exits first, which has the same effect.
+    3. A command sent with `post_command` arrives unless the process exits first, which has the same effect.
     """
 
     def __init__(self, coordinator: Handle) -> None:

@@ -31,9 +31,8 @@ SMALL_ERROR_BYTES: Final = 16 << 10  # limit for each further error once a chain
 LOST_TYPE_ATTRIBUTE: Final = (
     "rayraft_lost_type"  # attribute set on the substitute for an error that cannot be recreated
 )
-_EXCEPTION_GROUPS: Final[tuple[Any, ...]] = tuple(
-    filter(None, [getattr(builtins, "BaseExceptionGroup", None)])
-)  # Python 3.11+
+# Python 3.11+.
+_EXCEPTION_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))
 _SPILL_PREFIX: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path follow
 _SPILL_PATH_OFFSET: Final = len(_SPILL_PREFIX) + hashlib.sha256().digest_size
 _LIBRARY_DIRS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__

@@ -21,9 +21,8 @@ from rayraft.errors import BadCall, LockLost, RayraftError
 from rayraft.machine.coordination.retries import MAX_ERROR
 
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
-_sources_with_prefetched_tasks: set[TaskSource[Any]] = (
-    set()
-)  # sources with a `TaskSource._expire_prefetched` call scheduled
+# Sources with a `TaskSource._expire_prefetched` call scheduled.
+_sources_with_prefetched_tasks: set[TaskSource[Any]] = set()
 
 
 class Failure(NamedTuple):
@@ -233,9 +232,8 @@ class TaskSource(Primitive, Generic[TaskT]):
     def _expire_prefetched(self) -> None:
         """Release the tasks that were prefetched for workers that are now idle."""
         self.give_back_brought(PREFETCH_SECONDS)
-        _sources_with_prefetched_tasks.discard(
-            self
-        )  # discard first, so that a concurrent prefetch schedules the next call
+        # Discard first, so that a concurrent prefetch schedules the next call.
+        _sources_with_prefetched_tasks.discard(self)
         if self._prefetched:
             self._schedule_expiry()
 

@@ -207,7 +207,7 @@ class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def encode_results(results: list[Any]) -> bytes:
-    """Encode results that are frozen (`freeze`) or `Raised`.
+    """Encode results that are frozen (`freeze_result`) or `Raised`.
 
     MessagePack is much faster and is used if every result is plain or flat. Otherwise pickle is used. The first byte
     identifies the format.
@@ -227,7 +227,7 @@ def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
 
 
 def decode_results(data: bytes) -> list[Any]:
-    """Return one item per command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap`."""
+    """Return one item per command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap_result`."""
     if data[0] != _PICKLE_FIRST_BYTE:  # a MessagePack list never starts with this byte
         return decode_calls(data)
     stream = gil_yielding_stream(data)

@@ -24,8 +24,9 @@ class QueryTimeLimitExceeded(BaseException):
 class Interrupter:
     """Raises `QueryTimeLimitExceeded` in the thread that runs an object's queries.
 
-    1. The exception is raised only inside `call`, so it never interrupts the node's own bookkeeping.
-    2. After the deadline, `call` raises it even if the query catches it, so such a query returns no result.
+    1. The exception is raised only inside `call_interruptibly`, so it never interrupts the node's own bookkeeping.
+    2. After the deadline, `call_interruptibly` raises it even if the query catches it, so such a query returns no
+       result.
     3. Imports are not interrupted, since a half-imported extension cannot be imported again. Native code is interrupted
        when it returns.
     4. The monitor thread sleeps while there are no queries.
@@ -39,7 +40,7 @@ class Interrupter:
         self._monitor_wakeups: SimpleQueue[float | None] | None = None
 
     def run_with_time_limit(self, seconds: float, work: Callable[..., Value], *args: Any) -> Value:
-        """Run ``work`` with a time limit of ``seconds``, which applies to each `call` inside it."""
+        """Run ``work`` with a time limit of ``seconds``, which applies to each `call_interruptibly` inside it."""
         self._thread_and_deadline = threading.get_ident(), time.monotonic() + seconds
         try:
             if not self._monitor_awake:

@@ -57,7 +57,7 @@ class ResultSizeBudget:
         self._deadline = 0.0
 
     def freeze(self, result: Any) -> Any:
-        """Return an immutable copy of a query result, or an uncopied `Unfrozen` once the budget is exhausted."""
+        """Return an immutable copy of a query result, or an uncopied `UncopiedResult` once the budget is exhausted."""
         kind = type(result)
         if kind is Sealed:
             self._bytes_used += len(result.data)
@@ -84,7 +84,7 @@ class ResultSizeBudget:
         return UncopiedResult(result)
 
     def check(self, results: list[Any]) -> None:
-        """Raise `Oversized` if the query results, including primitive values, exceed the budget."""
+        """Raise `ResultsTooLarge` if the query results, including primitive values, exceed the budget."""
         if self._bytes_used + sum(map(length_hint, results)) > MAX_INLINE_RESULT_BYTES:
             raise ResultsTooLarge(results)
 

@@ -1,6 +1,6 @@
 """The protocol for fetching a large reply in chunks, called pieces.
 
-A node that defers a query replies with an empty `Piece`. The client then fetches consecutive pieces from that node
+A node that defers a query replies with an empty `ReplyChunk`. The client then fetches consecutive pieces from that node
 until it has the body of an OK reply. An empty piece means that the query is still running. Any other response to a
 fetch is the final reply, and BUSY means that the node does not know the ticket.
 """

@@ -104,9 +104,8 @@ class QueryGuard:
         self._shallow_snapshot: ShallowSnapshot | None = None  # current, unless a query has mutated the object
         # Attributes outside the state: caches, and anything that `__getstate__` omits, such as connections.
         self._query_only_caches = {*query_only_cached_properties(loaded.cls)}
-        self._caches_read_by_commands = (
-            cached_property_names(loaded.cls) - self._query_only_caches
-        )  # cached properties that commands read
+        # Cached properties that commands read.
+        self._caches_read_by_commands = cached_property_names(loaded.cls) - self._query_only_caches
         self._unfilled_caches: Set[str] = set()  # the shared caches that no command has filled
         self._hidden_caches: dict[str, Any] = {}  # their values, filled by queries since the last command
         # The number of remaining full checks per query.
@@ -192,7 +191,7 @@ class QueryGuard:
             self._hidden_caches[name] = self._attributes.pop(name)
 
     def _changed_state_attributes(self, before: ShallowSnapshot) -> list[str]:
-        """Return the changed attributes (`Outline.changed_attributes`) that are part of the state."""
+        """Return the changed attributes (`ShallowSnapshot.changed_attributes`) that are part of the state."""
         changed = [name for name in before.changed_attributes(self._attributes) if name not in self._query_only_caches]
         if changed and has_custom_state(type(self._object)):
             state = object_state(self._object)

@@ -51,7 +51,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return self.move is None and not self.to_move() and len(self.joined) == self.groups
 
     def owner_of_slots(self) -> list[int]:
-        """Return the shard of each slot, or `MOVING`."""
+        """Return the shard of each slot, or `SLOT_IN_TRANSIT`."""
         owners = array("H", self.owners).tolist()
         for slot in self.move.slots if self.move is not None else ():
             owners[slot] = SLOT_IN_TRANSIT

@@ -63,9 +63,8 @@ class SessionTable:
     def __init__(self, max_sessions: int = 10_000, max_reply_bytes: int = 64 << 20) -> None:
         self._max_sessions = max_sessions
         self._max_reply_bytes = max_reply_bytes
-        self._reply_sizes: dict[
-            int, int
-        ] = {}  # session -> size of its cached replies, if any; least recently used first
+        # Session -> size of its cached replies, if any; least recently used first.
+        self._reply_sizes: dict[int, int] = {}
         self._total_reply_bytes = 0
         self._sessions: dict[int, Session] = {}
         self._expiry_heap: list[tuple[int, int]] = []  # a heap of (time, session)

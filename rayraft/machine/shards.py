@@ -62,15 +62,13 @@ class Shard:
 
     def __init__(self, stored: Mapping[str, Any] = {}) -> None:
         self.number: int = stored.get("number", 0)
-        self.initial_shard_count: int = stored.get(
-            "of", 0
-        )  # the shard count at bootstrap; 0 if the object is not sharded
+        # The shard count at bootstrap; 0 if the object is not sharded.
+        self.initial_shard_count: int = stored.get("of", 0)
         self.last_move: int = stored.get("last", 0)  # the last move that involved this shard
         self.owned_slots = bytearray(stored["owned"]) if "owned" in stored else None
         self.last_export = ExportedSlotData(*stored["left"]) if "left" in stored else None
-        self.table: bytes = stored.get(
-            "table", b""
-        )  # the routing table (`rayraft.machine.routing_table`); first shard only
+        # The routing table (`rayraft.machine.routing_table`); first shard only.
+        self.table: bytes = stored.get("table", b"")
         self.index: SlotIndex | None = None
 
     def to_snapshot(self) -> dict[str, Any]:

@@ -12,7 +12,8 @@ from rayraft.raft.types import Configuration, Entry, EntryKind, NodeId
 class Configurations:
     """The configuration in effect at each index, from the last snapshot to the end of the log.
 
-    1. ``indexes`` is strictly increasing. It starts at the snapshot, or at a newer configuration that has been applied.
+    1. ``entry_indexes`` is strictly increasing. It starts at the snapshot, or at a newer configuration that has been
+       applied.
     2. The newest configuration is in effect. If its entry is truncated, the previous one takes effect again.
     """
 

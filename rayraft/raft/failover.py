@@ -29,10 +29,11 @@ MAX_BACKOFF_DOUBLINGS = 5
 
 
 class Failover:
-    """One node's fast-failover state, active from `Raft.report_down` until a leader is elected or ``until`` passes.
+    """One node's fast-failover state, active from `Raft.report_down` until a leader is elected or ``expires_at``
+    passes.
 
     Before it learns of a crash, a node keeps the messages from nodes that learned of it earlier, in
-    ``early_vote_request`` and ``offered``. `Elections` clears both when a leader makes contact.
+    ``early_vote_request`` and ``unsolicited_pre_votes``. `Elections` clears both when a leader makes contact.
     """
 
     def __init__(self, elections: Elections, raft: Raft) -> None:

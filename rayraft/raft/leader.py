@@ -68,9 +68,8 @@ class LeaderRole:
         """Start the term. ``tails`` holds the last index and term that other nodes reported, possibly stale."""
         self._raft = raft
         self.progress: dict[NodeId, FollowerProgress] = {}
-        self._removed_node_deadlines: dict[
-            NodeId, float
-        ] = {}  # removed nodes that still receive messages, and until when
+        # Removed nodes that still receive messages, and until when.
+        self._removed_node_deadlines: dict[NodeId, float] = {}
         self.read_rounds = ReadRounds()
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval  # when to broadcast the next heartbeat
         self.commit_notice_due = FOREVER  # when to announce by heartbeat a commit that no AppendEntries has carried

@@ -50,9 +50,10 @@ class RaftLog:
     Invariants (`check` verifies them):
 
     1. ``applied <= commit <= last_index`` and ``first_index - 1 <= commit``.
-    2. ``stable <= offered <= last_index``. Entries up to ``stable`` are durable, and entries up to ``offered`` have
-       been handed to the caller for writing.
-    3. The tail is contiguous, ends at ``last`` (the `last_index`), and holds at least every entry above ``stable``.
+    2. ``stable <= offered <= last_index``. Entries up to ``durable_index`` are durable, and entries up to
+       ``write_issued_index`` have been handed to the caller for writing.
+    3. The tail is contiguous, ends at ``last`` (the `last_index`), and holds at least every entry above
+       ``durable_index``.
     4. Terms never decrease along the log.
     5. ``commit`` and ``applied`` never decrease, and entries up to ``commit`` are never replaced (§5.3, §5.4).
     6. ``configurations`` reflects exactly the snapshot and the entries after it. ``repairs`` reflects those entries.

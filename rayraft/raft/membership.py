@@ -135,9 +135,8 @@ class _ConfigurationDraft:
         self.learners, self.learners_next = set(before.learners), set(before.learners_next)
         self.auto_leave = before.auto_leave
         self.witnesses = set(before.witnesses)  # includes witnesses that these changes remove
-        self.non_witness_nodes = (
-            set(before.members()) - self.witnesses
-        )  # the other members, also including removed ones
+        # The other members, also including removed ones.
+        self.non_witness_nodes = set(before.members()) - self.witnesses
         self.preferred = list(before.preferred)
         self.highest_id = max([before.highest_id, *before.members()])
 

@@ -44,7 +44,7 @@ Number = TypeVar("Number", int, float)
 
 
 def committed_index(configuration: Configuration, match: Mapping[NodeId, Number]) -> Number:
-    """Return the highest index that a quorum has stored, or ``UNBOUNDED`` if there are no voters.
+    """Return the highest index that a quorum has stored, or ``UNBOUNDED_INDEX`` if there are no voters.
 
     ``match`` maps each node to its match index, and a missing node counts as 0. The values may also be read rounds or
     timestamps, in which case the result is the highest one that a quorum has confirmed. A leader may commit this index

@@ -117,9 +117,8 @@ class Raft:
     @property
     def removed(self) -> bool:
         """Return whether this node has been removed from the group, which is permanent."""
-        applied = (
-            self.log.applied if self._snapshot_to_install is None else self._snapshot_to_install.index
-        )  # a snapshot is installed first
+        # A snapshot is installed first.
+        applied = self.log.applied if self._snapshot_to_install is None else self._snapshot_to_install.index
         return self._notified_of_removal or self.log.configurations.has_removed(self.id, applied)
 
     @property
@@ -660,9 +659,8 @@ class Raft:
             self.leading.check()
 
 
-TIMESTAMP_TICKS_PER_SECOND = (
-    1 << 20
-)  # A power of two, so that sums of stamps are exact and `Raft.timestamp_to_local_time` never rounds up.
+# A power of two, so that sums of stamps are exact and `Raft.timestamp_to_local_time` never rounds up.
+TIMESTAMP_TICKS_PER_SECOND = 1 << 20
 
 
 def round_down_to_timestamp(moment: float) -> float:

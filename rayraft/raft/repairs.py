@@ -45,7 +45,7 @@ def decode_repair(data: bytes) -> Repair:
 class Repairs:
     """The REPAIR entries in a log. Each records an operator's fix for an earlier entry that crashes nodes.
 
-    1. ``first`` is the lowest index that any repair targets, or `UNBOUNDED` if there are no repairs.
+    1. ``first`` is the lowest index that any repair targets, or `UNBOUNDED_INDEX` if there are no repairs.
     """
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:

@@ -105,9 +105,8 @@ class MachineRequest:
             f"{_IMPLICIT_RESOURCE_PREFIX}rayraft_{secrets.token_hex(4)}",
         )
         up = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
-        if (
-            self._autoscaler_version == 1
-        ):  # v1 assumes that one placeholder fits on each live machine, so none may ever run
+        # v1 assumes that one placeholder fits on each live machine, so none may ever run.
+        if self._autoscaler_version == 1:
             selectors = [{"rayraft.io/nowhere": "true"}] * (len(up) + self.count)
         else:
             selectors = [{**selector, NODE_ID_LABEL: f"!in({','.join(up)})"} for selector in selectors]

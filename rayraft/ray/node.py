@@ -138,7 +138,7 @@ class Node(Lifecycle):
     def watch(self, term: int, leader: NodeId) -> bytes:
         """Wait until the leader or term differs from the caller's, or the membership changes.
 
-        Return this node's view, after at most `WATCH_SECONDS`.
+        Return this node's view, after at most `LEADER_WATCH_TIMEOUT_SECONDS`.
         """
         if self._loop is None:
             return View().encode()

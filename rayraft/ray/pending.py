@@ -46,7 +46,9 @@ class PendingCall:
             future.add_done_callback(lambda ended: on_end(_result_or_exception(ended)))
 
     def wait(self, timeout_s: float = MAX_BLOCKING_WAIT_SECONDS) -> None:
-        """Handle the reply on this thread if it arrives within ``timeout_s`` and `WAIT_SECONDS`, or else `detach`."""
+        """Handle the reply on this thread if it arrives within ``timeout_s`` and `MAX_BLOCKING_WAIT_SECONDS`, or
+        else `detach`.
+        """
         if not ray.is_initialized():  # waiting would silently start a new Ray cluster
             self._on_end(ConnectionError("Ray was shut down in this process"))
             return

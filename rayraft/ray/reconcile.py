@@ -52,12 +52,10 @@ class SupervisorCache:
     specs: dict[NodeId, NodeSpec] = field(default_factory=dict)
     configuration: Configuration | None = None
     surveyed_machines: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of surveyed machines
-    machines_without_rayraft: set[tuple[str, ...]] = field(
-        default_factory=set
-    )  # the Ray nodes of machines without rayraft
-    disk_outlives_machine: dict[Place, bool] = field(
-        default_factory=dict
-    )  # whether the data there outlives the machine
+    # The Ray nodes of machines without rayraft.
+    machines_without_rayraft: set[tuple[str, ...]] = field(default_factory=set)
+    # Whether the data there outlives the machine.
+    disk_outlives_machine: dict[Place, bool] = field(default_factory=dict)
     disk_survey: BackgroundSurvey = field(default_factory=BackgroundSurvey)
     disk_finder: DiskFinder = field(default_factory=DiskFinder)
     disks_to_retire: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes

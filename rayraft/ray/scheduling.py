@@ -59,9 +59,8 @@ def supervisor_options(group: str) -> dict[str, Any]:
     rules, _ = placement_of_group(group)
     if not rules.where and not rules.machines:
         heads = [machine for machine in alive_machines(rules.label) if machine.is_head]
-        if survey(
-            os.devnull, heads, REPLY_TIMEOUT_SECONDS, strict=False
-        ).results_by_machine:  # rayraft is installed there
+        # Rayraft is installed there.
+        if survey(os.devnull, heads, REPLY_TIMEOUT_SECONDS, strict=False).results_by_machine:
             return {"resources": {HEAD_RESOURCE: 0.0001}, "scheduling_strategy": "DEFAULT"}
     return colocation_options(group)
 

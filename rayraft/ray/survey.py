@@ -126,9 +126,8 @@ class DiskSurvey:
         located = [(place, entry) for place, answer in answers.items() for entry in answer.directories]
         siblings = _disks_under_other_machine_names(answers, [entry for _, entry in located])
         located += [(place, entry) for place, entry in siblings if not entry.copied]
-        self.copied_directories = sorted(
-            {entry.directory for _, entry in siblings if entry.copied}
-        )  # no node starts on these
+        # No node starts on these.
+        self.copied_directories = sorted({entry.directory for _, entry in siblings if entry.copied})
         own = [entry.identity for _, entry in located if entry.identity is not None and not entry.strange]
         removed = {identity.disk_id for identity in own if identity.removed}
         self.disks = [Disk(*astuple(entry), place=place, kind=DiskKind.of(entry, removed)) for place, entry in located]

@@ -62,9 +62,8 @@ class BackgroundSurvey:
     All surveys in a process take turns on each machine. Otherwise, every shard would start its own worker there.
     """
 
-    _latest_tasks: ClassVar[
-        dict[tuple[str, ...], tuple[Any, float]]
-    ] = {}  # each machine's latest task, and when it began
+    # Each machine's latest task, and when it began.
+    _latest_tasks: ClassVar[dict[tuple[str, ...], tuple[Any, float]]] = {}
     _lock = threading.Lock()
 
     def __init__(self) -> None:

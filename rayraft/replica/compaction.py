@@ -268,9 +268,8 @@ class Compaction:
         if done is None or done.index <= self._store.snapshot().index:
             return
         self._store.compact(done, max(self._store.first_index(), min(self._first_index_to_keep, done.index + 1)))
-        if (
-            not self._snapshot_sender.transfers_by_follower
-        ):  # otherwise a slow follower might never receive a complete snapshot
+        # Otherwise a slow follower might never receive a complete snapshot.
+        if not self._snapshot_sender.transfers_by_follower:
             self._snapshots.discard_except(done)
         self._counters.snapshots += 1
         self._admission.prune_idle_sessions()

@@ -27,9 +27,8 @@ from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.status import Counters
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
-MAX_REPLAY_ENTRY_BYTES = (
-    256 << 20
-)  # size limit for the snapshot, and for the entries after it, when searching for the cause
+# Size limit for the snapshot, and for the entries after it, when searching for the cause.
+MAX_REPLAY_ENTRY_BYTES = 256 << 20
 DIGEST_WAIT_ELECTION_TIMEOUTS = 10  # election timeouts that the leader waits for the digest of a responsive node
 # Seconds between the nodes' digests. Forking 400 MB stalls a node for 30 ms, or 60 ms if two fork on two cores.
 DIGEST_STAGGER_SECONDS = 0.15
@@ -132,9 +131,8 @@ class DivergenceCheck:
         self._start_digest_if_due()
         if (report := self._due_digest_report()) is not None:
             self._send([report])
-        waits = (
-            self._comparison.digest_start_at is not None or self.latest_digest_index > self.last_decided_index
-        )  # for this node's slot or for the verdict
+        # For this node's slot or for the verdict.
+        waits = self._comparison.digest_start_at is not None or self.latest_digest_index > self.last_decided_index
         self.has_work = waits or self.digester.busy or self._health.divergence is not None
 
     def _schedule_next_check(self, index: int) -> None:
@@ -163,9 +161,8 @@ class DivergenceCheck:
         if entry.data:
             self._schedule_next_check(entry.index)
             verdict = _decoder.decode(entry.data)
-            if (
-                verdict.index > self.last_decided_index
-            ):  # otherwise a second leader has appended a verdict for the same point
+            # Otherwise a second leader has appended a verdict for the same point.
+            if verdict.index > self.last_decided_index:
                 self.last_decided_index = verdict.index
                 self._evaluate_verdict(entry.index, verdict)
             return

@@ -12,7 +12,7 @@ BUCKET_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0
 
 
 class LatencyHistogram:
-    """A histogram with one bucket per upper bound in `BOUNDS`, plus an overflow bucket.
+    """A histogram with one bucket per upper bound in `BUCKET_BOUNDS_SECONDS`, plus an overflow bucket.
 
     The buckets are not cumulative, so each duration is counted once.
     """

@@ -28,12 +28,10 @@ class Liveness:
 
     def __init__(self, silence: float) -> None:
         self.keepalive_timeout = silence
-        self.keepalive_interval = (
-            silence / KEEPALIVES_PER_TIMEOUT
-        )  # seconds between the keepalives of a polling process
-        self.dead_processes: dict[
-            str, bool
-        ] = {}  # processes that exited (True) or were declared dead in this term (False)
+        # Seconds between the keepalives of a polling process.
+        self.keepalive_interval = silence / KEEPALIVES_PER_TIMEOUT
+        # Processes that exited (True) or were declared dead in this term (False).
+        self.dead_processes: dict[str, bool] = {}
         self.death_count = 0  # incremented whenever a process is added
         # For each process, the time of its last keepalive and whether it is polling. The most recent comes last.
         self._keepalives: dict[str, tuple[float, bool]] = {}

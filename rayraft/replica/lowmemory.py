@@ -21,9 +21,8 @@ if TYPE_CHECKING:
 C_PICKLER_MEMORY_FRACTION: Final = (
     0.7  # share of the headroom for the C pickler; the rest is for a retry with the compact memo
 )
-MIN_MEMORY_BUDGET_BYTES: Final = (
-    16 << 20
-)  # bytes that a save may always allocate, since a small state causes no memory pressure
+# Bytes that a save may always allocate, since a small state causes no memory pressure.
+MIN_MEMORY_BUDGET_BYTES: Final = 16 << 20
 
 
 class SnapshotCancelled(MemoryError):

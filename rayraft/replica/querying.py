@@ -67,9 +67,8 @@ class PreparedQuery(msgspec.Struct):
         )
 
 
-QueryFactory: TypeAlias = Callable[
-    [], PreparedQuery | bytes
-]  # builds the query for the current state, or returns the reply
+# Builds the query for the current state, or returns the reply.
+QueryFactory: TypeAlias = Callable[[], PreparedQuery | bytes]
 
 
 @dataclass(slots=True, eq=False)

@@ -77,9 +77,9 @@ class Replica:
     4. After `turn` has raised `DiskFailed`, this object is not used again.
     5. No caller waits for a reply from a ``halted`` node.
 
-    The write path is `submit`, `turn`, `_serve`, `_propose_requests`, `_process` and `_apply`. Everything else is
-    delegated to components. Each is given the components it needs, never this object, and their only callback into it
-    is `halt`.
+    The write path is `submit`, `turn`, `_process_pending_work`, `_propose_requests`, `_process_ready` and `_apply`.
+    Everything else is delegated to components. Each is given the components it needs, never this object, and their only
+    callback into it is `halt`.
     """
 
     def __init__(
@@ -425,7 +425,7 @@ class Replica:
     # --- slow paths ---------------------------------------------------------------------------------------------------
 
     def _process_ready_slow_path(self, ready: Ready) -> bool:
-        """Run `_process` when there is a snapshot to install or requests are being traced."""
+        """Run `_process_ready` when there is a snapshot to install or requests are being traced."""
         if ready.snapshot is not None:  # it must be installed before any message is sent
             self._snapshot_exchange.install(ready)
             self.on_state_replaced(ready.snapshot.index)

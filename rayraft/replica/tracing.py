@@ -56,9 +56,8 @@ class Tracing:
         self._samples: deque[tuple[float, LeaderSteps]] = deque(maxlen=MAX_SAMPLES)  # with the time of each sample
         self._unsent_requests: list[TracedRequest] = []  # requests whose entries have not been sent yet
         self._in_flight: list[TracedRequest] = []  # requests whose entries have been sent
-        self._span_report_requests: dict[
-            NodeId, float
-        ] = {}  # leaders that requested a report on the next entries, and when
+        # Leaders that requested a report on the next entries, and when.
+        self._span_report_requests: dict[NodeId, float] = {}
         self.active = False
         self._write_started = self._write_finished_at = 0.0  # on a follower, the start and end of the current write
 

@@ -39,7 +39,7 @@ class SplittableCall(bytes):
 class Routing(NamedTuple):
     """An immutable snapshot of which shard owns each hash slot. The router replaces it atomically."""
 
-    shard_by_slot: Sequence[int]  # the shard of each slot, or `MOVING`
+    shard_by_slot: Sequence[int]  # the shard of each slot, or `SLOT_IN_TRANSIT`
     handles: tuple[Handle, ...]  # one per shard
 
 
@@ -149,9 +149,8 @@ class Router:
         with self._routing_changed:
             self._unsent_packets.append((reads, packet))
             before = self._wakeups
-            self._wait(
-                lambda: self._wakeups_handled > before, packet.max_timeout
-            )  # this thread's later calls must not overtake it
+            # This thread's later calls must not overtake it.
+            self._wait(lambda: self._wakeups_handled > before, packet.max_timeout)
 
     def send(self, call: bytes, reads: Reads | None, timeout_s: float) -> Result:
         """Send a call as soon as the owner of its keys is known."""
@@ -227,9 +226,8 @@ class Router:
         ]
         handles = list(routing.handles)
         if groups > len(handles):
-            with ThreadPoolExecutor(
-                MAX_CONCURRENT_CONNECTS, "rayraft-find"
-            ) as pool:  # concurrently, because calls are waiting
+            # Concurrently, because calls are waiting.
+            with ThreadPoolExecutor(MAX_CONCURRENT_CONNECTS, "rayraft-find") as pool:
                 handles += pool.map(self._connect, range(len(handles), groups))
         clients = [self.client(handles[number]) for number in losers]
         served = self._collect_rejected(clients)
@@ -247,7 +245,7 @@ class Router:
         return table.move is None and not self._calls_awaiting_move
 
     def _collect_rejected(self, losers: Sequence[Client]) -> int:
-        """Move all unexecuted calls to ``_waiting``, where they stay until they are resent.
+        """Move all unexecuted calls to ``_calls_awaiting_move``, where they stay until they are resent.
 
         Return the number of `wake` calls handled so far.
         """
@@ -275,8 +273,8 @@ class Router:
     ) -> list[RejectedCalls]:
         """Send calls to the shards that own their keys, and return the calls that must wait.
 
-        A call also waits if it shares a key with a waiting call. The slots of all waiting calls are set to `MOVING` in
-        ``owners``. Calls that are rejected again after a resend keep their original order.
+        A call also waits if it shares a key with a waiting call. The slots of all waiting calls are set to
+        `SLOT_IN_TRANSIT` in ``owners``. Calls that are rejected again after a resend keep their original order.
         """
         rejected.sort(key=lambda one: one.packet.sort_key)
         held: list[RejectedCalls] = []

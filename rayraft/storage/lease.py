@@ -203,9 +203,8 @@ class DirectoryLease:
     def _write(self, heartbeat: bytes) -> None:
         # Opened each time: NFS revalidates a file on open and flushes it on close.
         with open(_lease_file_path(self._directory, self._generation), "r+b", buffering=0) as file:
-            if (
-                file.read()[_HEARTBEAT_FIELD_BYTES:] != self._owner_record
-            ):  # the directory was emptied, and has a new holder
+            # The directory was emptied, and has a new holder.
+            if file.read()[_HEARTBEAT_FIELD_BYTES:] != self._owner_record:
                 raise FileNotFoundError(file.name)
             file.seek(0)
             file.write(heartbeat.ljust(_HEARTBEAT_FIELD_BYTES))

@@ -19,8 +19,8 @@ class MemoryLogStore:
 
     Invariants, in addition to those of `rayraft.storage.protocol`:
 
-    1. ``_entries[i].index == _first + i``. Terms never decrease, and none is below ``_base_term``.
-    2. Applying ``_undo`` in reverse restores the synced state; each item is one unsynced `write`.
+    1. ``_entries[i].index == _first + i``. Terms never decrease, and none is below ``_term_before_first_entry``.
+    2. Applying ``_undo_records`` in reverse restores the synced state; each item is one unsynced `write`.
     3. ``commit`` is at most the last index, and no entry has a term above the hard state's. `write` does not check
        this, so that tests can build any log; the simulator calls `check`.
     """

@@ -55,9 +55,10 @@ class RocksLogStore:
     1. There is one entry record for each index in ``[first, last]`` and none outside that range; its key, index and
        checksum agree. Terms never decrease, and none is below the anchor's ``base_term``.
     2. ``commit`` is at most the last index, and no entry has a term above the hard state's. `write` checks this.
-    3. ``_log_start``, ``_last``, ``_hard_state``, ``_configuration_and_repair_entries`` and ``_rocksdb_sequence`` match
-       what RocksDB holds.
-    4. The watermark never exceeds what is durable (see `sync_watermark`), and ``_written`` is at least the watermark.
+    3. ``_log_start``, ``_last_index``, ``_hard_state``, ``_configuration_and_repair_entries`` and ``_rocksdb_sequence``
+       match what RocksDB holds.
+    4. The watermark never exceeds what is durable (see `sync_watermark`), and ``_last_written_point`` is at least the
+       watermark.
     5. Once ``_failure`` is set, the disk is never written again.
     6. The directory is locked from before the first read until `close`.
 
@@ -93,11 +94,12 @@ class RocksLogStore:
         self._log_start = LogStartRecord(records.LOG_FORMAT_VERSION, owner, SnapshotMeta(configuration=initial), 1, 0)
         self._last_index = 0
         self._hard_state = HardState()
-        self._configuration_and_repair_entries: list[
-            tuple[int, int]
-        ] = []  # (index, kind) of entries of `CONFIGURATION_AND_REPAIR_KINDS`, including old ones
+        # (index, kind) of entries of `CONFIGURATION_AND_REPAIR_KINDS`, including old ones.
+        self._configuration_and_repair_entries: list[tuple[int, int]] = []
         self._last_written_point = self._last_synced_point = SyncPoint(0, 1, 0)
-        self._rocksdb_sequence = 0  # RocksDB's latest sequence number; may exceed ``_written`` after a power loss
+        self._rocksdb_sequence = (
+            0  # RocksDB's latest sequence number; may exceed ``_last_written_point`` after a power loss
+        )
         self._write_count = 0
         watermark_path, database = self._path / "acknowledged", self._path / "rocksdb"
         with ExitStack() as undo:

@@ -21,9 +21,8 @@ from rayraft.storage.tail import has_intact_tail, open_intact_prefix, truncate_t
 
 MIB = 1 << 20
 WRITE_BUFFER_BYTES = 8 * MIB  # RocksDB starts a new write-ahead log after about this many bytes
-CONFIGURATION_AND_REPAIR_KINDS = frozenset(
-    {EntryKind.CONFIGURATION, EntryKind.REPAIR}
-)  # kinds that take effect before they are applied
+# Kinds that take effect before they are applied.
+CONFIGURATION_AND_REPAIR_KINDS = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})
 MIN_BLOB_BYTES = 4 << 10  # records of at least this size go to blob files instead of tables
 
 

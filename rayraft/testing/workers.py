@@ -98,9 +98,8 @@ class LocalWorkers(WorkflowEnvironment):
             return False
         if not run.step_retry_times and any(operation.kind != WAIT for operation in operations.values()):
             return False  # during a backoff, the other steps may be waiting for the retried step
-        if any(
-            pause.awaits_message and key not in operations for key, pause in pauses.items()
-        ):  # its message has arrived
+        # Its message has arrived.
+        if any(pause.awaits_message and key not in operations for key, pause in pauses.items()):
             return False
         states = [coordinator.runs(name, exact=True).get(name, {}).get("state") for name in children]
         if any(state is None or state in FINISHED_STATES for state in states):

@@ -66,7 +66,7 @@ class ClusterPoller:
         _start_poller(self._poll_groups, POLL_INTERVAL_SECONDS, self._stopped, lambda: True)
 
     def stop(self) -> None:
-        """Stop polling and join the threads, for at most `STOP_SECONDS` in case one is blocked on a node.
+        """Stop polling and join the threads, for at most `STOP_TIMEOUT_SECONDS` in case one is blocked on a node.
 
         The threads must exit before this process disconnects from Ray, because a later call would reconnect it.
         """

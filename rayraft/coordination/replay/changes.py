@@ -55,9 +55,8 @@ class ArgumentMutationTracker:
         A replay verifies only the inputs in ``covered``, so the step's result may refer only to those.
         """
         self.nodes: dict[int, tuple[Any, int, Any]] = {}  # object id -> (object, parent id, position in the parent)
-        self.concurrently_used_objects: list[
-            dict[int, Any]
-        ] = []  # the nodes of steps that ran concurrently in other threads
+        # The nodes of steps that ran concurrently in other threads.
+        self.concurrently_used_objects: list[dict[int, Any]] = []
         self.is_shared = False  # another task's step may be changing the objects, so patches carry their full content
         self._workflow_closure_cells = outer_cells  # variables that outlive the run
         self._callback_captures: list[tuple[int, Any, Any]] = []  # objects reachable from functions among the inputs
@@ -259,7 +258,7 @@ def _snapshot_content(value: Any, kind: str) -> Any:
 
 
 def _diff_content(value: Any, kind: str, before: Any, whole: bool) -> Any:
-    """Return the change that `_apply` needs to turn ``before`` into the current content, or None if equal."""
+    """Return the change that `_apply_patch` needs to turn ``before`` into the current content, or None if equal."""
     if before is None:
         return None
     after = _snapshot_content(value, kind)

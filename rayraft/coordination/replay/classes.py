@@ -21,9 +21,8 @@ from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE, ClassMappingUnpickler, ResultUnpickler, loads_with_unpickler
 
 ClassKey: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
-UNREGISTERED_CLASS_ORDINAL: Final = (
-    -1
-)  # the ordinal of a class that is not part of the code, and must not be mistaken for one that is
+# The ordinal of a class that is not part of the code, and must not be mistaken for one that is.
+UNREGISTERED_CLASS_ORDINAL: Final = -1
 _CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
 
 

@@ -145,9 +145,8 @@ _modules_cache: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, i
 
 def _collect_module_sources(imports: frozenset[str]) -> Modules:
     """Return the sources of the user modules among ``imports`` and their transitive imports."""
-    if active_shipped_modules.digest and not imports.isdisjoint(
-        active_shipped_modules.overlay().sources
-    ):  # a child run gets its parent's version
+    # A child run gets its parent's version.
+    if active_shipped_modules.digest and not imports.isdisjoint(active_shipped_modules.overlay().sources):
         return active_shipped_modules
     if (known := _modules_cache.get(imports)) is not None and _file_versions(known[1]) == known[2]:
         return known[0]

@@ -91,7 +91,7 @@ class RunExecution(Holding):
 
     1. An outcome is committed before the workflow sees it.
     2. Every nondeterministic decision that is not the outcome of a step is also a history entry.
-    3. Once ``stop`` is set or the run is lost, every call and every wait raises `Stop`.
+    3. Once ``stop_exception`` is set or the run is lost, every call and every wait raises `StopExecution`.
     """
 
     def __init__(
@@ -191,7 +191,9 @@ class RunExecution(Holding):
         self._mailbox.untrack_holding(self.ticket)
 
     def raise_if_stopped(self) -> None:
-        """Raise `Stop` if the execution is over. Block while the lease is expired and ownership is uncertain."""
+        """Raise `StopExecution` if the execution is over. Block while the lease is expired and ownership is
+        uncertain.
+        """
         while self.stop_exception is None and not self.is_over and self._mailbox.lease.is_expired():
             continue
         if self.stop_exception is not None or self.is_over:
@@ -281,7 +283,8 @@ class RunExecution(Holding):
         is_step: bool = True,
         has_effect: bool = True,
     ) -> HistorySlot:
-        """Assign a call its key and look up its outcome. Raise `Stop` if the history has a different call there.
+        """Assign a call its key and look up its outcome. Raise `StopExecution` if the history has a different call
+        there.
 
         Earlier versions recorded only ``is_step`` calls, so other calls do not consume a step number in their
         histories.
@@ -377,7 +380,9 @@ class RunExecution(Holding):
         return response
 
     def record(self, entry: HistoryEntry) -> HistoryEntry:
-        """Commit an entry, however long that takes, and return it with its sequence number. May raise `Stop`."""
+        """Commit an entry, however long that takes, and return it with its sequence number. May raise
+        `StopExecution`.
+        """
         take_steps(self._commit(entry := self.history.assign_seq(entry), None))
         self.raise_if_stopped()
         return entry

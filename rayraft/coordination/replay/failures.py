@@ -49,9 +49,8 @@ class FailureTracker:
     def __init__(self, history: History) -> None:
         self._history = history
         self._observed_failures: dict[object, ObservedFailure] = {}
-        self._non_cleanup_keys: set[str] = (
-            set()
-        )  # steps that would also have run without the error, and read-only calls
+        # Steps that would also have run without the error, and read-only calls.
+        self._non_cleanup_keys: set[str] = set()
         self._reusable_steps: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
         entries = history.entries
         used = Counter(

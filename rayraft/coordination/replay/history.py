@@ -85,7 +85,7 @@ class History:
             return self._unreplayed_by_seq[-1][0] if self._unreplayed_by_seq else 0
 
     def assign_seq(self, entry: HistoryEntry) -> HistoryEntry:
-        """Return the entry with the next sequence number assigned. The caller must then call `settle`."""
+        """Return the entry with the next sequence number assigned. The caller must then call `finish_commit`."""
         with self.lock:
             self.last_seq += 1
             self._in_flight[self.last_seq] = None

@@ -192,9 +192,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
         job = super().run_in_executor(executor, contextvars.copy_context().run, in_thread)
         job.add_done_callback(finished, context=self._internal_context)
-        future.add_done_callback(
-            lambda _: self.call_after_replay(job.cancel), context=self._internal_context
-        )  # a replay may need it
+        # A replay may need it.
+        future.add_done_callback(lambda _: self.call_after_replay(job.cancel), context=self._internal_context)
         self._bind_future_to_entry(future, key, _Waiter(deliver, future.done, job.done))
         return future
 
@@ -254,9 +253,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             nonlocal handle
             if waiter.is_obsolete() or self._run.stop_exception is not None:
                 return
-            if (
-                left := self._run.environment.seconds_to_wait(until)
-            ) > 0:  # wait in slices, in case the clock is adjusted
+            # Wait in slices, in case the clock is adjusted.
+            if (left := self._run.environment.seconds_to_wait(until)) > 0:
                 handle = self._real_timer(min(left, 60.0), arm)
             else:
                 self._run.record_in_background(HistoryEntry(key, "timer"))
@@ -436,7 +434,9 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return is_join or (in_asyncio and inner.cr_code.co_name in _TASK_WAIT_FUNCTIONS)
 
     def _abort(self) -> None:
-        """Raise `Stop` in each task that waits for the history, and cancel those that wait for anything else."""
+        """Raise `StopExecution` in each task that waits for the history, and cancel those that wait for anything
+        else.
+        """
         if waiting := [future for future in self._keys_by_future if not future.done()]:
             for future in waiting:
                 future.set_exception(StopExecution(None))

@@ -147,7 +147,9 @@ def entry_future(run: RunExecution, key: str, *, ordered: bool = True) -> Any:
 
 
 def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
-    """Return a recorded outcome. If it is unreadable, raise `Stop`, which the workflow cannot mistake for an error."""
+    """Return a recorded outcome. If it is unreadable, raise `StopExecution`, which the workflow cannot mistake for
+    an error.
+    """
     data = run.inbox.messages[entry.data.decode()] if entry.flags & FLAG_RECEIVED_MESSAGE else entry.data
     try:
         with run.classes.active():

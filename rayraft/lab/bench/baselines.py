@@ -129,9 +129,8 @@ class DurableWriteActor:
         return b""
 
     def close(self) -> None:
-        for _ in range(
-            self._max_concurrency
-        ):  # Wait for writes beyond the majority, since a database in use cannot be closed.
+        # Wait for writes beyond the majority, since a database in use cannot be closed.
+        for _ in range(self._max_concurrency):
             self._free_call_slots.acquire()
         self._db.close()
 

@@ -142,9 +142,8 @@ def _save_timeline_plot(
     stage: ProgressDisplay, result: LoadResult, kill: LeaderKill, title: str, out: Path
 ) -> str | None:
     path = out / f"throughput-{result.load.workload.name}.png"
-    points = rates_per_bucket(result.recorder.completion_times, result.started_at, PROGRESS_INTERVAL_SECONDS)[
-        :-1
-    ]  # the last interval is incomplete
+    # The last interval is incomplete.
+    points = rates_per_bucket(result.recorder.completion_times, result.started_at, PROGRESS_INTERVAL_SECONDS)[:-1]
     events = [(kill.killed_at + after - result.started_at, event) for after, event in kill.events]
     try:
         path.write_bytes(draw_timeline(points, events, title, "Time since start (s)"))

@@ -24,7 +24,7 @@ RECOVERY_TIMEOUT_SECONDS: Final = 60.0
 
 @dataclass(slots=True)
 class LeaderKill:
-    """One leader kill. ``at`` is a `clock` timestamp; other times are seconds since then, or None if never."""
+    """One leader kill. ``killed_at`` is a `clock` timestamp; other times are seconds since then, or None if never."""
 
     killed_node: int
     killed_at: float

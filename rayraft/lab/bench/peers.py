@@ -218,9 +218,8 @@ def start_pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[PeerSyste
 
 # --- ZooKeeper --------------------------------------------------------------------------------------------------------
 
-ZOOKEEPER_JAR: Final = Path(
-    "/usr/share/java/zookeeper.jar"
-)  # from Debian's package; its manifest lists its dependencies
+# From Debian's package; its manifest lists its dependencies.
+ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
 ZOOKEEPER_MAIN_CLASS: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 ZOOKEEPER_TICK_MS: Final = 2000  # from ZooKeeper's sample configuration, like the two limits below
 

@@ -211,9 +211,8 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
     _format_axis(axes.xaxis, unit)
     style_axes(axes, grid="x")
     legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if len(columns) > 1 else 0
-    axes.set_title(
-        PANEL_TITLES[unit], loc="left", fontsize=9, color=TEXT_COLOR, pad=6 + 14 * legend_rows
-    )  # above the legend
+    # Above the legend.
+    axes.set_title(PANEL_TITLES[unit], loc="left", fontsize=9, color=TEXT_COLOR, pad=6 + 14 * legend_rows)
     if len(columns) > 1:
         _add_legend(axes)
 

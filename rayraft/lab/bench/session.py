@@ -63,9 +63,8 @@ def reserve_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator
         lack = MachineShortfall.for_new_nodes(
             nodes, alive_machines(UNCONSTRAINED_PLACEMENT.label), UNCONSTRAINED_PLACEMENT
         )
-        return lack._replace(
-            required_count=min(1, lack.required_count)
-        )  # nodes share machines if the cluster cannot grow
+        # Nodes share machines if the cluster cannot grow.
+        return lack._replace(required_count=min(1, lack.required_count))
 
     with MachineRequest() as request:
         if ray.is_initialized():

@@ -59,9 +59,8 @@ def quick_plan(plan: Plan) -> Plan:
 
 # --- preconditions of the targets -------------------------------------------------------------------------------------
 
-Precondition: TypeAlias = tuple[
-    str, Callable[[dict[str, Any]], bool]
-]  # description, and a predicate on a run's settings
+# Description, and a predicate on a run's settings.
+Precondition: TypeAlias = tuple[str, Callable[[dict[str, Any]], bool]]
 
 
 def _setting_equals(name: str, setting: str, *values: Any) -> Precondition:

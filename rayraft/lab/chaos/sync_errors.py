@@ -33,9 +33,8 @@ def fail_next_sync(pid: int) -> threading.Event:
         text=True,
     )
     assert tracer.stderr is not None
-    attach_messages = [
-        tracer.stderr.readline() for _ in threads
-    ]  # one attach message per thread; a thread may have exited
+    # One attach message per thread; a thread may have exited.
+    attach_messages = [tracer.stderr.readline() for _ in threads]
     if not any("attached" in line for line in attach_messages):
         tracer.wait()
         raise OSError(f"process {pid} cannot be traced: {attach_messages[0].strip()}")

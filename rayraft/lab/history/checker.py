@@ -58,9 +58,8 @@ class Violation:
     key: str
     linearized_prefix: tuple[Operation, ...]
     state: State
-    blocked_operations: tuple[
-        Operation, ...
-    ]  # candidates for the next position; the first must precede all later invocations
+    # Candidates for the next position; the first must precede all later invocations.
+    blocked_operations: tuple[Operation, ...]
     expected_outputs: tuple[Any, ...]  # outputs that the first candidate could have returned, in any order tried
     unlinearized_count: int  # completed operations that are not in the prefix
 

@@ -61,7 +61,8 @@ class Drive:
 
 
 class SimulatedLog(MemoryLogStore):
-    """A log that tracks what is synced. ``durable`` and the entries below ``first_unsynced_index`` survive a crash.
+    """A log that tracks what is synced. ``durable_hard_state`` and the entries below ``first_unsynced_index`` survive a
+    crash.
 
     After a crash, the tail of the log is uncertain: any unsynced write may have survived, even one that follows a lost
     write, and the sync watermark may be out of date. The real recovery rules (`rayraft.storage.tail`) decide which
@@ -190,7 +191,7 @@ class SimulatedLog(MemoryLogStore):
 
 
 class SimulatedSnapshots(MemorySnapshotStore):
-    """The snapshots on one disk. ``loaded`` is the most recently loaded snapshot.
+    """The snapshots on one disk. ``last_loaded_snapshot`` is the most recently loaded snapshot.
 
     Reads return at most ``chunk_bytes``, so a transfer takes many messages.
     """

@@ -46,8 +46,8 @@ class SideEffect(enum.Enum):
 class SideEffectTracker:
     """Injects a scheduled crash or stall at a simulated process's side effects, such as disk writes and sends.
 
-    A node calls `fault_point` before and after each side effect. `Effects.iteration_seconds` is the duration of the
-    current event-loop iteration so far, in seconds, so a slow disk delays the messages that follow.
+    A node calls `fault_point` before and after each side effect. `SideEffectTracker.iteration_seconds` is the duration
+    of the current event-loop iteration so far, in seconds, so a slow disk delays the messages that follow.
     """
 
     __slots__ = (

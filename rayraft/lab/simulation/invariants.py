@@ -285,9 +285,8 @@ class Invariants:
                 f"node {node} started at index {raft.log.applied}, but its state machine is at {memory.applied}",
             )
         memory.term, memory.commit = raft.term, raft.log.commit
-        memory.committed_configuration = raft.log.configurations.in_effect_at(
-            raft.log.commit
-        )  # the stored commit index may be older
+        # The stored commit index may be older.
+        memory.committed_configuration = raft.log.configurations.in_effect_at(raft.log.commit)
         memory.match_indexes.clear()
         self._check_active_configuration(raft, memory)
 

@@ -99,9 +99,8 @@ class ReferenceModel:
         self.pending_timers: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
         self._timers_scheduled = 0
         self.state: dict[str, Any] = {}
-        self.state_by_index: list[tuple[dict[str, Any], dict[int, int]]] = [
-            ({}, {})
-        ]  # state and sessions after each index
+        # State and sessions after each index.
+        self.state_by_index: list[tuple[dict[str, Any], dict[int, int]]] = [({}, {})]
         self.first_reply: dict[RequestKey, bytes] = {}
         self.skipped_commands: dict[int, set[tuple[int, int]]] = {}  # (request, call) positions by index
         self.sessions: dict[int, Session] = {}  # open sessions
@@ -227,7 +226,9 @@ class ReferenceModel:
 
 
 def _comparable(result: Any) -> Any:
-    """Return a result in a comparable form. An error becomes its message, or `SKIPPED` for a skipped command."""
+    """Return a result in a comparable form. An error becomes its message, or `SKIPPED_COMMAND_RESULT` for a skipped
+    command.
+    """
     if type(result) is not Raised:
         return result
     text = str(result.error())

@@ -82,7 +82,7 @@ def _comparable_result(result: Any) -> Any:
 
 @dataclass(slots=True)
 class ShardCall:
-    """A call to one shard. ``done`` is called with its result or the error it raised."""
+    """A call to one shard. ``on_done`` is called with its result or the error it raised."""
 
     call: bytes
     on_done: Callable[[Any], None]

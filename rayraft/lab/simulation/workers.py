@@ -66,9 +66,8 @@ class WorkerInvariants:
         self.world = world
         self._events = shadow.emitted_events
         self._coordinator: Coordinator = shadow.machine._object
-        self._notification_rng = random_stream(
-            world.plan.seed, "luck"
-        )  # decides when nodes are notified of worker exits
+        # Decides when nodes are notified of worker exits.
+        self._notification_rng = random_stream(world.plan.seed, "luck")
         self.workers: list[Worker] = []
         self.exited_workers: set[str] = set()
         self.enqueued_jobs: set[Any] = set()  # jobs that were definitely enqueued
@@ -283,9 +282,8 @@ class Worker(SessionClient[Command]):
                 self._request_workflow_run()
         elif self._waiting_claims and dice.random() < 0.1:
             ticket = dice.choice([*self._waiting_claims])
-            self._send_command(
-                "put_back", self._waiting_claims.pop(ticket), ticket
-            )  # even if its request is still in flight
+            # Even if its request is still in flight.
+            self._send_command("put_back", self._waiting_claims.pop(ticket), ticket)
         elif (
             self._own_events_position[1] != POLL_FROM_CURRENT_POSITION
         ):  # the mailbox is open, so no notification can be missed

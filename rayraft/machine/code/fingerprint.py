@@ -113,9 +113,8 @@ class _ClassFingerprinter:
         self._user_modules = modules
         self._sources = sources
         self._source_hashes = cache(lambda module: _SourceHashes(sources[module]))
-        self._wrapped_function_ids: set[int] = (
-            set()
-        )  # IDs of functions reachable only from other functions, such as decorated ones
+        # IDs of functions reachable only from other functions, such as decorated ones.
+        self._wrapped_function_ids: set[int] = set()
         self.parts: dict[str, PartHashes] = {}
 
     def _is_user_code(self, value: Any) -> bool:
@@ -237,9 +236,8 @@ def _modules_imported_by(function: FunctionType) -> Iterator[str]:
     instructions = [
         instruction for code in nested_code_objects(function.__code__) for instruction in dis.get_instructions(code)
     ]
-    instructions = [
-        instruction for instruction in instructions if instruction.opname != "EXTENDED_ARG"
-    ]  # occurs in functions with hundreds of names
+    # Occurs in functions with hundreds of names.
+    instructions = [instruction for instruction in instructions if instruction.opname != "EXTENDED_ARG"]
     for level, names, instruction in zip(instructions, instructions[1:], instructions[2:], strict=False):
         if instruction.opname == "IMPORT_NAME":
             yield from modules_of_from_import(package, level.argval, instruction.argval, names.argval or ())

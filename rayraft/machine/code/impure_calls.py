@@ -108,8 +108,7 @@ def diagnose_call(function: Any, arguments: int) -> Diagnosis | None:
     full = f"{module}.{name}"
     if full in _FUNCTIONS_DEFAULTING_TO_NOW:
         return CLOCK_DIAGNOSIS if arguments <= _FUNCTIONS_DEFAULTING_TO_NOW[full] else None
-    if (
-        isinstance(function, type) or full in _PURE_FUNCTIONS_IN_IMPURE_MODULES
-    ):  # constructing a `platform.uname_result` is pure
+    # Constructing a `platform.uname_result` is pure.
+    if isinstance(function, type) or full in _PURE_FUNCTIONS_IN_IMPURE_MODULES:
         return None
     return _IMPURE_FUNCTIONS.get(full) or _IMPURE_MODULES.get(module)

@@ -173,9 +173,8 @@ def _modules_imported_by(text: str, name: str, *, package: bool) -> list[str]:
     """Return every module that the source may import. Some of the names may not be modules."""
     here = name if package else name.rpartition(".")[0]
     imported: list[str] = []
-    for base, names, modules in _IMPORT_STATEMENT_PATTERN.findall(
-        text
-    ):  # parsing would take seconds for a large application
+    # Parsing would take seconds for a large application.
+    for base, names, modules in _IMPORT_STATEMENT_PATTERN.findall(text):
         if modules:
             imported += _DOTTED_NAME_PATTERN.findall(modules)
             continue

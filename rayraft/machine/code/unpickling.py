@@ -84,9 +84,8 @@ def loads_call(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     if _BY_VALUE_MARKER in data or LEGACY_ACTOR_HANDLE_MARKER in data or names:
         unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
-        replaced = sum(
-            map(canonicalize_class, unpickler.created_classes.values())
-        )  # if any were already known, reload with those
+        # If any were already known, reload with those.
+        replaced = sum(map(canonicalize_class, unpickler.created_classes.values()))
         return CallUnpickler(io.BytesIO(data), names.get).load() if replaced else call
     return pickle.loads(data)
 
@@ -123,7 +122,9 @@ def loads_with_unpickler(data: bytes, make: Callable[[bytes], ResultUnpickler], 
 
 
 class ClassMappingUnpickler(pickle.Unpickler):
-    """Substitutes the classes that ``find`` returns by name. ``created`` holds the classes that it had to build."""
+    """Substitutes the classes that ``find`` returns by name. ``created_classes`` holds the classes that it had to
+    build.
+    """
 
     def __init__(self, stream: BinaryIO, find: Callable[[ModuleAndName], Any] = lambda name: None) -> None:
         super().__init__(stream)

@@ -40,9 +40,8 @@ class RayEndpoints:
         for handle in handles.values():
             prefetch_address(handle)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
-        self._pending_leader_watches: dict[
-            ReplyCallback, tuple[NodeId, bytes]
-        ] = {}  # pending watches: the node and the request
+        # Pending watches: the node and the request.
+        self._pending_leader_watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}
         self._refreshing = threading.Lock()
         self._refresh_now = threading.Event()
         lifelines.lifelines.add_nodes(group, handles)

@@ -126,9 +126,8 @@ class DiskFinder:
     """
 
     def __init__(self) -> None:
-        self._unresponsive_since: dict[
-            tuple[str, ...], float
-        ] = {}  # machines that have not responded yet, and since when
+        # Machines that have not responded yet, and since when.
+        self._unresponsive_since: dict[tuple[str, ...], float] = {}
         self._responded_machines: set[tuple[str, ...]] = set()  # surveying these again does not delay a rebuild
         self._survey = BackgroundSurvey()
         # Keyed by a machine's Ray nodes; None if rayraft is not installed there.

@@ -334,9 +334,8 @@ def _wait_until_restarted(cluster: GroupActors, node: NodeId, old_pid: int) -> N
         if isinstance(report, NodeReport) and report.pid != old_pid:
             failing = report.state is NodeState.FAILED
             failing_since = min(failing_since, time.monotonic()) if failing else FOREVER
-            if (
-                time.monotonic() - failing_since > RESTART_RECOVERY_TIMEOUT_SECONDS
-            ):  # until then the node may recover on its own
+            # Until then the node may recover on its own.
+            if time.monotonic() - failing_since > RESTART_RECOVERY_TIMEOUT_SECONDS:
                 raise NoQuorum(
                     f"node {node} of {cluster.name!r} cannot start, so no more nodes will be restarted: {report.error}"
                 )

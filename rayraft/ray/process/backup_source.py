@@ -33,7 +33,7 @@ POLL_SECONDS = 0.02
 class BackupSource:
     """Serves one backup at a time. The file is kept next to the node's snapshots until it is downloaded.
 
-    An abandoned file is deleted after `IDLE_SECONDS`, or when the node restarts.
+    An abandoned file is deleted after `BACKUP_ABANDONED_AFTER_SECONDS`, or when the node restarts.
     """
 
     def __init__(self, spec: NodeSpec, cluster_id: str, loop: RaftLoop) -> None:
@@ -87,7 +87,7 @@ class BackupSource:
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:
-        """Return the file's header, or None if the file is still incomplete after `WAIT_SECONDS`."""
+        """Return the file's header, or None if the file is still incomplete after `HEADER_WAIT_SECONDS`."""
         deadline = time.monotonic() + HEADER_WAIT_SECONDS
         with self._lock:
             self._validate_ticket(ticket)
@@ -129,7 +129,7 @@ class BackupSource:
                 self._clear()
 
     def expire(self) -> None:
-        """Abandon the backup if it has been idle for `IDLE_SECONDS`. Call this periodically."""
+        """Abandon the backup if it has been idle for `BACKUP_ABANDONED_AFTER_SECONDS`. Call this periodically."""
         if self._lock.acquire(blocking=False):  # a held lock means that the backup is in use
             try:
                 if self._ticket and self._is_idle():

@@ -400,9 +400,8 @@ class Lifecycle:
 
     def retire(self, cluster_id: str | None = None) -> None:
         """Stop this non-member, which may be unaware of its removal. Mark its disk if ``cluster_id`` matches."""
-        with (
-            self._transition_lock
-        ):  # a join in progress finishes and is then marked; a later join finds the node stopped
+        # A join in progress finishes and is then marked; a later join finds the node stopped.
+        with self._transition_lock:
             if self._state is NodeState.BLANK:
                 self._state = NodeState.STOPPED
             if self._identity is None or self._state is NodeState.REMOVED:

@@ -161,9 +161,8 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
         try:
             version = cluster.upgrade(options.cls, without_absent=resumed and not stuck, timeout_s=seconds_left())
         except UpgradeFailed as error:
-            if (
-                not resumed or newest_class_report(cluster.reports()).version != report.version
-            ):  # another client upgraded it first
+            # Another client upgraded it first.
+            if not resumed or newest_class_report(cluster.reports()).version != report.version:
                 raise
             cluster.shutdown()
             end = "\n" if "\n" in str(error) else ". "  # the message may end with code to paste

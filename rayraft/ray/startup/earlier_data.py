@@ -26,9 +26,8 @@ def _evidence_of_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> 
         )
     if names := sorted(str(place) for place, has_data in survey.machines_without_rayraft.items() if has_data):
         yield f"there is data in {data_dir} on {', '.join(names)}, where rayraft cannot be imported: install it there"
-    is_first_shard = (
-        is_shard(group) and shard_number_of(group) == 0
-    )  # the first shard is bootstrapped before the others
+    # The first shard is bootstrapped before the others.
+    is_first_shard = is_shard(group) and shard_number_of(group) == 0
     if is_first_shard and any(answer.other_shards for answer in survey.results_by_machine.values()):
         yield f"other shards have data next to {data_dir}. Bring back this shard's machines or volumes"
     for record in _group_records(group, data_dir):

@@ -66,9 +66,8 @@ def launch(
     """
     # Only the first shard waits for machines, because the other shards use the same ones.
     disks = disks or [survey_when_ready(groups[0]), *map_concurrently(survey_when_ready, groups[1:])]
-    if (
-        not list_groups().keys().isdisjoint(options.name for options in groups)
-    ):  # started while this driver waited for machines
+    # Started while this driver waited for machines.
+    if not list_groups().keys().isdisjoint(options.name for options in groups):
         return {}
     plans = {options.name: plan_start(options, disk_survey) for options, disk_survey in zip(groups, disks, strict=True)}
     actors: dict[NodeKey, Any] = {}

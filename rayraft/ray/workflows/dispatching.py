@@ -111,9 +111,8 @@ class PoolReconciler:
 
     def maintain_environments(self) -> None:
         """Renew the pins of the environments that runs still need, and discard the others."""
-        preserved = pools_with_saved_environment(
-            self._group
-        )  # read first, because a pool is opened before its environment is saved
+        # Read first, because a pool is opened before its environment is saved.
+        preserved = pools_with_saved_environment(self._group)
         needed = self._coordinator.worker_pools()
         for key in preserved:
             if key not in needed:

@@ -1,8 +1,8 @@
 """Identify a workflow's runtime environment, preserve it after its job exits, and recreate it.
 
 Environments may hold secrets. They are saved only in the Ray head's key-value store, which already has them, and never
-appear in a message. That store and package pinning are private Ray APIs. Without them, `preserve` returns False and the
-workers stay alive to hold the environment.
+appear in a message. That store and package pinning are private Ray APIs. Without them, `preserve_environment` returns
+False and the workers stay alive to hold the environment.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ def externalize(value: Any, is_argument: bool) -> Any:
     """Wrap a step's value for a Ray task, or return None if ordinary pickling suffices.
 
     Object references and actor handles are passed as they are. Large array arguments and values with a custom Ray
-    serializer go to the object store. Implements `Workshop.externalize`.
+    serializer go to the object store. Implements `WorkflowRuntime.externalize`.
     """
     cls = type(value)
     if isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):

@@ -21,8 +21,8 @@ from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
 class Store(SyncObj):  # type: ignore[misc]
     def __init__(self, own: str, partners: list[str], journal: str) -> None:
-        # With batching off, PySyncObj's thread wakes up for each put. This must be set at startup; see `load`. The
-        # default queue is too short for the number of puts in flight.
+        # With batching off, PySyncObj's thread wakes up for each put. This must be set at startup; see `run_put_load`.
+        # The default queue is too short for the number of puts in flight.
         self.settings = SyncObjConf(journalFile=journal, commandsQueueSize=1_000_000, appendEntriesUseBatch=False)
         super().__init__(own, partners, self.settings)
         self._data: dict[str, bytes] = {}
