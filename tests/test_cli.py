@@ -125,7 +125,7 @@ def test_every_command_takes_an_address(command: str) -> None:
         (["bench", "--value-size", "8"], "greater than or equal to"),
         (["bench", "--only", "packed,speed"], "unknown section speed: choose from sequential, breakdown, links"),
         (["bench", "--only", ""], "no section"),
-        (["bench", "--workload", "A,E"], "unknown workload 'E': choose from A, B, C, D, F, W, put"),
+        (["bench", "--workload", "A,Z"], "unknown workload 'Z': choose from A, B, C, D"),
         (["bench", "--no-such-option"], "No such option"),
         (["status"], "Missing argument"),
         (["reshard", "kv#1", "3"], "'kv#1' is a single shard of a sharded object: use 'kv' instead"),

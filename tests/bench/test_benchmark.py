@@ -55,7 +55,7 @@ def test_a_program_that_does_not_measure_does_not_load_the_bench() -> None:
         (["single"], {"nodes": 4}, "an even number adds no fault tolerance"),
         (["sizes"], {"value_sizes": (16, "many")}, "value_sizes must be numbers"),
         (["sizes"], {"value_sizes": []}, "value_sizes must be numbers above 0"),
-        (["workload"], {"workload": "A,E"}, "unknown workload 'E'"),
+        (["workload"], {"workload": "A,Z"}, "unknown workload 'Z'"),
     ],
 )
 def test_what_cannot_be_measured_is_refused_at_once(what: list[Any], options: dict[str, Any], problem: str) -> None:

@@ -44,8 +44,9 @@ from rayraft.lab.bench.sections.sharding import (
     resharding_results,
     scaling_results,
 )
-from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results, workload_results
+from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results
 from rayraft.lab.bench.sections.workflows import workflow_results
+from rayraft.lab.bench.sections.workloads import workload_results
 from rayraft.lab.bench.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name

@@ -33,7 +33,7 @@ from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.session import bench_session
-from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run_sections
+from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_plan, check_sections, default_sections, run_sections
 from rayraft.lab.bench.targets import QUICK_SECTIONS, quick_plan, targets_table
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
@@ -89,10 +89,14 @@ def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
 
 def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> inspect.Parameter:
     section, shown, metavar = about["section"], None, "SECONDS" if name == "seconds" else "N"
-    if isinstance(default, tuple):  # show the default with spaces so that it can wrap
+    flags: tuple[str, ...] = ()
+    if name == "properties":
+        kind, default, flags, metavar = list[str] | None, None, ("--property", "-p"), "KEY=VALUE"
+    elif isinstance(default, tuple):  # show the default with spaces so that it can wrap
         parts = [getattr(part, "name", str(part)) for part in default]
         kind, default, shown, metavar = str, ",".join(parts), ", ".join(parts), "LIST"
     option = typer.Option(
+        *flags,
         metavar=metavar,
         help=f"{section}: {about['help']}" if section else about["help"],
         min=about["least"],
@@ -108,13 +112,14 @@ def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[st
 def measure(
     context: typer.Context,
     only: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="LIST",
-            help="Comma-separated sections to run, or 'all'.",
+            help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs only the workload "
+            "section.",
             show_default=", ".join(DEFAULT_SECTIONS),
         ),
-    ] = ",".join(DEFAULT_SECTIONS),
+    ] = None,
     repeats: Annotated[
         int,
         typer.Option(
@@ -189,8 +194,10 @@ def measure(
     if context.invoked_subcommand is not None:
         return
     plan = Plan.from_options(data_dir, keep, fsync, links and channels, **options)
-    names = check_sections([*(name.strip() for name in only.split(",")), *["memory"] * memory])
-    plan.validate(names)
+    given = [name for name in options if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"]
+    chosen = default_sections(plan, given) if only is None else [name.strip() for name in only.split(",")]
+    names = check_sections([*chosen, *["memory"] * memory])
+    check_plan(plan, names)
     _check_output_paths(json_file, html)  # before starting Ray or creating machines
     if machines is not None:
         if address is not None:
@@ -315,7 +322,7 @@ def quick_run(
     sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
     plan = quick_plan(Plan.from_options(data_dir, **{**sizes, **options}))
     names = check_sections(name.strip() for name in only.split(","))
-    plan.validate(names)
+    check_plan(plan, names)
     with bench_session(address) as console:
         report = run_sections(plan, names, console)
         console.print(targets_table(report))

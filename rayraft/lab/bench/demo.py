@@ -80,7 +80,7 @@ def run_demo(plan: Plan, out: Path, console: Console) -> list[WorkloadOutcome]:
         processes = ", ".join(f"node {node} is process {pid}" for node, pid in sorted(pids.items()))
         stage.print_line(f"[green]✓[/] {processes}; node {leader} is the leader")
         stage.print_line(f"[green]✓[/] {plan.records:,} records of {plan.put_value_bytes:,} bytes loaded")
-        durations = dict.fromkeys(plan.workloads, plan.seconds)
+        durations = {one: plan.seconds for one in plan.workloads if isinstance(one, Workload)}
         durations.setdefault(WORKLOADS["W"], plan.seconds / 2)
         outcomes = [_run_workload(target, workload, seconds, out) for workload, seconds in durations.items()]
     saved = {"surroundings": describe_environment(), "outcomes": [asdict(one) for one in outcomes]}

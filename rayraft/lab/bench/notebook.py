@@ -17,7 +17,7 @@ from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
 from rayraft.lab.bench.sections.user_methods import method_section
 from rayraft.lab.bench.session import bench_session
-from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run_sections
+from rayraft.lab.bench.suite import check_plan, check_sections, default_sections, run_sections
 
 PROGRESS_REFRESH_SECONDS: Final = 0.2
 
@@ -30,7 +30,7 @@ def run_benchmark(
     if not isinstance(repeats, int) or repeats < 1:
         raise BadConfiguration(f"repeats must be 1 or more, not {repeats!r}")
     chosen: dict[str, SectionFunction] = {}
-    for each in what or DEFAULT_SECTIONS:
+    for each in what or default_sections(plan, options):
         if isinstance(each, str):
             chosen |= {name: SECTIONS[name] for name in check_sections([each])}
         elif hasattr(each, "remote") and hasattr(each, "_name"):
@@ -43,7 +43,7 @@ def run_benchmark(
                 "benchmark takes section names, such as 'peers', and methods of a handle, such as bank.deposit, not "
                 f"{each!r}"
             )
-    plan.validate(name for name in chosen if name in SECTIONS)
+    check_plan(plan, [name for name, run in chosen.items() if SECTIONS.get(name) is run])
     report, stage = (
         NotebookReport.of(plan),
         NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True)),

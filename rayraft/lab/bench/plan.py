@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import Field, dataclass, field, fields, replace
 from pathlib import Path
@@ -112,12 +112,16 @@ class Plan:
         (16, 256, 4 << 10, 64 << 10, 1 << 20), "value sizes in bytes.", section="sizes"
     )
     group_sizes: tuple[int, ...] = option((1, 3, 5, 7), "numbers of nodes.", section="nodes")
-    workloads: tuple[Workload, ...] = option(
+    workloads: tuple[Workload | Path, ...] = option(
         tuple(WORKLOADS[name] for name in "ABCFD"),  # D runs last, as in YCSB, because it inserts
-        "YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records) or F "
-        "(read-modify-write); also W (write-only) or put (write-only, uniform keys).",
+        "paths of YCSB workload files, or built-in workloads: A (50% reads, 50% updates), B (95% reads), C "
+        "(read-only), D (reads of recent records), E (scans), F (read-modify-write), W (write-only) or put "
+        "(write-only, uniform keys).",
         name="workload",
         section="workload",
+    )
+    properties: tuple[str, ...] = option(
+        (), "set a YCSB property, overriding the workload's value. Repeat it for each property.", section="workload"
     )
     clients: int | None = option(
         None,
@@ -254,13 +258,11 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
                 f"{name} must be a number{'' if least is None else f', {least} or more'}, not {given!r}"
             )
         return given
+    if name == "properties":
+        return _parse_properties(given)
     parts = [part.strip() for part in given.split(",")] if isinstance(given, str) else given
     if name == "workload":
-        known = {one.name.lower(): one for one in ALL_WORKLOADS.values()}
-        for part in parts:
-            if str(part).lower() not in known:
-                raise BadConfiguration(f"unknown workload {part!r}: choose from {', '.join(ALL_WORKLOADS)}")
-        return tuple(dict.fromkeys(known[part.lower()] for part in parts))
+        return tuple(dict.fromkeys(map(_parse_workload, [parts] if isinstance(parts, Path) else parts)))
     try:
         numbers = tuple(type(option.default[0])(part) for part in parts)
     except (TypeError, ValueError):
@@ -268,3 +270,27 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     if not numbers or min(numbers) <= 0:
         raise BadConfiguration(f"{name} must be numbers above 0, not {given!r}")
     return numbers
+
+
+def _parse_workload(given: str | Path) -> Workload | Path:
+    """Return the built-in workload with this name, or else the path of a workload file."""
+    for one in ALL_WORKLOADS.values():
+        if isinstance(given, str) and given.lower() == one.name.lower():
+            return one
+    if not (path := Path(str(given)).expanduser()).is_file():
+        raise BadConfiguration(
+            f"unknown workload {str(given)!r}: choose from {', '.join(ALL_WORKLOADS)}, or give the path of a YCSB "
+            "workload file"
+        )
+    return path
+
+
+def _parse_properties(given: Any) -> tuple[str, ...]:
+    """Return ``key=value`` strings, given one such string, several, or a dictionary."""
+    if isinstance(given, Mapping):
+        given = [f"{key}={value}" for key, value in given.items()]
+    properties = tuple(given) if isinstance(given, (list, tuple)) else () if given is None else (given,)
+    for one in properties:
+        if not isinstance(one, str) or "=" not in one.strip()[1:]:
+            raise BadConfiguration(f"a property must be key=value, such as recordcount=1000, not {one!r}")
+    return properties

@@ -197,7 +197,7 @@ def plan_settings_as_json(plan: Plan) -> dict[str, Any]:
     directory = plan.disks.data_dir or Path(tempfile.gettempdir())
     return {
         **settings,
-        "workloads": [workload.name for workload in plan.workloads],
+        "workloads": [str(one) if isinstance(one, Path) else one.name for one in plan.workloads],
         "peers_alone": True,  # kept for JSON compatibility
         "data_dir": disks["data_dir"],
         "file_system": file_system(directory.resolve())[0],

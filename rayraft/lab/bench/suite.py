@@ -15,6 +15,7 @@ from rayraft.lab.bench.metrics import cpu_ticks, describe_machines
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
+from rayraft.lab.bench.sections.workloads import check_workloads
 from rayraft.lab.bench.session import reserve_machines
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
@@ -100,6 +101,18 @@ def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: Progres
         begin = time.monotonic()
         yield repeat, name
         took[name] = time.monotonic() - begin
+
+
+def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
+    """Return the sections to run if the user named none: those that the ``given`` options are meant for."""
+    return ["workload"] if {"workload", "properties"} & {*given} else [*DEFAULT_SECTIONS]
+
+
+def check_plan(plan: Plan, names: Collection[str]) -> None:
+    """Raise BadConfiguration if the sections cannot run with this plan."""
+    plan.validate(names)
+    if "workload" in names:
+        check_workloads(plan)
 
 
 def check_sections(names: Iterable[str]) -> list[str]:

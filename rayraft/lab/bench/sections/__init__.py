@@ -19,8 +19,9 @@ from rayraft.lab.bench.sections.memory import idle, memory, writes
 from rayraft.lab.bench.sections.peer_comparison import peers
 from rayraft.lab.bench.sections.processes import processes
 from rayraft.lab.bench.sections.sharding import reshard, shards
-from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes, workload
+from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes
 from rayraft.lab.bench.sections.workflows import workflows
+from rayraft.lab.bench.sections.workloads import workload
 
 SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
 

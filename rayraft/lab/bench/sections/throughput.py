@@ -1,8 +1,7 @@
-"""Throughput sections: puts by client style, value size and group size, and the YCSB workloads."""
+"""Throughput sections: puts by client style, value size and group size."""
 
 from __future__ import annotations
 
-import contextlib
 from array import array
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
@@ -13,12 +12,12 @@ from rayraft.console import format_size
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.load import BATCHED_STYLES, ClientStyle, Load, LoadResult
 from rayraft.lab.bench.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
-from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, GroupUnderTest, Plan, SharedGroup
+from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE, Workload, key_name
+from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, key_name
 from rayraft.machine.calls import encode_call
 
 MAX_CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches
@@ -241,44 +240,6 @@ def group_size_results(measured: dict[int, ThroughputResult]) -> Results:
     intact = all(one.data_intact for one in measured.values())
     title = "Batched puts by group size"
     return Results(title, rows, notes, "nodes", details={"rows": measured}, intact=intact)
-
-
-def workload(plan: Plan, stage: ProgressDisplay) -> Results:
-    """YCSB read/write mixes; see --workload.
-
-    Each workload continues with the previous one's records, so a workload that inserts should run last, as YCSB
-    advises.
-    """
-    with contextlib.nullcontext(plan.shared) if plan.shared else contextlib.closing(SharedGroup()) as shared:
-        return workload_results(
-            {one.name: _measure_workload(replace(plan, shared=shared), stage, one) for one in plan.workloads}
-        )
-
-
-def _measure_workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> ThroughputResult:
-    style, width = (ClientStyle.CLOSED, plan.clients) if plan.clients else (ClientStyle.PIPELINED, plan.outstanding)
-    plan = replace(
-        plan,
-        value_size=plan.value_size
-        or (DEFAULT_PUT_VALUE_BYTES if chosen.name == PUT_ONLY_WORKLOAD.name else VALUE_SIZE),
-    )
-    load = Load(chosen, plan.record_count, style, width, seconds=plan.seconds, seed=plan.seed)
-    return measure_throughput(plan, stage, load, f"Workload {chosen.name}: {chosen.description}")
-
-
-def workload_results(measured: dict[str, ThroughputResult]) -> Results:
-    rows = []
-    for name, one in measured.items():
-        about = f"{name} ({ALL_WORKLOADS[name].description}), {one.value_size} bytes"
-        rows += [Row(about, {"ops/s": rate_metric(f"{name}.rate", one.rate)}), *one.operation_rows(f"{name}.", "  ")]
-    notes = (
-        f"acknowledged writes lost: {', '.join(f'{name} {one.lost_write_count}' for name, one in measured.items())}",
-        "history linearizable: "
-        + ", ".join(f"{name} {one.verification.history.verdict.value}" for name, one in measured.items()),
-    )
-    first, intact = next(iter(measured.values())), all(one.data_intact for one in measured.values())
-    title = f"YCSB, {first.records:,} records: {first.client_description}"
-    return Results(title, rows, notes, details={"rows": measured}, intact=intact)
 
 
 def links(plan: Plan, stage: ProgressDisplay) -> Results:
