@@ -11,6 +11,8 @@ them. Faults have the same effects as on real machines:
    when a machine is killed; only `lose_power` discards them.
 4. All processes on the machines terminate when this process exits for any reason. `close` also removes the bridge and
    the directories.
+
+With a `Delay` on a kernel without netem, the machines are connected to a `DelayLine` instead of the bridge.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ from typing import Any, Final, TypeVar
 import cloudpickle
 
 import rayraft
+from rayraft.lab.bench import round_trip
 from rayraft.lab.chaos import cpu_limits, sync_errors
+from rayraft.lab.chaos.delay import NO_DELAY, Delay, has_netem, netem_command, tcp_buffers_command
+from rayraft.lab.chaos.delay_line import TUN_DEVICE, DelayLine
 from rayraft.lab.chaos.disks import LoopDisk
 from rayraft.ray.placement import MACHINE_LABEL
 
@@ -41,6 +46,7 @@ T = TypeVar("T")
 
 HEAD: Final = 1  # the machine that runs the Ray head node
 RAY_PORT: Final = 6379
+CLOSED_PORT: Final = 9  # nothing on the machines listens here
 INDEX_LABEL: Final = "rayraft.io/chaos-index"  # unlike its name and address, a machine's index survives replacement
 OBJECT_STORE_BYTES: Final = 80_000_000  # Ray's minimum; rayraft stores nothing there
 SHARED_MEMORY: Final = "160m"
@@ -101,6 +107,11 @@ class Machine:
         return f"m{self.index}-{self.generation}" if self.generation else f"m{self.index}"
 
     @property
+    def mac(self) -> str:
+        """The machine's MAC address on a delay line."""
+        return f"02:77:00:00:{self.generation % 256:02x}:{self.index:02x}"
+
+    @property
     def labels(self) -> dict[str, str]:
         """The machine's Ray labels. Like a Kubernetes pod, a replacement has no machine name label."""
         name = {} if self.generation else {MACHINE_LABEL: self.name}
@@ -159,15 +170,20 @@ class Machines:
         ray: RayOptions | None = RayOptions(),
         disk_bytes: Mapping[int, int] | None = None,
         loop_disks: Sequence[int] = (),
+        delay: Delay = NO_DELAY,
     ) -> None:
         """Raise BedError if machines cannot be simulated here. `why_not` returns the reason.
 
         With ``ray=None``, the machines do not run Ray. ``disk_bytes`` maps machines to the size of a small disk that
-        `fill` can fill. The machines in ``loop_disks`` get a disk that supports `lose_power`.
+        `fill` can fill. The machines in ``loop_disks`` get a disk that supports `lose_power`. ``delay`` applies to all
+        traffic between machines; BadConfiguration is raised if it lists values for a different number of machines.
         """
+        delay.check(count)
         if reason := why_not() or (cpu_limits.unavailable_reason() if ray is not None and ray.cores else None):
             raise BedError(reason)
         self._ray_options = ray
+        self.delay = delay
+        self._delay_line: DelayLine | None = None
         self.network = f"rr{secrets.token_hex(4)}"
         self._ray_auth_token = secrets.token_hex(32)
         self._network_cuts: set[tuple[int, int]] = set()
@@ -189,6 +205,8 @@ class Machines:
             self._create_directories()
             _run("ip", "link", "add", self.network, "type", "bridge")
             _run("ip", "link", "set", self.network, "up")
+            if self.delay and not has_netem():
+                self._delay_line = DelayLine()
             self.start_machine(HEAD)
             self.start_machine(*(i for i in self.machines if i != HEAD))
         except BaseException:
@@ -203,6 +221,8 @@ class Machines:
         """Kill all processes on the machines, and remove their network and files. Safe to call twice."""
         for i in self.machines:
             self.kill_machine(i)
+        if self._delay_line is not None:
+            self._delay_line.close()
         _run("ip", "link", "del", self.network, check=False)
         cpu_limits.remove(self.network)
         for i in (*self.small_disks, *self.loop_disks):
@@ -340,14 +360,30 @@ class Machines:
         )
         wait_for(ready.exists, 20.0, f"the namespaces of {machine.name} did not become ready")
         machine.init = int(Path(f"/proc/{machine.holder.pid}/task/{machine.holder.pid}/children").read_text())
-        self._connect_to_bridge(machine)
+        self._connect(machine)
 
-    def _connect_to_bridge(self, machine: Machine) -> None:
-        """Connect the machine to the bridge. Its veth pair is removed along with the machine."""
+    def _connect(self, machine: Machine) -> None:
+        """Connect the machine to the network. Its devices are removed along with the machine."""
         cable = f"{self.network}{machine.index}b{machine.boots}"[:15]
-        _run("ip", "link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", str(machine.init))
-        _run("ip", "link", "set", cable, "master", self.network, "up")
         inside = ["nsenter", "-t", str(machine.init), "--net", "--"]
+        delay_ms, jitter_ms = self.delay.outgoing_ms(machine.index)
+        if self._delay_line is None:
+            _run("ip", "link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", str(machine.init))
+            _run("ip", "link", "set", cable, "master", self.network, "up")
+            if delay_ms:
+                _run(*inside, *netem_command("eth0", delay_ms, jitter_ms))
+        else:
+            try:
+                self._delay_line.attach(cable, machine.mac, delay_ms, jitter_ms)
+            except OSError as error:
+                raise BedError(
+                    f"cannot connect {machine.name} to the delay line: {error}. Network delay requires netem (the "
+                    f"sch_netem kernel module and tc) or {TUN_DEVICE}"
+                ) from error
+            _run("ip", "link", "set", cable, "netns", str(machine.init))
+            _run(*inside, "ip", "link", "set", cable, "name", "eth0", "address", machine.mac, "txqueuelen", "10000")
+        if self.delay:
+            _run(*inside, *tcp_buffers_command())
         _run(*inside, "ip", "link", "set", "lo", "up")
         _run(*inside, "ip", "addr", "add", f"{machine.address}/16", "dev", "eth0")
         _run(*inside, "ip", "link", "set", "eth0", "up")
@@ -475,6 +511,11 @@ class Machines:
     def _driver_command(self, file: Path, function: Callable[..., Any], arguments: tuple[Any, ...]) -> list[str]:
         file.write_bytes(cloudpickle.dumps((function, arguments)))
         return [sys.executable, "-m", "rayraft.lab.chaos.remote", str(file)]
+
+    def round_trip_ms(self, a: int, b: int, samples: int = round_trip.SAMPLES) -> float:
+        """Measure the median round-trip time from machine ``a`` to ``b``. Raise BedError if ``b`` is unreachable."""
+        arguments = [self.machines[b].address, str(CLOSED_PORT), str(samples)]
+        return 1000 * float(self.run(a, [sys.executable, "-I", "-S", round_trip.__file__, *arguments]))
 
     def processes(self, i: int, title: str = "") -> list[Process]:
         """Return the processes on machine ``i`` whose command line starts with ``title``."""
