@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.nemesis import Injection
 from rayraft.lab.chaos.report import draw_timeline, leader_plot_row_labels, outage_table, summary_table, write_json
 from rayraft.lab.chaos.run import NO_FAULT_LABEL, ChaosPlan, Outcome, outages_by_fault_kind
@@ -117,3 +118,16 @@ def test_a_spread_object_has_a_row_for_each_group(outcome: Outcome) -> None:
     leaders = [(0.0, 1, 1, 1, 0), (0.0, 1, 2, 3, 1), (9.0, 2, 1, 2, 1)]
     spread = replace(outcome, plan=replace(outcome.plan, shards=2), leaders=leaders)
     assert leader_plot_row_labels(spread) == ["shard 0", "shard 1"]
+
+
+def test_the_report_shows_the_delay_and_the_measured_round_trips(outcome: Outcome, tmp_path: Path) -> None:
+    assert "network delay" not in text_of(summary_table(outcome))
+    measured = {"m1-m2": 1.25, "m1-m3": 20.75}
+    outcome = replace(outcome, plan=ChaosPlan(machines=3, delay=Delay.parse("1,1,40")), round_trips_ms=measured)
+    text = text_of(summary_table(outcome))
+    assert "1,1,40 ms round trip by machine" in text
+    assert "1.25 ms to 20.8 ms" in text
+    write_json(outcome, tmp_path / "chaos.json")
+    record = json.loads((tmp_path / "chaos.json").read_text())
+    assert record["round_trips_ms"] == measured
+    assert record["plan"]["delay"] == {"round_trips_ms": [1, 1, 40], "jitter_ms": 0}

@@ -11,12 +11,14 @@ import typer
 
 from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, check_node_count, command, fail, flag
 from rayraft.console import make_console
+from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import SHARDED_FAULTS, UNSHARDED_FAULTS, FaultKind
 
 HELP_PANEL_GROUP_OPTIONS: Final = "Group options"
+HELP_PANEL_NETWORK_OPTIONS: Final = "Network options"
 
 
 @command(
@@ -100,6 +102,23 @@ def chaos(
             panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = True,
+    delay_ms: Annotated[
+        str,
+        typer.Option(
+            metavar="MS",
+            help="Round-trip time between any two machines, in milliseconds. A list such as 1,1,1,1,40 gives each "
+            "machine its own value; the round trip between two machines is then the mean of their values.",
+            rich_help_panel=HELP_PANEL_NETWORK_OPTIONS,
+        ),
+    ] = "0",
+    jitter_ms: Annotated[
+        float,
+        typer.Option(
+            metavar="MS",
+            help="Vary each round trip randomly by up to this many milliseconds, without reordering packets.",
+            rich_help_panel=HELP_PANEL_NETWORK_OPTIONS,
+        ),
+    ] = 0.0,
     out_dir: Annotated[
         Path, typer.Option("--out", metavar="DIR", help="Directory for timeline.png and chaos.json.")
     ] = Path("chaos-out"),
@@ -114,7 +133,9 @@ def chaos(
     """
     seed = secrets.randbelow(1 << 32) if seed is None else seed
     kinds = _select_fault_kinds(faults, sharded=shards is not None)
-    plan = ChaosPlan(minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards)
+    delay = Delay.parse(delay_ms, jitter_ms)
+    delay.check(machines)
+    plan = ChaosPlan(minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards, delay)
     if plan_only:
         for fault in islice(plan.faults(), 2 * len(kinds)):
             typer.echo(fault)

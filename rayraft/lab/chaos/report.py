@@ -24,7 +24,7 @@ from rayraft.lab.bench.plots import (
     style_axes,
 )
 from rayraft.lab.bench.stats import percentile
-from rayraft.lab.chaos.run import Outcome
+from rayraft.lab.chaos.run import Outcome, describe_round_trips
 from rayraft.lab.chaos.schedule import FaultKind
 
 if TYPE_CHECKING:
@@ -80,6 +80,10 @@ def summary_table(outcome: Outcome) -> Table:
     }
     if outcome.work:
         rows["work lost or done twice"] = _colored_result(not outcome.wrong_work, f"{len(outcome.wrong_work)}")
+    if outcome.plan.delay:
+        rows["network delay"] = str(outcome.plan.delay)
+    if outcome.round_trips_ms:
+        rows["measured round trip"] = describe_round_trips(outcome.round_trips_ms)
     for name, value in rows.items():
         summary.add_row(name, value)
     return summary

@@ -7,19 +7,21 @@ import threading
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import pairwise, takewhile
+from itertools import combinations, pairwise, takewhile
 from pathlib import Path
 from typing import Final
 
 from rich.console import Console
 from rich.markup import escape
 
+from rayraft.console import format_duration
 from rayraft.lab.bench import stats
 from rayraft.lab.chaos import disks, sync_errors
 from rayraft.lab.chaos.admin import digests
+from rayraft.lab.chaos.delay import NO_DELAY, Delay
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import HEAD, BedError, Machines, RayOptions
 from rayraft.lab.chaos.nemesis import Injection, Nemesis
@@ -40,6 +42,7 @@ RAY_ENVIRONMENT: Final = {
     "RAY_health_check_failure_threshold": "25",
 }
 WARM_UP_SECONDS: Final = 2.0
+ROUND_TRIP_SAMPLES: Final = 5  # per pair of machines
 JOURNAL_POLL_SECONDS: Final = 0.25
 THROUGHPUT_WINDOW_SECONDS: Final = 5.0  # the window for the throughput in the status line
 CLIENT_MACHINES: Final = frozenset({1, 2})  # the machines that run clients in a measurement; no fault affects both
@@ -58,6 +61,7 @@ class ChaosPlan:
     links: bool = True  # as in `Settings`
     out: Path = Path("chaos-out")
     shards: int | None = None  # the initial shard count; None for an unsharded object
+    delay: Delay = NO_DELAY
 
     def faults(self) -> Iterable[Fault]:
         return (
@@ -115,6 +119,7 @@ class ChaosPlan:
             ray=RayOptions(environment=RAY_ENVIRONMENT),
             disk_bytes=small,
             loop_disks=others if loops else (),
+            delay=self.delay,
         )
 
 
@@ -141,6 +146,7 @@ class Outcome:
     not_whole: int  # the number of faults after which the group did not become healthy in time
     work: dict[str, int] = field(default_factory=dict)  # worker actions and their counts
     wrong_work: list[str] = field(default_factory=list)
+    round_trips_ms: dict[str, float] = field(default_factory=dict)  # measured before the faults, by pair: "m1-m2"
 
     @property
     def passed(self) -> bool:
@@ -172,6 +178,9 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
         say(f"[yellow]skipping {kind.value!r}: {reason}[/]")
     with plan.make_machines() as machines:
         say(f"{plan.machines} machines are up; the Ray head node is on m1")
+        round_trips = _measure_round_trips(machines)
+        if plan.delay:
+            say(f"network delay: {plan.delay}; measured: {describe_round_trips(round_trips)}")
         group = Group(machines, sorted(machines.machines), plan.settings, plan.shards, by_label=True)
         group.start()
         group.start_stations(plan.client_plan)
@@ -189,7 +198,18 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
             end = time.monotonic()
         group.stop_stations()
         say("reading the final state and checking linearizability")
-        return _build_outcome(plan, group, nemesis.injections, origin, end)
+        return replace(_build_outcome(plan, group, nemesis.injections, origin, end), round_trips_ms=round_trips)
+
+
+def _measure_round_trips(machines: Machines) -> dict[str, float]:
+    pairs = combinations(machines.up, 2)
+    return {f"m{a}-m{b}": round(machines.round_trip_ms(a, b, ROUND_TRIP_SAMPLES), 3) for a, b in pairs}
+
+
+def describe_round_trips(round_trips_ms: Mapping[str, float]) -> str:
+    """Return the range of the round-trip times over all pairs of machines."""
+    extremes = min(round_trips_ms.values()), max(round_trips_ms.values())
+    return " to ".join(dict.fromkeys(format_duration(each / 1000) for each in extremes))
 
 
 @contextlib.contextmanager
