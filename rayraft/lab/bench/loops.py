@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar
 
+from rayraft.console import format_rate
+from rayraft.lab.bench.bottleneck import LATE_SEND_SECONDS, check_late_sends, watch_cpu
 from rayraft.lab.bench.metrics import Latency
 from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.stats import clock
@@ -21,7 +23,6 @@ T = TypeVar("T")
 MeasuredCall: TypeAlias = Callable[[], Any]
 WARM_UP_CALLS: Final = 20  # unmeasured calls of each kind
 MAX_OVERRUN_FACTOR: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
-NOT_SENT_IN_TIME_ERROR: Final = "not sent in time"  # error key for those remaining calls
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +32,13 @@ class CallStats:
     rate: float  # replies per second
     latency: Latency
     errors: dict[str, int]  # not a Counter, which `asdict` turns into something that JSON cannot encode
+    late: int = 0  # open loop: calls sent behind schedule, or never
 
     @classmethod
-    def from_latencies(cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int]) -> CallStats:
-        return cls(len(latencies) / seconds, Latency.from_samples(latencies), dict(errors))
+    def from_latencies(
+        cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int], late: int = 0
+    ) -> CallStats:
+        return cls(len(latencies) / seconds, Latency.from_samples(latencies), dict(errors), late)
 
     @property
     def error_count(self) -> int:
@@ -42,12 +46,16 @@ class CallStats:
 
 
 def measure_interleaved(
-    calls: Sequence[MeasuredCall], count: int, blocks: int, phase: Phase | None = None
+    calls: Sequence[MeasuredCall], count: int, blocks: int, phase: Phase | None = None, warmup: float = 0.0
 ) -> list[Latency]:
     """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally."""
     measured: list[list[float]] = [[] for _ in calls]
     for call in calls:  # actors that are still starting would skew the first samples
         for _ in range(WARM_UP_CALLS):
+            call()
+    warm = clock() + warmup
+    while clock() < warm:
+        for call in calls:
             call()
     for _ in range(blocks):
         for call, latencies in zip(calls, measured, strict=True):
@@ -70,20 +78,22 @@ def measure_in_threads(calls: Sequence[MeasuredCall], seconds: float) -> CallSta
             call()
             latencies.append(clock() - sent)
 
-    with ThreadPoolExecutor(len(calls)) as pool:
+    with watch_cpu(f"{len(calls)} threads"), ThreadPoolExecutor(len(calls)) as pool:
         list(pool.map(repeat, calls))
     return CallStats.from_latencies(latencies, clock() - begin, {})
 
 
-def measure_in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: float) -> CallStats:
-    """Run closed-loop coroutines for ``seconds``. ``send`` receives the caller's index.
+def measure_in_coroutines(
+    send: Callable[[int], Awaitable[Any]], callers: int, seconds: float, more: Callable[[], object] = lambda: True
+) -> CallStats:
+    """Run closed-loop coroutines for ``seconds``, or until ``more()`` is false. ``send`` receives the caller's index.
 
     The event loop runs in its own thread, because a notebook already has a running loop.
     """
     latencies, errors = list[float](), Counter[str]()
 
     async def repeat(number: int, end: float) -> None:
-        while (begin := clock()) < end:
+        while more() and (begin := clock()) < end:
             try:
                 await send(number)
             except Exception as error:
@@ -96,7 +106,7 @@ def measure_in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, s
         await asyncio.gather(*(repeat(number, begin + seconds) for number in range(callers)))
         return CallStats.from_latencies(latencies, clock() - begin, errors)
 
-    with ThreadPoolExecutor(1) as pool:
+    with watch_cpu(f"{callers} coroutines"), ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, together()).result()
 
 
@@ -122,19 +132,26 @@ def pipelined_throughput(send: Callable[[], T], wait: Callable[[T], Any], width:
         while clock() - begin < seconds:
             yield send()
 
-    for call in pipelined(calls(), width):
-        wait(call)
-        count += 1
+    with watch_cpu(f"{width:,} calls in flight"):
+        for call in pipelined(calls(), width):
+            wait(call)
+            count += 1
     return count / (clock() - begin)
 
 
 def measure_open_loop(
-    send: Callable[[random.Random], MeasuredCall], rate: float, seconds: float, seed: int, phase: Phase
+    send: Callable[[random.Random], MeasuredCall],
+    rate: float,
+    seconds: float,
+    seed: int,
+    phase: Phase,
+    more: Callable[[], object] = lambda: True,
 ) -> CallStats:
     """Send calls in an open loop with Poisson arrivals, without waiting for earlier replies.
 
     ``send`` returns a function that waits for the reply, which another thread calls. Latency is measured from the
-    scheduled send time, so it includes queueing delay and any lag in the client.
+    scheduled send time, so it includes queueing delay and any lag in the client. The load ends early if ``more()``
+    is false.
     """
     latencies, errors, rng = list[float](), Counter[str](), random.Random(seed)
     sent: SimpleQueue[tuple[float, MeasuredCall] | None] = SimpleQueue()
@@ -152,18 +169,24 @@ def measure_open_loop(
     collector.start()
     due = begin = clock()
     end, deadline = begin + seconds, begin + MAX_OVERRUN_FACTOR * seconds
-    while (due := due + rng.expovariate(rate)) < end:
-        now = clock()
-        if due > now:
-            time.sleep(due - now)
-            phase.advance(now - begin, len(latencies))
-        elif now > deadline:
-            errors[NOT_SENT_IN_TIME_ERROR] = round((end - due) * rate)
-            break
-        try:
-            sent.put((due, send(rng)))
-        except Exception as error:
-            errors[type(error).__name__] += 1
-    sent.put(None)
-    collector.join()
-    return CallStats.from_latencies(latencies, clock() - begin, +errors)
+    late, refused = 0, Counter[str]()  # `errors` belongs to the collector thread
+    with watch_cpu(f"open loop at {format_rate(rate)}"):
+        while more() and (due := due + rng.expovariate(rate)) < end:
+            now = clock()
+            if due > now:
+                phase.advance(now - begin, len(latencies))
+                time.sleep(max(0.0, due - clock()))
+                now = clock()
+            elif now > deadline:
+                late += round((end - due) * rate)
+                break
+            late += now - due > LATE_SEND_SECONDS
+            try:
+                sent.put((due, send(rng)))
+            except Exception as error:
+                refused[type(error).__name__] += 1
+        sent.put(None)
+        collector.join()
+    errors += refused
+    check_late_sends(late, len(latencies) + errors.total(), rate)
+    return CallStats.from_latencies(latencies, clock() - begin, errors, late)

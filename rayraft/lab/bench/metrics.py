@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import enum
 import functools
+import math
 import os
 import platform
 import shlex
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.metadata import version
 from pathlib import Path
 from statistics import fmean, median
@@ -19,7 +21,7 @@ from typing import Any, Final
 import ray
 
 from rayraft.console import format_duration, format_rate, format_size
-from rayraft.lab.bench.stats import percentile
+from rayraft.lab.bench.stats import histogram, min_samples, percentile
 from rayraft.ray.process.priority import NICENESS
 
 WORKER_NICENESS_ENV_VAR: Final = "RAY_worker_niceness"
@@ -58,6 +60,8 @@ class Metric:
     value: float
     unit: Unit
     more_is_better: bool
+    samples: int | None = None  # for a percentile; its value is NaN if there are too few
+    source: Latency | None = field(default=None, compare=False, repr=False)  # the distribution behind a percentile
 
     def __str__(self) -> str:
         return self.unit.display(self.value)
@@ -69,6 +73,15 @@ def rate_metric(name: str, per_second: float) -> Metric:
 
 def duration_metric(name: str, duration: float) -> Metric:
     return Metric(name, duration, Unit.SECONDS, False)
+
+
+def percentile_metric(name: str, duration: float, p: float, samples: int, source: Latency | None = None) -> Metric:
+    """Return percentile ``p`` of ``samples`` durations. The value is left out if there are too few."""
+    return Metric(name, duration if samples >= min_samples(p) else math.nan, Unit.SECONDS, False, samples, source)
+
+
+def median_metric(name: str, durations: Sequence[float]) -> Metric:
+    return percentile_metric(name, median(durations), 50, len(durations), Latency.from_samples(durations))
 
 
 def size_metric(name: str, in_bytes: float) -> Metric:
@@ -89,8 +102,8 @@ def fraction_metric(value: float) -> Metric:
     return Metric("", value, Unit.FRACTION, False)
 
 
-def count_metric(number: float) -> Metric:
-    return Metric("", number, Unit.COUNT, False)
+def count_metric(number: float, name: str = "") -> Metric:
+    return Metric(name, number, Unit.COUNT, False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +113,7 @@ class Series:
     unit: Unit
     more_is_better: bool
     values: list[float]
+    samples: list[int] = field(default_factory=list)  # per repeat; only for a percentile
 
     @property
     def median(self) -> float:
@@ -109,17 +123,19 @@ class Series:
     def formatted_median(self) -> str:
         return self.unit.display(self.median)
 
+    @property
+    def sample_note(self) -> str:
+        return f"n={sum(self.samples):,}" if self.samples else ""
+
     def __str__(self) -> str:
-        if len(self.values) == 1:
-            return self.formatted_median
-        return (
-            f"{self.formatted_median} ({self.unit.display(min(self.values))} to {self.unit.display(max(self.values))})"
-        )
+        spread = f"{self.unit.display(min(self.values))} to {self.unit.display(max(self.values))}"
+        about = ", ".join(filter(None, (spread if len(self.values) > 1 else "", self.sample_note)))
+        return f"{self.formatted_median} ({about})" if about else self.formatted_median
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Latency:
-    """Latency statistics for a set of operations, in seconds."""
+    """Latency statistics for a set of operations, in seconds. A percentile with too few samples is NaN."""
 
     count: int
     mean: float
@@ -129,27 +145,52 @@ class Latency:
     max: float
     distribution: tuple[tuple[float, float], ...] = ()  # (seconds, percentile) pairs
 
+    @functools.cached_property
+    def histogram(self) -> Counter[int]:
+        """The number of samples by nanoseconds. It is not a field, which keeps it out of the JSON."""
+        return Counter()
+
     @classmethod
     def from_samples(cls, latencies: Iterable[float]) -> Latency:
         ordered = sorted(latencies)
-        mean = fmean(ordered) if ordered else float("nan")
-        curve = tuple((percentile(ordered, p), float(p)) for p in QUANTILES) if ordered else ()
-        p50, p95, p99, highest = (percentile(ordered, p) for p in (50, 95, 99, 100))
-        return cls(len(ordered), mean, p50, p95, p99, highest, curve)
+        curve = {float(p): percentile(ordered, p) for p in QUANTILES if len(ordered) >= min_samples(p)}
+        p50, p95, p99, highest = (curve.get(p, math.nan) for p in (50, 95, 99, 100))
+        mean, pairs = fmean(ordered) if ordered else math.nan, tuple((at, p) for p, at in curve.items())
+        latency = cls(len(ordered), mean, p50, p95, p99, highest, pairs)
+        latency.histogram.update(histogram(ordered))
+        return latency
+
+    @classmethod
+    def pooled(cls, parts: Sequence[Latency]) -> Latency:
+        """Return the statistics of all samples together, to three significant digits."""
+        if len(parts) == 1:
+            return parts[0]
+        return cls.from_samples((at + 0.5) / 1e9 for part in parts for at in part.histogram.elements())
 
     @classmethod
     def median(cls, samples: Sequence[Latency]) -> Latency:
-        """Combine several measurements, taking the median of each statistic and the largest maximum."""
+        """Combine several rounds, taking the median of each statistic and the largest maximum.
+
+        Rounds that are too short for a p99 of their own are pooled instead.
+        """
         samples = [latency for latency in samples if latency.count] or samples
+        if any(math.isnan(one.p99) for one in samples):
+            return cls.pooled(samples)
         mean, p50, p95, p99 = (median(getattr(one, name) for one in samples) for name in ("mean", "p50", "p95", "p99"))
-        quantiles = zip(*(one.distribution for one in samples), strict=False)
-        curve = tuple((median(at for at, _ in points), points[0][1]) for points in quantiles)
-        return cls(sum(one.count for one in samples), mean, p50, p95, p99, max(one.max for one in samples), curve)
+        curves = [{p: at for at, p in one.distribution} for one in samples]
+        curve = tuple((median(one[p] for one in curves), p) for p in curves[0] if all(p in one for one in curves))
+        latency = cls(sum(one.count for one in samples), mean, p50, p95, p99, max(one.max for one in samples), curve)
+        for one in samples:
+            latency.histogram.update(one.histogram)
+        return latency
 
     def table_cells(self, name: str = "") -> dict[str, Metric | str]:
         """Return p50, p95, p99 and max as table cells. ``name`` is the prefix of their metric names."""
         named = {"p50": f"{name}.p50" if name else "", "p95": "", "p99": f"{name}.p99" if name else "", "max": ""}
-        return {column: duration_metric(figure, getattr(self, column)) for column, figure in named.items()}
+        return {
+            column: Metric(figure, getattr(self, column), Unit.SECONDS, False, self.count, self)
+            for column, figure in named.items()
+        }
 
     def ratios_to(self, other: Latency, name: str) -> dict[str, Metric | str]:
         """Return the p50 and p99 ratios to a baseline. Only the p50 ratio is used to compare runs."""

@@ -85,36 +85,36 @@ class PeerProcess:
 
 
 class PeerCluster:
-    """The three server processes of a compared system, such as etcd.
+    """The server processes of a compared system, such as etcd.
 
-    Ray actors run them on ``hosts``, or all on this machine if there are too few hosts. ``directory`` must hold nothing
-    else, because `close` removes it from all machines.
+    Ray actors run them on ``hosts``, or all on this machine if there are too few hosts. With three or more
+    hosts, members beyond that number share them. ``directory`` must hold nothing else, because `close` removes it from
+    all machines.
     """
 
-    def __init__(self, hosts: Sequence[str], directory: Path) -> None:
+    def __init__(self, hosts: Sequence[str], directory: Path, size: int = PEER_CLUSTER_SIZE) -> None:
         self._directory = directory
         machines = machines_of(ray.nodes(), MACHINE_LABEL)
-        apart = [machine for machine in machines if machine.host in hosts][:PEER_CLUSTER_SIZE]
+        apart = [machine for machine in machines if machine.host in hosts][:size]
         here = next(machine for machine in machines if machine.host == os.uname().nodename)
-        self._on_separate_machines = len(apart) == PEER_CLUSTER_SIZE
-        self._addresses = [machine.address for machine in apart]
+        separate = len(apart) >= min(size, PEER_CLUSTER_SIZE) and apart != [here]
+        chosen = [apart[number % len(apart)] if separate else here for number in range(size)]
+        self._addresses = [machine.address if separate else LOOPBACK for machine in chosen]
         self.actors = [
-            ray.remote(num_cpus=0)(PeerProcess).options(**machine.place.options()).remote()
-            for machine in (apart if self._on_separate_machines else [here] * PEER_CLUSTER_SIZE)
+            ray.remote(num_cpus=0)(PeerProcess).options(**machine.place.options()).remote() for machine in chosen
         ]
 
     def addresses(self, count: int) -> list[list[str]]:
         """Return ``count`` free addresses for each member."""
-        if self._on_separate_machines:
-            asked = zip(self.actors, self._addresses, strict=True)
-            addresses: list[list[str]] = ray.get([actor.free_addresses.remote(at, count) for actor, at in asked])
-            return addresses
-        free = ray.get(self.actors[0].free_addresses.remote(LOOPBACK, count * PEER_CLUSTER_SIZE))
-        return [free[start : start + count] for start in range(0, len(free), count)]
+        free = {  # one request per machine, so members that share a machine get different ports
+            at: ray.get(actor.free_addresses.remote(at, count * self._addresses.count(at)))
+            for at, actor in dict(zip(self._addresses, self.actors, strict=True)).items()
+        }
+        return [[free[at].pop() for _ in range(count)] for at in self._addresses]
 
     def start(self, commands: Sequence[list[str]]) -> list[str]:
         """Start each member with its command; return the command lines."""
-        logs = [self._directory / f"member-{number}.log" for number in range(PEER_CLUSTER_SIZE)]
+        logs = [self._directory / f"member-{number}.log" for number in range(len(self.actors))]
         asked = zip(self.actors, commands, logs, strict=True)
         lines: list[str] = ray.get([actor.start.remote(command, log) for actor, command, log in asked])
         return lines

@@ -1,6 +1,6 @@
 """The systems that rayraft is compared with: etcd, PySyncObj and, for locks, ZooKeeper.
 
-Each runs three members with default settings and its own ports and directory, on the same machines and at the same
+Each runs with default settings and its own ports and directory, on the same machines and at the same
 niceness as rayraft's nodes. A peer that is not installed is skipped, and the report says why.
 
 The load generators are in `loads/`. etcd uses a compiled Go client, which runs at this process's niceness like
@@ -32,6 +32,7 @@ from rich.markup import escape
 
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
+from rayraft.lab.bench.bottleneck import LATE_SEND_SECONDS, check_late_sends
 from rayraft.lab.bench.loops import CallStats
 from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled, PeerCluster, wait_until_up
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -50,6 +51,8 @@ class LoadShape:
     puts_per_call: int = 1
     use_coroutines: bool = False  # use coroutines; only affects rayraft
     reads: bool = False  # linearizable reads instead of puts
+    pause_seconds: float = 0.0  # each caller pauses for a random time of up to this long before a call
+    rate: float = 0.0  # puts per second in an open loop over ``clients`` connections; 0 means a closed loop
 
     def __str__(self) -> str:
         return f"{self.clients:,} x {self.puts_per_call:,}"
@@ -67,22 +70,25 @@ class PeerSystem(NamedTuple):
 def _parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
     """Parse a load generator's output. Every put in a transaction is counted, with the transaction's latency."""
     return CallStats.from_latencies(
-        printed["latencies"] * shape.puts_per_call, printed["seconds"], {"failed": printed["errors"]}
+        printed["latencies"] * shape.puts_per_call,
+        printed["seconds"],
+        {"failed": printed["errors"]},
+        printed.get("late", 0),
     )
 
 
 @contextlib.contextmanager
 def start_peers(
-    handle: Handle, disks: DataDirSettings, stage: ProgressDisplay, *names: str
+    handle: Handle, disks: DataDirSettings, stage: ProgressDisplay, *names: str, size: int = PEER_CLUSTER_SIZE
 ) -> Iterator[tuple[list[PeerSystem], dict[str, str]]]:
-    """Start the systems to compare with on the same machines as rayraft's nodes.
+    """Start the systems to compare with on the same machines as rayraft's nodes. ``size`` applies to etcd.
 
     Yield the systems that started, and the reason why each of the others was skipped.
     """
     hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
     with disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
-            start = {"etcd": start_etcd, "PySyncObj": start_pysyncobj}[name]
+            start = partial(start_etcd, size=size) if name == "etcd" else start_pysyncobj
             try:
                 peers.append(
                     stack.enter_context(stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts)))
@@ -119,6 +125,10 @@ def run_etcd_load(
         "records": records,
         "seconds": seconds,
     }
+    if shape.pause_seconds:
+        options["pause"] = shape.pause_seconds
+    if shape.rate:
+        options |= {"rate": shape.rate, "late": LATE_SEND_SECONDS}
     command = [
         str(build_etcd_client()),
         *(f"-{name}={value}" for name, value in options.items()),
@@ -129,16 +139,18 @@ def run_etcd_load(
     ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
     if ended.returncode:
         raise RayraftError(f"the etcd client failed: {ended.stderr.strip()}")
-    return _parse_stats(json.loads(ended.stdout), shape)
+    calls = _parse_stats(json.loads(ended.stdout), shape)
+    check_late_sends(calls.late, calls.latency.count + calls.error_count, shape.rate, "etcd's load generator")
+    return calls
 
 
 @contextlib.contextmanager
-def start_etcd(directory: Path, hosts: Sequence[str]) -> Iterator[PeerSystem]:
-    """Start a three-member etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
+def start_etcd(directory: Path, hosts: Sequence[str], size: int = PEER_CLUSTER_SIZE) -> Iterator[PeerSystem]:
+    """Start an etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
     if not shutil.which("etcd"):
         raise NotInstalled("etcd is not installed (Debian: etcd-server)")
     build_etcd_client()
-    with contextlib.closing(PeerCluster(hosts, directory)) as members:
+    with contextlib.closing(PeerCluster(hosts, directory, size)) as members:
         urls = [[f"http://{address}" for address in two] for two in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
         commands = members.start(_etcd_commands(directory, peers, clients))
@@ -158,7 +170,7 @@ def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> lis
             *("--initial-cluster", together, "--initial-cluster-state", "new"),
             *("--quota-backend-bytes", str(8 << 30)),  # the default of 2 GiB is too small for the key history
         ]
-        for number in range(PEER_CLUSTER_SIZE)
+        for number in range(len(peers))
     ]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from html import escape as escape_html
@@ -18,6 +19,7 @@ from rayraft.console import make_table
 from rayraft.lab.bench.metrics import Metric
 
 TEXT_WIDTH: Final = 100
+TOO_FEW_SAMPLES_FOOTNOTE: Final = "-: too few samples; p50 needs 2, p95 needs 20 and p99 needs 100"
 CellsByColumn: TypeAlias = Mapping[str, "Metric | str"]  # by column
 
 
@@ -26,6 +28,10 @@ class Row(NamedTuple):
 
     name: str
     cells: CellsByColumn = {}  # noqa: RUF012 (nobody changes it)
+
+    @property
+    def percentiles(self) -> list[Metric]:
+        return [cell for cell in self.cells.values() if isinstance(cell, Metric) and cell.samples is not None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +46,8 @@ class Results:
     x: str = ""  # the column to plot latency against; empty for a bar chart
     details: dict[str, Any] = field(default_factory=dict)  # raw measurements for the JSON
     intact: bool = True  # False if the section detected a lost write
+    warnings: Sequence[str] = ()  # reasons to doubt these results
+    period: tuple[float, float] = (0.0, 0.0)  # when the section started and ended, in seconds since the epoch
 
     @property
     def columns(self) -> list[str]:
@@ -47,18 +55,33 @@ class Results:
 
     def figures(self) -> Iterator[Metric]:
         """Yield the metrics that have a name, and can therefore be compared across runs."""
+        cells = [cell for row in self.rows for cell in row.cells.values()]
+        for cell in (*cells, *self.hidden):
+            if isinstance(cell, Metric) and cell.name and not math.isnan(cell.value):
+                yield cell
+
+    def labeled_rows(self) -> Iterator[tuple[str, Row]]:
+        """Yield each row with a name that includes its heading, if it is indented under one."""
+        heading = ""
         for row in self.rows:
-            yield from (cell for cell in row.cells.values() if isinstance(cell, Metric) and cell.name)
-        yield from self.hidden
+            if row.name.startswith(" "):
+                yield f"{heading}: {row.name.strip()}", row
+            else:
+                heading = row.name.partition(" (")[0]
+                yield row.name, row
 
     def as_json(self) -> dict[str, Any]:
-        return {**asdict(replace(self, rows=(), hidden=()))["details"], "intact": self.intact}
+        details = _nan_to_none(asdict(replace(self, rows=(), hidden=()))["details"])
+        return {**details, "intact": self.intact, "warnings": [*self.warnings]}
 
     def table(self) -> Table:
-        output = make_table(escape(self.title), self.first_header, *self.columns)
-        for row in self.rows:
-            output.add_row(escape(row.name), *(escape(str(row.cells.get(column, ""))) for column in self.columns))
-        output.caption = escape("\n".join(self.notes)) or None
+        counts = [_sample_counts(row) for row in self.rows]
+        output = make_table(escape(self.title), self.first_header, *self.columns, *["samples"] * any(counts))
+        for row, count in zip(self.rows, counts, strict=True):
+            cells = [escape(str(row.cells.get(column, ""))) for column in self.columns]
+            output.add_row(escape(row.name), *cells, *[count] * any(counts))
+        left_out = any(math.isnan(cell.value) for row in self.rows for cell in row.percentiles)
+        output.caption = escape("\n".join([*self.notes, *[TOO_FEW_SAMPLES_FOOTNOTE] * left_out])) or None
         return output
 
     @classmethod
@@ -78,6 +101,19 @@ class Results:
         return replace(last, title=f"{last.title} (medians of {len(repeats)} repeats)", rows=rows, notes=[*notes])
 
 
+def _sample_counts(row: Row) -> str:
+    return " / ".join(dict.fromkeys(f"{cell.samples:,}" for cell in row.percentiles))
+
+
+def _nan_to_none(value: Any) -> Any:
+    """Replace NaN, which is not valid JSON."""
+    if isinstance(value, dict):
+        return {key: _nan_to_none(each) for key, each in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [*map(_nan_to_none, value)]
+    return None if isinstance(value, float) and math.isnan(value) else value
+
+
 def _median_row(rows: Sequence[Row]) -> Row:
     columns = dict.fromkeys(column for row in rows for column in row.cells)
     cells = {column: _median_cell([row.cells[column] for row in rows if column in row.cells]) for column in columns}
@@ -87,7 +123,8 @@ def _median_row(rows: Sequence[Row]) -> Row:
 def _median_cell(cells: Sequence[Metric | str]) -> Metric | str:
     figures = [cell for cell in cells if isinstance(cell, Metric) and cell.value == cell.value]
     if figures:
-        return replace(figures[-1], value=median(figure.value for figure in figures))
+        samples = None if figures[-1].samples is None else sum(figure.samples or 0 for figure in figures)
+        return replace(figures[-1], value=median(figure.value for figure in figures), samples=samples)
     return cells[-1] if len({*map(str, cells)}) == 1 else ""
 
 

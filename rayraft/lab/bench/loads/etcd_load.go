@@ -1,7 +1,7 @@
 // Run puts or linearizable reads against an etcd cluster, and print the results as one line of JSON.
 //
 // Each client is a closed-loop goroutine. With -batch above 1, it puts that many keys in one transaction. The clients
-// share a pool of gRPC connections.
+// share a pool of gRPC connections. With -rate, puts arrive as a Poisson process instead (open loop), as in loops.py.
 package main
 
 import (
@@ -13,6 +13,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"go.etcd.io/etcd/clientv3"
@@ -24,6 +25,7 @@ type result struct {
 	Seconds   float64   `json:"seconds"`
 	Errors    int       `json:"errors"`    // counts puts, not transactions
 	Latencies []float64 `json:"latencies"` // one per successful put or transaction
+	Late      int       `json:"late"`      // open loop: sent behind schedule, or never
 }
 
 func main() {
@@ -34,6 +36,9 @@ func main() {
 	size := flag.Int("value-size", 256, "value size in bytes")
 	records := flag.Int("records", 10000, "number of keys")
 	seconds := flag.Float64("seconds", 1, "duration in seconds")
+	pause := flag.Float64("pause", 0, "each closed-loop client pauses for a random time of up to this many seconds before a call")
+	rate := flag.Float64("rate", 0, "puts per second in an open loop")
+	late := flag.Float64("late", 0.01, "seconds behind schedule at which a send counts as late")
 	flag.Parse()
 	if *batch > *records {
 		fmt.Fprintf(os.Stderr, "%d puts in a transaction need as many keys, not %d\n", *batch, *records)
@@ -61,6 +66,10 @@ func main() {
 		}
 	}
 
+	if *rate > 0 {
+		report(openLoop(shared, *rate, *seconds, *late, *size, *records))
+		return
+	}
 	workers := make([]result, *clients)
 	var all sync.WaitGroup
 	begin := time.Now()
@@ -70,7 +79,7 @@ func main() {
 		go func(i int) {
 			defer all.Done()
 			rng := rand.New(rand.NewSource(int64(i)))
-			workers[i].run(shared[i%len(shared)], rng, *batch, *size, *records, *reads, end)
+			workers[i].run(shared[i%len(shared)], rng, *batch, *size, *records, *reads, *pause, end)
 		}(i)
 	}
 	all.Wait()
@@ -79,14 +88,64 @@ func main() {
 		total.Errors += w.Errors
 		total.Latencies = append(total.Latencies, w.Latencies...)
 	}
+	report(total)
+}
+
+func report(total result) {
 	if err := json.NewEncoder(os.Stdout).Encode(total); err != nil {
 		os.Exit(1)
 	}
 }
 
-func (w *result) run(client *clientv3.Client, rng *rand.Rand, batch, size, records int, reads bool, end time.Time) {
+// openLoop sends each put in its own goroutine, and measures latency from the scheduled send time.
+func openLoop(clients []*clientv3.Client, rate, seconds, late float64, size, records int) result {
+	total, rng, value := result{Latencies: []float64{}}, rand.New(rand.NewSource(0)), make([]byte, size)
+	var all sync.WaitGroup
+	var lock sync.Mutex
+	begin := time.Now()
+	for due, count := rng.ExpFloat64()/rate, 0; due < seconds; due, count = due+rng.ExpFloat64()/rate, count+1 {
+		rng.Read(value)
+		put := clientv3.OpPut(fmt.Sprintf("user%012d", rng.Intn(records)), string(value))
+		now := time.Since(begin).Seconds()
+		for ; now < due; now = time.Since(begin).Seconds() {
+			// time.Sleep rounds up to a millisecond, which would count as etcd's latency.
+			wait := syscall.NsecToTimeval(int64((due - now) * 1e9))
+			syscall.Select(0, nil, nil, nil, &wait)
+		}
+		if now > 2*seconds {
+			total.Late += int((seconds - due) * rate)
+			break
+		}
+		if now-due > late {
+			total.Late++
+		}
+		all.Add(1)
+		go func(client *clientv3.Client, due float64) {
+			defer all.Done()
+			ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+			defer cancel()
+			_, err := client.Do(ctx, put)
+			took := time.Since(begin).Seconds() - due
+			lock.Lock()
+			defer lock.Unlock()
+			if err != nil {
+				total.Errors++
+			} else {
+				total.Latencies = append(total.Latencies, took)
+			}
+		}(clients[count%len(clients)], due)
+	}
+	all.Wait()
+	total.Seconds = time.Since(begin).Seconds()
+	return total
+}
+
+func (w *result) run(client *clientv3.Client, rng *rand.Rand, batch, size, records int, reads bool, pause float64, end time.Time) {
 	value := make([]byte, size)
 	for time.Now().Before(end) {
+		if pause > 0 { // keeps the clients from falling into step
+			time.Sleep(time.Duration(rng.Float64() * pause * float64(time.Second)))
+		}
 		puts := make([]clientv3.Op, 0, batch)
 		taken := make(map[int]bool, batch) // a transaction can put a key only once
 		for len(puts) < batch {
