@@ -19,6 +19,7 @@ class ClientConfig:
     """Controls how a client process sends calls. Times are in seconds and sizes are in bytes."""
 
     # Requests in flight under light load. A small window lets calls that arrive in the meantime share a request.
+    # On a network with delay, the client raises both windows by itself (`rayraft.client.pacing`).
     window: int = 1
     # Maximum requests in flight. Beyond `window`, a request is sent only when as much data is queued as is in flight,
     # and at least `packet_bytes` or `packet_calls`.

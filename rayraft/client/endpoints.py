@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Protocol, TypeAlias
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol, TypeAlias, runtime_checkable
 
 from rayraft.errors import RayraftError
 from rayraft.machine.steps import LeaderSteps
@@ -68,4 +68,13 @@ class Endpoints(Protocol):
 
     def close(self) -> None:
         """Disconnect from the nodes. No more calls follow, and calls in flight need not complete."""
+        ...
+
+
+@runtime_checkable
+class MeasuredEndpoints(Protocol):
+    """Endpoints that reach their nodes over a network whose delay they can measure."""
+
+    def round_trips(self) -> Mapping[NodeId, float]:
+        """Return the network round trip to each node for which it is known, in seconds and without service time."""
         ...

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from math import inf
 from rayraft.client.coalescing import Coalescer
 from rayraft.client.config import ClientConfig
 from rayraft.client.node_errors import NodeErrors
+from rayraft.client.pacing import MAX_REQUESTS_IN_FLIGHT, Pacer
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply
 from rayraft.client.retry import RetryState
@@ -27,6 +29,7 @@ class SentRequest(RetryState):
     packets: list[Packet]  # the packets whose calls it carries, in order
     data: bytes
     first_sent_at: float  # `uptime` when the commands were first sent; the group applied them after that
+    last_sent_at: float = 0.0  # `time.monotonic` at the latest attempt
     stale_nodes: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
     outcome: Reply | BaseException | None = None
     traces: Sequence[CommandTrace] = ()  # one per traced command
@@ -76,6 +79,7 @@ class CallLane:
     sent_requests: dict[int, SentRequest] = field(default_factory=dict)
     last_request_number: int = 0
     coalescer: Coalescer = field(default_factory=Coalescer)
+    pacer: Pacer = field(default_factory=Pacer)
     from_any_node: bool = False
     deferred_request_count: int = 0  # requests in ``sent`` that a node has deferred; they do not hold up other queries
     round_trip_size_ratio: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
@@ -91,22 +95,29 @@ class CallLane:
             self.queued_packets.append(self.current_packet)
             self.current_packet = Packet(self.node_errors)
 
-    def next_packets(self, config: ClientConfig, held: bool) -> list[Packet]:
+    def has_free_slot(self, config: ClientConfig) -> bool:
+        """Return whether a request may be sent now, however few calls it has."""
+        in_flight = len(self.sent_requests) - self.deferred_request_count
+        if in_flight < config.window:
+            return True
+        pacer = self.pacer
+        return pacer.interval > 0 and in_flight < MAX_REQUESTS_IN_FLIGHT and time.monotonic() >= pacer.next_send_at
+
+    @property
+    def next_paced_send_at(self) -> float:
+        """When the calls that the `Pacer` holds back may be sent."""
+        is_held = self.pacer.interval and (self.current_packet.calls or self.queued_packets)
+        return self.pacer.next_send_at if is_held else inf
+
+    def next_packets(self, config: ClientConfig, has_slot: bool) -> list[Packet]:
         """Return the queued packets to send in the next request, or an empty list if none should be sent now.
 
-        ``held`` means that more callers are expected shortly (`Coalescer`).
-
-        | requests in flight | what is sent |
-        | --- | --- |
-        | fewer than ``window`` | anything queued; if ``held``, only enough to justify a request |
-        | fewer than ``max_window`` | only enough to justify a request |
-        | ``max_window`` | nothing |
+        With a free slot, anything queued is sent. Otherwise there must be enough to justify another request. Nothing
+        is sent while the window is full.
         """
-        if not self.queued_packets or len(self.sent_requests) >= config.max_window:
+        if not self.queued_packets or self._is_window_full(config):
             return []
-        if (
-            held or len(self.sent_requests) - self.deferred_request_count >= config.window
-        ) and not self._has_enough_queued(config):
+        if not has_slot and not self._has_enough_queued(config):
             return []
         packets: list[Packet] = []
         size = 0
@@ -116,6 +127,14 @@ class CallLane:
             packets.append(packet)
             size += packet.size
         return packets
+
+    def _is_window_full(self, config: ClientConfig) -> bool:
+        if len(self.sent_requests) < config.max_window:
+            return False
+        if not self.pacer.interval or len(self.sent_requests) >= MAX_REQUESTS_IN_FLIGHT:
+            return True
+        in_flight = sum(len(sent.data) for sent in self.sent_requests.values()) * self.round_trip_size_ratio
+        return in_flight >= config.max_window * config.request_bytes + self.pacer.bandwidth_delay_bytes
 
     def _has_enough_queued(self, config: ClientConfig) -> bool:
         """Return whether enough calls are queued to justify another concurrent request."""

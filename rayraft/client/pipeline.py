@@ -14,12 +14,13 @@ from queue import Empty, SimpleQueue
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
-from rayraft.client.endpoints import Endpoints
+from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
 from rayraft.client.hints import call_too_large_error, reject_in_signal_handler
 from rayraft.client.interrupts import wait_for
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, copy_error
+from rayraft.client.pacing import MEASURE_EVERY_SECONDS, network_delay
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
@@ -91,6 +92,8 @@ class Pipeline(ABC):
         # Makes the thread call `_run_due_work`.
         self._wake_thread: Callable[[], None] = partial(self._wakeups.put, None)
         self._wake_on_every_reply = False  # whether every reply wakes the thread
+        self._round_trips = endpoints.round_trips if isinstance(endpoints, MeasuredEndpoints) else dict
+        self._next_measurement_at = 0.0
         self._next_wakeup_at = inf  # when the thread next runs without a wakeup
 
     @abstractmethod
@@ -147,6 +150,11 @@ class Pipeline(ABC):
                 ):
                     lane.close_current_packet()
                     self._send_queued(lane, packet if waits else None)
+                elif lane.pacer.interval:
+                    if lane.has_free_slot(config):
+                        self._send_queued(lane, packet if waits else None)
+                    elif len(packet.calls) == 1:
+                        self._wake_thread()
                 elif (
                     len(lane.sent_requests) - lane.deferred_request_count < config.window
                     and not coalescer.expected_callers
@@ -173,12 +181,14 @@ class Pipeline(ABC):
             if self._session == NEW_SESSION:
                 self._open_session()
                 return
-        if len(lane.sent_requests) - lane.deferred_request_count < self.config.window and not held:
+        if has_slot := not held and lane.has_free_slot(self.config):
             lane.close_current_packet()
-        while lane.queued_packets and (packets := lane.next_packets(self.config, held)):
+        while lane.queued_packets and (packets := lane.next_packets(self.config, has_slot)):
             if lane.reads is None and self._session == NEW_SESSION:
                 break  # the last request failed immediately because the session expired
             self._number_and_send(lane, packets, now, awaited)
+            if lane.queued_packets:
+                has_slot = not held and lane.has_free_slot(self.config)
 
     def _number_and_send(self, lane: CallLane, packets: list[Packet], sent_at: float, awaited: Packet | None) -> None:
         calls: list[bytes] = []
@@ -221,6 +231,7 @@ class Pipeline(ABC):
                 self._wake_thread()
                 return
         sent.attempt += 1
+        sent.last_sent_at, lane.pacer.next_send_at = now, now + lane.pacer.interval
         # If Ctrl-C interrupts the rest of this function, the client thread resends the request.
         attempt, sent.next_attempt_at = sent.attempt, 0.0
         send = self._endpoints.submit if lane.reads is None else self._endpoints.query
@@ -304,8 +315,20 @@ class Pipeline(ABC):
         else:
             lane.record_reply_size(len(sent.data), len(answer))
         calls, coalescer = self._release_capacity(sent.packets), lane.coalescer
-        if calls > 1 or coalescer.pipelined or coalescer.cooldown_rounds:
-            coalescer.begin_round(sum(packet.waiter_count for packet in sent.packets), calls, time.monotonic())
+        now = time.monotonic()
+        if now >= self._next_measurement_at:
+            self._measure_network(now)
+        if lane.pacer.interval:  # pacing spaces the requests, so there is no need to wait for returning callers
+            if sent.attempt == 1:
+                lane.pacer.record_latency(now - sent.last_sent_at)
+        elif calls > 1 or coalescer.pipelined or coalescer.cooldown_rounds:
+            coalescer.begin_round(sum(packet.waiter_count for packet in sent.packets), calls, now)
+
+    def _measure_network(self, now: float) -> None:
+        self._next_measurement_at = now + MEASURE_EVERY_SECONDS
+        delay = network_delay(self._round_trips(), self._leader_tracker.leader)
+        for lane in self._lanes():
+            lane.pacer.set_network_delay(delay)
 
     def _release_capacity(self, packets: list[Packet]) -> int:
         """Release the capacity of completed packets. Return the number of calls they sent."""
@@ -440,6 +463,8 @@ class Pipeline(ABC):
             if lane.reads is not None:
                 lane.deferred_request_count = sum(sent.download is not None for sent in lane.sent_requests.values())
             self._send_queued(lane)
+            if now < (paced_at := lane.next_paced_send_at):  # if it has passed, the lane is waiting for a reply instead
+                due = min(due, paced_at)
             due = min(
                 due, lane.coalescer.next_check_at, *(sent.next_attempt_at for sent in lane.sent_requests.values())
             )

@@ -17,7 +17,7 @@ from rayraft.raft.lease import lease_start
 from rayraft.raft.membership import ChangePending, ChangeRefused, encode_configuration, leave_joint
 from rayraft.raft.progress import PROBE, REPLICATE, SNAPSHOT, FollowerProgress, Inflights
 from rayraft.raft.quorum import VoteResult, committed_index, vote_result
-from rayraft.raft.reads import FOREVER, FollowerReadToken, ReadRounds, ReadState
+from rayraft.raft.reads import FOREVER, MAX_PIPELINE_DEPTH, FollowerReadToken, ReadRounds, ReadState
 from rayraft.raft.ready import TooMuchUncommitted, TransferInProgress
 from rayraft.raft.standbys import NO_STANDBYS, Standbys
 from rayraft.raft.types import (
@@ -38,6 +38,15 @@ from rayraft.raft.types import (
 
 if TYPE_CHECKING:
     from rayraft.raft.raft import Raft
+
+# Each pipeline is deep enough for one message per interval during a round trip, so it never waits for the network.
+PIPELINE_INTERVAL_SECONDS = 0.00025
+LOCAL_ROUND_TRIP_SECONDS = 0.0005  # about the time that a follower on the same machine takes to respond
+
+
+def extra_pipeline_depth(round_trip: float) -> int:
+    """Return how many more messages must be in flight than on a network without delay."""
+    return min(int(max(round_trip - LOCAL_ROUND_TRIP_SECONDS, 0) / PIPELINE_INTERVAL_SECONDS), MAX_PIPELINE_DEPTH)
 
 
 @dataclass(slots=True)
@@ -81,6 +90,7 @@ class LeaderRole:
         self.uncommitted_window = Inflights(1 << 62, raft.config.max_uncommitted_bytes)
         self.transfer: LeadershipTransfer | None = None
         self.lease_revoked = False
+        self._answered_heartbeats: dict[FollowerProgress, float] = {}  # their send times, until they are timed
         self._transfer_attempted_at = raft.now
         self._sync_progress_with_configuration()
         for node, (index, term) in tails.items():
@@ -149,6 +159,8 @@ class LeaderRole:
 
         This runs once per `Raft.ready`, so everything proposed in between is batched into the same messages.
         """
+        if self._answered_heartbeats:
+            self._measure_round_trips()
         raft, reads = self._raft, bool(self.read_rounds.reads_awaiting_round)
         commit, last = raft.log.commit, raft.log.last
         lacking = False
@@ -262,6 +274,17 @@ class LeaderRole:
         if raft.log.configurations.newest.preferred:
             # This runs on every tick, because frequent reads send their own heartbeats, so none may fall due here.
             self._transfer_to_preferred_leader()
+
+    def _measure_round_trips(self) -> None:
+        """Time the heartbeats that were just answered. `step` cannot, because it runs before the clock is read."""
+        raft = self._raft
+        for progress, sent_at in self._answered_heartbeats.items():
+            progress.record_round_trip(raft.now - sent_at)
+            depth = extra_pipeline_depth(progress.round_trip)
+            progress.inflights.set_max_messages(raft.config.max_inflight_messages + depth)
+        self._answered_heartbeats.clear()
+        quorum_round_trip = self.standbys.update_distances(self.progress.values())
+        self.read_rounds.extra_rounds = extra_pipeline_depth(quorum_round_trip)
 
     def _quorum_active(self) -> bool:
         return vote_result(self._raft.configuration, self.responsiveness_by_node()) is VoteResult.WON
@@ -393,9 +416,12 @@ class LeaderRole:
         progress, now = self.progress[message.src], self._raft.now
         progress.last_response = max(progress.last_response, now)
         progress.last_follower_timestamp = message.stamp
-        progress.acked_heartbeat_sent_at = max(
-            progress.acked_heartbeat_sent_at, self._raft.timestamp_to_local_time(message.echo)
-        )
+        sent_at = self._raft.timestamp_to_local_time(message.echo)
+        if sent_at > progress.acked_heartbeat_sent_at:
+            progress.acked_heartbeat_sent_at = sent_at
+            if sent_at >= progress.next_round_trip_sample_at:  # reads make heartbeats far more frequent than needed
+                progress.next_round_trip_sample_at = sent_at + self._raft.config.heartbeat_interval / 2
+                self._answered_heartbeats[progress] = sent_at
         progress.on_heartbeat_response(now, self._raft.config.heartbeat_interval)
         if progress.state is PROBE and progress.match == self._raft.log.last_index():
             self._send_append(progress)  # the follower is caught up, so only an empty append can end probing

@@ -16,6 +16,8 @@ class ProgressState(enum.Enum):
     SNAPSHOT = "snapshot"  # the next entry has been compacted, so a snapshot is being sent
 
 
+# Per sample, the round trip estimate grows by at most this factor plus this time, so a stall barely affects it.
+MAX_ROUND_TRIP_GROWTH, MIN_ROUND_TRIP_GROWTH_SECONDS = 1.05, 0.00002
 PROBE, REPLICATE, SNAPSHOT = ProgressState  # an enum member lookup costs a function call in Python 3.11
 
 
@@ -49,6 +51,11 @@ class Inflights:
         while messages and messages[0][0] <= index:
             self._bytes -= messages.popleft()[1]
         self.full = len(messages) >= self._max_messages or self._bytes >= self._max_bytes
+
+    def set_max_messages(self, max_messages: int) -> None:
+        """Resize the window. It never shrinks below the messages that are in flight."""
+        self._max_messages = max(max_messages, len(self._messages))
+        self.full = len(self._messages) >= self._max_messages or self._bytes >= self._max_bytes
 
     def clear(self) -> None:
         self._messages.clear()
@@ -86,6 +93,10 @@ class FollowerProgress:
     acked_heartbeat_sent_at: float = NEVER  # send time of the newest acknowledged heartbeat, on the leader's clock
     last_follower_timestamp: float = 0.0  # the follower's clock in its newest response
     quiesced_since: float = 0.0  # stamp of the newest heartbeat on which the follower agreed to quiesce
+    round_trip: float = 0.0  # the network round trip in seconds, measured by heartbeats; 0 until the first one
+    has_round_trip: bool = False
+    next_round_trip_sample_at: float = NEVER
+    overtaken_until: float = NEVER  # a more distant follower was faster, so this one's proximity does not count
     # The value of `match`, and the time, when a heartbeat response first found unacknowledged entries (-1 if none).
     stalled_match_index: int = -1
     stalled_since: float = 0.0
@@ -135,8 +146,13 @@ class FollowerProgress:
         self.match = index
         return True
 
+    def record_round_trip(self, seconds: float) -> None:
+        """Follow a shorter round trip at once and a longer one slowly, because samples include waits for a disk."""
+        limit = self.round_trip * MAX_ROUND_TRIP_GROWTH + MIN_ROUND_TRIP_GROWTH_SECONDS
+        self.round_trip, self.has_round_trip = min(seconds, limit if self.has_round_trip else seconds), True
+
     def on_heartbeat_response(self, now: float, timeout: float) -> None:
-        """Stop waiting for a lost probe, or for entries with no acknowledgment for ``timeout`` seconds.
+        """Stop waiting for a lost probe, or for entries with no acknowledgment ``timeout`` seconds after it was due.
 
         The follower is alive, so those messages must have been lost. A single response is not enough evidence, because
         entries may have been sent after its heartbeat, and reads make heartbeats frequent.
@@ -146,7 +162,7 @@ class FollowerProgress:
             self.stalled_match_index = -1
         elif self.stalled_match_index != self.match:
             self.stalled_match_index, self.stalled_since = self.match, now
-        elif now - self.stalled_since >= timeout:
+        elif now - self.stalled_since >= timeout + self.round_trip:
             self.become_probe()
 
     def on_rejection(self, rejected: int, next_index: int) -> bool:

@@ -14,6 +14,8 @@ import msgspec
 from rayraft.raft.types import NodeId
 
 FOREVER = float("inf")
+MAX_PIPELINE_DEPTH = 512  # the most messages that are added to a pipeline to cover a round trip
+FORWARD_INTERVAL_SECONDS = 0.001  # a follower's reads wait at most this long for the response to its previous request
 WAKE_LEADER_REQUEST_ID = 0  # the ID of a request whose only purpose is to wake the leader
 
 
@@ -36,15 +38,17 @@ class ReadRounds:
 
     1. A read joins the next round, never one whose heartbeats have already been sent.
     2. Round IDs are consecutive, and confirming a round confirms all earlier rounds.
-    3. At most ``max_in_flight`` rounds are in flight, so under load many reads share each round.
+    3. No round starts while ``max_in_flight`` plus ``extra_rounds`` are in flight, so under load many reads share each
+       round.
     """
 
-    __slots__ = ("_in_flight", "_last_round_id", "_max_in_flight", "reads_awaiting_round")
+    __slots__ = ("_in_flight", "_last_round_id", "_max_in_flight", "extra_rounds", "reads_awaiting_round")
 
     def __init__(self, max_in_flight: int = 2) -> None:
         self._max_in_flight = max_in_flight
+        self.extra_rounds = 0  # covers the network round trip, so that a read need not wait for an earlier round
         self.reads_awaiting_round: list[Any] = []  # reads that have not joined a round yet
-        self._in_flight: deque[ReadState] = deque()  # the last round has the ID ``_last_id``
+        self._in_flight: deque[ReadState] = deque()  # the last round has the ID ``_last_round_id``
         self._last_round_id = 0
 
     def add(self, token: Any) -> None:
@@ -52,7 +56,7 @@ class ReadRounds:
 
     def begin_round(self, commit: int) -> int | None:
         """Start a round at index ``commit`` for the waiting reads. Return its ID, or None if none can start."""
-        if not self.reads_awaiting_round or len(self._in_flight) >= self._max_in_flight:
+        if not self.reads_awaiting_round or len(self._in_flight) >= self._max_in_flight + self.extra_rounds:
             return None
         self._last_round_id += 1
         self._in_flight.append(ReadState(commit, self.reads_awaiting_round))
@@ -79,49 +83,58 @@ class ReadRounds:
         return tokens
 
     def check(self) -> None:
-        assert len(self._in_flight) <= self._max_in_flight, "3: bounded"
+        assert len(self._in_flight) <= self._max_in_flight + MAX_PIPELINE_DEPTH, "3: bounded"
 
 
 class ForwardedReads:
     """A follower's reads that are waiting for a read index from the leader.
 
     1. A read waits for the response to a request that was sent after the read arrived.
-    2. One request is in flight at a time, and it is resent until the leader responds. Reads that arrive in the meantime
-       share the next request.
+    2. Request IDs are consecutive, so a response also answers all earlier requests. Only the newest one is resent.
+    3. While a request is in flight, the next one follows after `FORWARD_INTERVAL_SECONDS` at the earliest. Reads that
+       arrive in the meantime share it.
     """
 
-    __slots__ = ("_last_request_id", "in_flight", "resend_at", "unsent_reads")
+    __slots__ = ("_last_request_id", "_last_sent_at", "in_flight", "resend_at", "unsent_reads")
 
     def __init__(self, first_id: int) -> None:
         """``first_id`` must exceed every ID that an earlier process of this node may have used."""
         self._last_request_id = first_id
+        self._last_sent_at = 0.0
         self.unsent_reads: list[Any] = []
-        self.in_flight: list[Any] = []
-        self.resend_at = FOREVER
+        self.in_flight: deque[list[Any]] = deque()  # the reads of each request; the last has ``_last_request_id``
+        self.resend_at = FOREVER  # when `request_id_to_send` has something to send
 
     def add(self, token: Any) -> None:
         self.unsent_reads.append(token)
 
     def request_id_to_send(self, now: float, timeout: float) -> int | None:
         """Return the ID of the request to send now, if any. A request is resent after ``timeout`` seconds."""
+        has_new = bool(self.unsent_reads) and len(self.in_flight) < MAX_PIPELINE_DEPTH
         if self.in_flight:
+            self.resend_at = self._last_sent_at + (min(FORWARD_INTERVAL_SECONDS, timeout) if has_new else timeout)
             if now < self.resend_at:
                 return None
-        elif self.unsent_reads:
-            self.in_flight, self.unsent_reads = self.unsent_reads, []
-            self._last_request_id += 1
-        else:
+        elif not has_new:
             return None
-        self.resend_at = now + timeout
+        if has_new:
+            self.in_flight.append(self.unsent_reads)
+            self.unsent_reads = []
+            self._last_request_id += 1
+        self._last_sent_at, self.resend_at = now, now + timeout
         return self._last_request_id
 
     def on_response(self, id: int, index: int) -> ReadState | None:
-        if id != self._last_request_id or not self.in_flight:
-            return None  # a duplicate response
-        tokens, self.in_flight, self.resend_at = self.in_flight, [], FOREVER
+        later_requests = self._last_request_id - id
+        if not 0 <= later_requests < len(self.in_flight):
+            return None  # a duplicate response, or one for an earlier process
+        tokens = [token for _ in range(len(self.in_flight) - later_requests) for token in self.in_flight.popleft()]
+        if not self.in_flight:
+            self.resend_at = FOREVER
         return ReadState(index, tokens)
 
     def drop_all(self) -> list[Any]:
         """Drop all reads after a leader change, and return their tokens."""
-        tokens, self.in_flight, self.unsent_reads, self.resend_at = self.in_flight + self.unsent_reads, [], [], FOREVER
+        tokens = [token for reads in self.in_flight for token in reads] + self.unsent_reads
+        self.in_flight, self.unsent_reads, self.resend_at = deque(), [], FOREVER
         return tokens

@@ -41,7 +41,8 @@ class RaftConfig:
     # The size limit for one AppendEntries. A larger limit costs less per entry; a smaller one keeps the pipeline
     # moving.
     max_append_bytes: int = 1 << 20
-    # The pipeline depth: unacknowledged AppendEntries per follower, in messages and in bytes.
+    # The pipeline depth: unacknowledged AppendEntries per follower, in messages and in bytes. The leader adds
+    # messages to cover each follower's measured round trip.
     max_inflight_messages: int = 8
     max_inflight_bytes: int = 16 << 20
     # Proposals are rejected while this much is uncommitted, which bounds memory use when there is no quorum.

@@ -467,7 +467,8 @@ def fresh_as_of_the_arrival(self: Raft, message: Heartbeat) -> None:
 
 
 def take_any_answer(self: ForwardedReads, id: int, index: int) -> ReadState | None:
-    tokens, self.in_flight, self.resend_at = self.in_flight, [], float("inf")
+    tokens, self.resend_at = [token for reads in self.in_flight for token in reads], float("inf")
+    self.in_flight.clear()
     return ReadState(index, tokens) if tokens else None
 
 

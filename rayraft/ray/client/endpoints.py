@@ -72,6 +72,10 @@ class RayEndpoints:
         link = self._callers[node].link  # nodes report latency spans only over a link
         return (link and link.call(Kind.TRACED, request, cut_steps_off)) or self.submit(node, request, done)
 
+    def round_trips(self) -> dict[NodeId, float]:
+        links = ((node, self._callers[node].link) for node in self.nodes)
+        return {node: seconds for node, link in links if link and (seconds := link.round_trip()) is not None}
+
     def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
         if call := self._call(Kind.POLL, node, poll, done):
             call.detach()
