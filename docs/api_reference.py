@@ -37,7 +37,7 @@ SECTIONS = {
 }
 NOT_TOP_LEVEL = {
     "Sandbox": (Sandbox, "Import it from `rayraft.testing`."),
-    "ShardedCluster": (ShardedCluster, "This is the type of `handle.cluster` for a sharded object."),
+    "ShardedCluster": (ShardedCluster, "For an unsharded object, see [`Cluster`](#cluster)."),
 }
 # Members that only the package itself uses, and older spellings of documented ones.
 HIDDEN = {

@@ -64,7 +64,7 @@ def _text(value: Any) -> str:
 
 
 def _cell(text: str | None) -> str:
-    return " ".join((text or "").split()).replace("|", "\\|")
+    return " ".join((text or "").split()).replace("\\[", "[").replace("|", "\\|")
 
 
 def _prose(text: str) -> str:

@@ -35,7 +35,7 @@ flows_app = subcommands(
     HELP_PANEL_COORDINATION,
     "List, retry, cancel and delete workflow runs (rayraft.Flow).",
 )
-RUN_TABLE_COLUMNS = ("run", "state", "duration", "steps done", "current step", "worker or error")
+RUN_TABLE_COLUMNS = ("run", "state", "time in state", "steps done", "current step", "worker or error")
 DEFAULT_LIST_LIMIT = 1000  # default number of runs shown by `flows list`
 RunPrefixArgument = Annotated[
     str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")
@@ -78,7 +78,7 @@ class RunRow(NamedTuple):
         return cls(run, state, summary["since"], summary["until"], summary["steps"], at, who)
 
     def cells(self) -> tuple[object, ...]:
-        state = self.state if self.until is None else f"waiting until {format_time(self.until)}"
+        state = self.state if self.until is None else f"{self.state} until {format_time(self.until)}"
         duration = format_duration(max(0.0, time.time() - self.since))
         return self.run, state, duration, "all" if self.state == "done" else self.steps, self.at, self.who
 
@@ -152,6 +152,7 @@ def list_runs(
     note on standard error reports any omitted runs. A run in the state "left" resumes when a client requests its
     result.
     """
+    state = state and ["cancelled" if each == "canceled" else each for each in state]
     with ray_session(address, local=False):
         runs = Flows(handle := _connect(name))
         if state or after is not None or not limit:
@@ -184,7 +185,8 @@ def steps(
     with ray_session(address, local=False):
         handle = _connect(name)
         _require_existing_run(handle, run)
-        clock_offset = handle.runs(run, exact=True)[run]["ahead"]  # offset from log time to wall-clock time
+        summary = handle.runs(run, exact=True)[run]
+        clock_offset = summary["ahead"]  # offset from log time to wall-clock time
         history: list[Any] = []
         while more := handle.run(run, len(history))[-1]:
             history += more
@@ -199,7 +201,9 @@ def steps(
     for each in rows:
         at = format_time(each["at"])
         typer.echo(f"{each['number']:>5}  {at}  {each['step']}" + ("" if each["well"] else "  raised an exception"))
-    if not rows:
+    if not rows and summary["state"] == DONE:
+        typer.echo(f"{run} has succeeded, so its history was discarded")
+    elif not rows:
         typer.echo(f"{run} has no completed steps")
 
 

@@ -24,7 +24,7 @@ from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
 NODE_COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
-MIN_COLUMN_WIDTHS = (4, 9, 8, 9, 8, 8, 8, 8, 8)  # of `NODE_COLUMNS`
+MIN_COLUMN_WIDTHS = (4, 7, 8, 3, 7, 7, 8, 8, 7)  # of `NODE_COLUMNS`; they must fit in 80 columns
 SHARD_COLUMNS = ("shard", "nodes up", "leader", "writes", "reads", "p50", "p99", "memory", "disk")
 EMPTY_STATUS = GroupStatus({})  # placeholder for a group that has not reported yet
 

@@ -31,7 +31,7 @@ def iterate(kv: Handle, prefix: str = "", *, start: str = "", end: str | None = 
     Raises:
         BadCall: ``kv`` is not a `KeyValue` handle, a bound is not a string, or ``page_size`` is below 1.
     """
-    if not isinstance(kv, Handle) or "scan" not in kv._group.queries:
+    if not isinstance(kv, Handle) or not {"scan", "get_many"} <= kv._group.queries:
         raise BadCall(f"iterate takes a KeyValue handle, not {kv!r}: get one with rayraft.connect(name)")
     for name, bound in (("prefix", prefix), ("start", start), ("end", "" if end is None else end)):
         if not isinstance(bound, str):

@@ -24,6 +24,7 @@ Value = TypeVar("Value")
 # Long enough for a leaderless group to elect a leader. A caller with a shorter timeout still waits this long for the
 # group's reply, because a missing reply would say nothing about the outcome.
 MIN_REPLY_TIMEOUT_SECONDS = 2.0
+TIMEOUT_MESSAGE = "nothing arrived before the timeout"
 
 
 class Waitable(Protocol):
@@ -80,7 +81,7 @@ class TimedWait:
 
     def result(self) -> Any:
         if not self._future.done() and not wait_for(self._future.wait_done, self._seconds_left()):
-            raise TimeoutError
+            raise TimeoutError(TIMEOUT_MESSAGE)
         return self._future.result()
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -99,7 +100,7 @@ class TimedWait:
             finally:
                 timer.cancel()
             if not self._future.done():
-                raise TimeoutError
+                raise TimeoutError(TIMEOUT_MESSAGE)
         return self._future.result()
 
 

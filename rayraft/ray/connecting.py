@@ -39,8 +39,8 @@ def connect(
         timeout_s: The timeout for calls on the handle, in seconds.
         config: See `ClientConfig`.
 
-    Raises NoSuchGroup, NoQuorum if no node responds, or BadConfiguration if the group runs a different class than
-    ``machine``.
+    Raises NoSuchGroup, NoQuorum if no node responds, or BadConfiguration if the group has no command in common
+    with ``machine``.
     """
     cls = None if machine is None else unwrap_user_class(machine)
     return check_handle_class(cls, _connect(name, timeout_s, config))

@@ -66,7 +66,7 @@ def test_a_run_that_failed_is_shown_and_goes_on(coord: rayraft.Handle) -> None:
     assert json.loads(flows("list", "coord", "--json").output)["nightly/1"]["state"] == "left"
     assert run.result() == "published monday"
     assert "done" in flows("list", "coord").output
-    assert "no completed steps" in flows("steps", "coord", "nightly/1").output
+    assert "its history was discarded" in flows("steps", "coord", "nightly/1").output
 
 
 def test_a_run_goes_back_to_a_step(coord: rayraft.Handle) -> None:

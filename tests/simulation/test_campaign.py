@@ -55,7 +55,7 @@ def test_a_failing_seed_comes_with_its_story_and_the_command_that_replays_it(mon
     failing = next(seed for seed in range(400) if isinstance(run_seed(seed, Setting()).result, Failure))
     ended = invoke("--seed", str(failing))
     assert ended.exit_code == 1
-    assert "1 runs, 1 failed" in ended.output
+    assert "1 run, 1 failed" in ended.output
     assert f"=> seed {failing} violates durable before ack" in ended.output
     assert f"to replay: rayraft simulate --seed {failing} --seconds 20 --trace" in ended.output
     assert invoke("--seed", str(failing), "--story").exit_code == 1

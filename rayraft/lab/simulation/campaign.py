@@ -134,7 +134,7 @@ def print_trace(seed: int, setting: Setting) -> int:
         return 1
     print(
         f"{trace.text()}\n=> all invariants held: {report.acknowledged} commands acknowledged, {report.reads} reads, "
-        f"{report.terms} leaders, converged {report.recovery:.2f} s after healing; digest {report.digest}"
+        f"{report.terms} leader{'s' * (report.terms != 1)}, converged {report.recovery:.2f} s after healing; digest {report.digest}"
     )
     return 0
 
@@ -166,7 +166,7 @@ def _print_plain(out: Console, text: str) -> None:
 
 
 def _print_totals(totals: CampaignTotals, out: Console) -> None:
-    table = Table(title=f"{totals.runs} runs, {len(totals.failures)} failed")
+    table = Table(title=f"{totals.runs} run{'s' * (totals.runs != 1)}, {len(totals.failures)} failed")
     table.add_column("runs that passed")
     table.add_column("total", justify="right")
     table.add_row("CPU seconds", f"{totals.cpu_seconds:,.1f}")

@@ -197,8 +197,7 @@ def _require_member(cluster: GroupActors, node: NodeId) -> Configuration:
     if not configuration.has_member(node):
         members = ", ".join(map(str, configuration.members()))
         raise MembershipRefused(
-            f"node {node!r} is not a member of {cluster.name!r} (members: {members}): use add_node() to start a new "
-            "node"
+            f"node {node!r} is not a member of {cluster.name!r} (members: {members}): pass one of these IDs"
         )
     return configuration
 
