@@ -39,6 +39,7 @@ nav:
       - cli.md
       - settings.md
       - errors.md
+      - histories.md
       - performance.md
       - compatibility.md
   - Internals:

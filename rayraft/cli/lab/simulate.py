@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from rich.markup import escape
+from rich.text import Text
 
 from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, command, flag, stderr_console
 from rayraft.console import make_console
@@ -16,6 +18,8 @@ from rayraft.ray.settings import MAX_NODES
 
 if TYPE_CHECKING:
     from rayraft.lab.history import Limits, Verdict
+
+_DEFAULT_INITIAL = object()  # None is a valid initial value
 
 
 @command(HELP_PANEL_BENCH_AND_TEST, exit_codes="0 if every run passed, 1 if any failed, 2 on a usage error.")
@@ -94,40 +98,70 @@ def check_history(
             metavar="N", help="Maximum search steps per key. A key that exceeds the limit is undecided.", min=1
         ),
     ] = None,
+    initial: Annotated[
+        str | None,
+        typer.Option(
+            metavar="VALUE",
+            help="Initial value of every key, in EDN: a number, a keyword or a string in double quotes. Default: nil, "
+            "or the empty string in a string store.",
+        ),
+    ] = None,
 ) -> None:
     """Check recorded histories for linearizability.
 
     A history is linearizable if some sequential order of its calls explains every response and preserves the real-time
     order of calls that did not overlap. Prints one line per file and identifies any response that fits no such order.
+
+    Supports registers (read, write and compare-and-swap) and key-value stores. Other Jepsen models are rejected.
     """
     from rayraft.lab.history import Limits, Verdict
 
     limits = Limits() if steps is None else Limits(max_transitions=steps)
-    verdicts = {_check_history(path, limits) for path in files}
+    initial_value = _DEFAULT_INITIAL if initial is None else _parse_initial(initial)
+    verdicts = {_check_history(path, limits, initial_value) for path in files}
     if verdicts != {Verdict.LINEARIZABLE}:
         raise typer.Exit(1 if Verdict.VIOLATED in verdicts else 2)
 
 
-def _check_history(path: Path, limits: Limits) -> Verdict | None:
+def _parse_initial(text: str) -> Any:
+    from rayraft.lab.history.edn import Parser, Symbol
+
+    with contextlib.suppress(ValueError):
+        (value,) = Parser(text).values()
+        if not isinstance(value, Symbol) or value.text.startswith(":"):  # a bare word is a string without its quotes
+            return value
+    raise typer.BadParameter(
+        f"{text!r} is not a single EDN value: use a value such as 0, nil, :empty or '\"text\"'", param_hint="--initial"
+    )
+
+
+def _check_history(path: Path, limits: Limits, initial: Any) -> Verdict | None:
     """Print and return the verdict for one file, or None if the file cannot be read."""
     from rayraft.lab.history import Verdict, check
     from rayraft.lab.history.formats import read
+    from rayraft.lab.history.models import with_initial
 
     begin = time.perf_counter()
     try:
-        recorded = read(path)
-        report = check(recorded.history, recorded.model, limits)
+        model, history = read(path)
+        report = check(history, model if initial is _DEFAULT_INITIAL else with_initial(model, initial), limits)
     except (BadHistory, OSError) as error:
-        stderr_console.print(f"[bold red]error:[/] {escape(str(error))}", soft_wrap=True, highlight=False)
+        stderr_console.print(Text.assemble(("error:", "bold red"), f" {error}"))
         return None
     style = {Verdict.LINEARIZABLE: "green", Verdict.VIOLATED: "bold red"}.get(report.verdict, "yellow")
-    out = make_console()
-    out.print(
-        f"{escape(str(path))}: linearizable: [{style}]{report.verdict.value}[/] ({recorded.model.name}, "
-        f"{report.operations:,} operations, {report.keys:,} keys, {time.perf_counter() - begin:.2f} s)",
-        soft_wrap=True,
-        highlight=False,
+    summary = Text.assemble(
+        _printable(f"{path}: linearizable: "),
+        (report.verdict.value, style),
+        f" ({model.name}, {report.operations:,} operations, {report.keys:,} keys, {time.perf_counter() - begin:.2f} s)",
     )
+    out = make_console()
+    out.print(summary, soft_wrap=True)
     if explanation := report.explain():
-        out.print(escape(explanation), soft_wrap=True, highlight=False)
+        out.print(Text(_printable(explanation)), soft_wrap=True)
     return report.verdict
+
+
+def _printable(text: str) -> str:
+    """Escape the characters that stdout cannot encode, for example under an ASCII locale."""
+    encoding = sys.stdout.encoding or "utf-8"
+    return text.encode(encoding, "backslashreplace").decode(encoding)

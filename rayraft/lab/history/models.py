@@ -5,6 +5,7 @@ A model is deterministic: the state and the operation determine the next state a
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Hashable
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
@@ -18,7 +19,7 @@ class Model(Protocol):
     """A sequential specification. ``apply`` returns the next state and expected output, or raises BadHistory."""
 
     name: ClassVar[str]
-    initial: ClassVar[State]
+    initial: State
 
     def apply(self, state: Any, operation: Operation) -> tuple[State, Any]: ...
 
@@ -27,7 +28,7 @@ class Register:
     """A single value, initially None, that supports read, write and compare-and-swap."""
 
     name: ClassVar[str] = "register"
-    initial: ClassVar[State] = None
+    initial: State = None
 
     def apply(self, state: Any, operation: Operation) -> tuple[State, Any]:
         kind = operation.kind
@@ -45,7 +46,7 @@ class Text(Register):
     """A string, initially empty, that supports read, write and append."""
 
     name: ClassVar[str] = "text"
-    initial: ClassVar[State] = ""
+    initial: State = ""
 
     def apply(self, state: Any, operation: Operation) -> tuple[State, Any]:
         if operation.kind is Kind.APPEND:
@@ -75,6 +76,15 @@ class KeyValueEntry(Register):
             items = (*(state or ()), operation.input)
             return items, len(items)
         return super().apply(state, operation)
+
+
+def with_initial(model: Model, value: State) -> Model:
+    """Return a copy of the model in which every key starts with ``value``. Raises BadHistory."""
+    if isinstance(model, Text) and not isinstance(value, str):
+        raise BadHistory(f"the initial value of the {model.name} model must be a string, not {value!r}")
+    model = copy.copy(model)
+    model.initial = value
+    return model
 
 
 MODELS: Final[dict[str, Model]] = {model.name: model for model in (Register(), Text(), KeyValueEntry())}

@@ -81,7 +81,7 @@ def format_value(value: Any) -> str:
     """Format a value for display. A long value keeps both ends, since strings and lists grow at the end."""
     text = repr(value)
     half = MAX_VALUE_CHARS // 2
-    return text if len(text) <= MAX_VALUE_CHARS else f"{text[:half]} … {text[-half:]}"
+    return text if len(text) <= MAX_VALUE_CHARS else f"{text[:half]} ... {text[-half:]}"
 
 
 class History:
