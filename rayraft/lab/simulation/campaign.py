@@ -134,7 +134,8 @@ def print_trace(seed: int, setting: Setting) -> int:
         return 1
     print(
         f"{trace.text()}\n=> all invariants held: {report.acknowledged} commands acknowledged, {report.reads} reads, "
-        f"{report.terms} leader{'s' * (report.terms != 1)}, converged {report.recovery:.2f} s after healing; digest {report.digest}"
+        f"{report.terms} leader{'s' * (report.terms != 1)}, "
+        f"converged {report.recovery:.2f} s after healing; digest {report.digest}"
     )
     return 0
 
