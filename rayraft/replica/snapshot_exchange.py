@@ -11,7 +11,7 @@ from rayraft.raft.types import AnyMessage, InstallSnapshot, InstallSnapshotRespo
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.health import StateHealth
 from rayraft.replica.status import Counters
-from rayraft.replica.transfer import SnapshotSender, receive_chunk
+from rayraft.replica.transfer import SnapshotReceiver, SnapshotSender
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 
@@ -31,6 +31,7 @@ class SnapshotExchange:
     ) -> None:
         self._raft, self._sender, self._compaction = raft, sender, compaction
         self._store, self._snapshots = store, snapshots
+        self._receiver = SnapshotReceiver(snapshots)
         self._health, self._counters, self._send = health, counters, send
         self._last_witness_snapshot: SnapshotMeta | None = None  # the last snapshot received without data
 
@@ -97,7 +98,7 @@ class SnapshotExchange:
             self._last_witness_snapshot = whole = message.snapshot
         if message.term >= self._raft.term and whole is None:
             try:
-                held, whole = receive_chunk(self._snapshots, message)
+                held, whole = self._receiver.receive(message)
             except DiskFull as error:  # the log has priority; the leader resends an unacknowledged chunk later
                 compaction.last_snapshot_error = (
                     f"the snapshot at index {message.snapshot.index} cannot be received: {error}"

@@ -8,10 +8,10 @@ from rayraft.errors import DamagedSnapshot
 from rayraft.raft.lease import NEVER
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import InstallSnapshot, InstallSnapshotResponse, NodeId, SnapshotMeta
+from rayraft.replica.transfer_window import MAX_WINDOW_CHUNKS, TransferWindow
 from rayraft.storage.protocol import SnapshotStore
 
 CHUNK_BYTES = 512 << 10
-RESEND_AFTER_SECONDS = 1.0  # seconds without a response
 MAX_RESENDS = 10  # resends without progress
 MAX_CHECKSUM_FAILURES = 2  # checksum failures of the whole snapshot; the first may come from an earlier leader's chunks
 RATE_LIMIT_BURST_SECONDS = 0.05  # seconds of unused bandwidth that may be made up, because turns are irregular
@@ -21,14 +21,13 @@ RATE_LIMIT_BURST_SECONDS = 0.05  # seconds of unused bandwidth that may be made 
 class OutgoingSnapshot:
     request: InstallSnapshot
     total_bytes: int
-    offset: int = 0
-    sent_at: float = 0.0
+    window: TransferWindow
     resends: int = 0
     checksum_failures: int = 0
 
 
 class SnapshotSender:
-    """The leader's snapshot transfers. Each follower has one chunk in flight, so the log is not crowded out.
+    """The leader's snapshot transfers. Each has a `TransferWindow`, so the log is not crowded out.
 
     1. Every chunk is sent by `tick`, within a rate limit shared by all followers.
     2. Followers are served round-robin: after its chunk is sent, a follower queues behind all others that are ready.
@@ -48,7 +47,7 @@ class SnapshotSender:
             total = self._store.size(request.snapshot)
         except KeyError:
             return False
-        self.transfers_by_follower[request.dst] = OutgoingSnapshot(request, total)
+        self.transfers_by_follower[request.dst] = OutgoingSnapshot(request, total, TransferWindow(self._chunk_bytes))
         self._followers_ready_for_chunk[request.dst] = None
         return True
 
@@ -63,13 +62,15 @@ class SnapshotSender:
         if message.offset >= outgoing.total_bytes:
             self._end_transfer(message.src)
             return True
-        outgoing.checksum_failures += not message.offset and outgoing.offset + self._chunk_bytes >= outgoing.total_bytes
-        if outgoing.checksum_failures >= MAX_CHECKSUM_FAILURES:
-            self._end_transfer(message.src)
-            return False
-        if message.offset != outgoing.offset or not message.offset:  # otherwise the response is a duplicate
-            outgoing.offset, outgoing.resends = message.offset, 0
-            self._followers_ready_for_chunk[message.src] = None
+        if outgoing.window.on_response(message.offset):
+            outgoing.resends = 0
+        elif not message.offset and outgoing.window.next_offset >= outgoing.total_bytes:
+            outgoing.checksum_failures += 1
+            if outgoing.checksum_failures >= MAX_CHECKSUM_FAILURES:
+                self._end_transfer(message.src)
+                return False
+            outgoing.window.rewind()
+        self._update_readiness(message.src)
         return None
 
     def tick(self, now: float) -> tuple[list[InstallSnapshot], list[NodeId]]:
@@ -85,6 +86,7 @@ class SnapshotSender:
             else:
                 chunks.append(chunk)
                 self._charge_rate_limit(len(chunk.data), now)
+                self._update_readiness(node)
         for node in aborted:
             self._end_transfer(node)
         return chunks, aborted
@@ -103,30 +105,65 @@ class SnapshotSender:
             self._next_send_at = max(self._next_send_at, now - RATE_LIMIT_BURST_SECONDS) + size / self._bytes_per_second
 
     def _resend_if_timed_out(self, node: NodeId, now: float) -> bool:
-        """Queue a timed-out chunk for resending. Return False if it has been resent too often."""
+        """Rewind a transfer whose chunks have timed out. Return False if that has happened too often."""
         outgoing = self.transfers_by_follower[node]
-        if node in self._followers_ready_for_chunk or now - outgoing.sent_at < RESEND_AFTER_SECONDS:
-            return True
-        outgoing.resends += 1
-        if outgoing.resends > MAX_RESENDS:
-            return False
-        self._followers_ready_for_chunk[node] = None
+        outgoing.window.measure(now)
+        if outgoing.window.is_overdue(now):
+            outgoing.resends += 1
+            if outgoing.resends > MAX_RESENDS:
+                self._followers_ready_for_chunk.pop(node, None)
+                return False
+            outgoing.window.rewind()
+        self._update_readiness(node)
         return True
+
+    def _update_readiness(self, node: NodeId) -> None:
+        """Queue the follower if its window allows another chunk. A follower that is queued keeps its position."""
+        outgoing = self.transfers_by_follower[node]
+        if outgoing.window.is_open and outgoing.window.next_offset < outgoing.total_bytes:
+            self._followers_ready_for_chunk[node] = None
+        else:
+            self._followers_ready_for_chunk.pop(node, None)
 
     def _end_transfer(self, node: NodeId) -> None:
         del self.transfers_by_follower[node]
         self._followers_ready_for_chunk.pop(node, None)
 
     def _build_chunk_message(self, outgoing: OutgoingSnapshot, now: float) -> InstallSnapshot | None:
-        request = outgoing.request
+        request, offset = outgoing.request, outgoing.window.next_offset
         try:
-            data = self._store.read(request.snapshot, outgoing.offset, self._chunk_bytes)
+            data = self._store.read(request.snapshot, offset, outgoing.window.chunk_bytes)
         except KeyError:  # replaced by a newer snapshot, which the core will request
             return None
-        outgoing.sent_at = now
+        outgoing.window.on_sent(len(data), now)
         return InstallSnapshot(
-            request.term, request.src, request.dst, request.snapshot, outgoing.offset, outgoing.total_bytes, data
+            request.term, request.src, request.dst, request.snapshot, offset, outgoing.total_bytes, data
         )
+
+
+class SnapshotReceiver:
+    """Stores a follower's chunks in sequence. It holds one window of early chunks in memory, to avoid their resending.
+
+    1. The early chunks come from one leader and one snapshot, because equal states may be saved as different bytes.
+    """
+
+    def __init__(self, store: SnapshotStore) -> None:
+        self._store = store
+        self._source: tuple[int, SnapshotMeta] | None = None  # the term and the snapshot
+        self._early_chunks: dict[int, InstallSnapshot] = {}  # by offset
+
+    def receive(self, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:
+        """Like `receive_chunk`, but also store the early chunks that follow ``message``."""
+        early = self._early_chunks if self._source == (message.term, message.snapshot) else {}
+        self._source, self._early_chunks = (message.term, message.snapshot), {}  # an exception drops them
+        held, whole = receive_chunk(self._store, message)
+        if held < message.offset and len(early) < MAX_WINDOW_CHUNKS:
+            early[message.offset] = message
+        while whole is None and held in early:
+            held, whole = receive_chunk(self._store, early.pop(held))
+        if held:  # otherwise the transfer starts over
+            self._early_chunks = {offset: chunk for offset, chunk in early.items() if offset > held}
+        return held, whole
 
 
 def receive_chunk(store: SnapshotStore, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:

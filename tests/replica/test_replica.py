@@ -21,7 +21,8 @@ from rayraft.machine.requests import (
 from rayraft.raft.ready import RaftConfig, Role
 from rayraft.raft.types import AppendEntries, InstallSnapshot, SnapshotMeta
 from rayraft.replica import ReplicaConfig
-from rayraft.replica.transfer import MAX_RESENDS, RESEND_AFTER_SECONDS
+from rayraft.replica.transfer import MAX_RESENDS
+from rayraft.replica.transfer_window import RESEND_AFTER_SECONDS
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from tests.harness import lead_on
 from tests.replica.support import NODES, Caller, Group, ask, result_of, status_of

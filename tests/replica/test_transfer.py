@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 from typing import BinaryIO
+from unittest.mock import ANY
 
 import pytest
 from hypothesis import given, settings
@@ -15,11 +16,13 @@ from rayraft.replica.transfer import (
     MAX_CHECKSUM_FAILURES,
     MAX_RESENDS,
     RATE_LIMIT_BURST_SECONDS,
-    RESEND_AFTER_SECONDS,
+    SnapshotReceiver,
     SnapshotSender,
     receive_chunk,
 )
+from rayraft.replica.transfer_window import RESEND_AFTER_SECONDS
 from rayraft.storage.memory import MemorySnapshotStore
+from tests.planted import caught_by
 from tests.replica.support import Caller, Group
 
 META = SnapshotMeta(7, 2)
@@ -51,8 +54,9 @@ class Journey:
         self.source = store_with(content)
         self.target = MemorySnapshotStore()
         self.sender = SnapshotSender(self.source, CHUNK)
-        self.receiver = partial(receive_chunk, self.target)
+        self.receiver = SnapshotReceiver(self.target).receive
         self.now = 0.0
+        self.restarts = 0
         self.arrived: SnapshotMeta | None = None
         self.wire: list[InstallSnapshot | InstallSnapshotResponse] = []
 
@@ -68,6 +72,7 @@ class Journey:
     def deliver(self, message: InstallSnapshot | InstallSnapshotResponse) -> None:
         if isinstance(message, InstallSnapshot):
             held, whole = self.receiver(message)
+            self.restarts += not held
             self.arrived = self.arrived or whole
             self.wire.append(response(message, held))
         else:
@@ -110,6 +115,7 @@ def test_chunks_that_come_twice_or_too_late_are_put_in_place_once() -> None:
         journey.deliver(journey.wire.pop(0))
         journey.wire += earlier
     journey.finish()
+    assert not journey.restarts
 
 
 @settings(max_examples=80, deadline=None)
@@ -194,9 +200,9 @@ def test_chunks_of_two_leaders_that_saved_the_same_index_are_not_mixed() -> None
         first = SnapshotSender(store_with(bytes(range(95))), CHUNK)
         second = SnapshotSender(store_with(other), CHUNK)
         assert first.start(order())
-        for _ in range(5):
-            ([chunk], _) = first.tick(0.0)
-            first.on_response(response(chunk, receiver(chunk)[0]))
+        for _ in range(3):
+            for chunk in first.tick(0.0)[0]:
+                first.on_response(response(chunk, receiver(chunk)[0]))
         assert second.start(order(term=3, src=3))
         whole = None
         for _ in range(100):
@@ -205,6 +211,29 @@ def test_chunks_of_two_leaders_that_saved_the_same_index_are_not_mixed() -> None
                 second.on_response(response(chunk, held))
         assert whole == META
         assert target.load(META).read() == other
+
+
+def chunks_of(content: bytes, term: int = 2) -> list[InstallSnapshot]:
+    store = store_with(content)
+    total = store.size(META)
+    return [InstallSnapshot(term, 1, 2, META, at, total, store.read(META, at, CHUNK)) for at in range(0, total, CHUNK)]
+
+
+def test_reordered_chunks_need_no_resend() -> None:
+    receiver, (first, *rest) = SnapshotReceiver(MemorySnapshotStore()), chunks_of(bytes(range(50)))
+    assert [receiver.receive(chunk) for chunk in (first, *reversed(rest))][-1] == (first.total, META)
+
+
+def test_early_chunks_of_another_leader_are_dropped() -> None:
+    receiver, old, new = SnapshotReceiver(MemorySnapshotStore()), chunks_of(bytes(50)), chunks_of(bytes(50), term=3)
+    for chunk in (old[0], old[2]):
+        receiver.receive(chunk)
+    assert receiver.receive(new[1]) == (2 * CHUNK, None)
+
+
+def test_keeping_the_early_chunks_of_another_leader_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SnapshotReceiver, "_source", property(lambda _: ANY, lambda *_: None), raising=False)
+    caught_by(test_early_chunks_of_another_leader_are_dropped)
 
 
 def test_a_chunk_that_comes_after_the_end_changes_nothing() -> None:
