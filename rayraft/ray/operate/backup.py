@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +20,7 @@ from rayraft.ray.process.backup_source import BACKUP_ABANDONED_AFTER_SECONDS
 from rayraft.storage.backup import BackupHeader, BackupWriter
 
 LEADER_TIMEOUT_SECONDS = 30.0  # a group without a leader for this long has lost its quorum
+READS_IN_FLIGHT = 8  # chunks of 1 MiB, so that a download does not take one round trip per chunk
 
 
 class _BackupUnavailable(Exception):
@@ -44,30 +49,43 @@ def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> 
     )
 
 
-def _download_backup(actor: Any, path: Path) -> BackupHeader:
-    def ask(method: Any, *arguments: Any) -> Any:
-        if deadline_expired():
-            raise _BackupUnavailable("timed out: pass a larger timeout_s")
-        answer = result_of(method.remote(*arguments), 2 * BACKUP_ABANDONED_AFTER_SECONDS)
-        if isinstance(answer, Exception):
-            raise _BackupUnavailable(" ".join(error_message(answer).split()))
-        return answer
+def _wait_for(reference: Any) -> Any:
+    if deadline_expired():
+        raise _BackupUnavailable("timed out: pass a larger timeout_s")
+    result = result_of(reference, 2 * BACKUP_ABANDONED_AFTER_SECONDS)
+    if isinstance(result, Exception):
+        raise _BackupUnavailable(" ".join(error_message(result).split()))
+    return result
 
-    ticket = ask(actor.backup_begin)
+
+def _read_chunks(request: Callable[[int], Any], total_bytes: int) -> Iterator[bytes]:
+    """Yield a snapshot's chunks in order. ``request`` starts the read at an offset and returns its reference."""
+    reads, received = deque([request(0)]), 0
+    offsets: Iterator[int] = iter(())
+    chunk_bytes = 0  # chosen by the node, so the first chunk is read alone
+    while received < total_bytes:
+        data = _wait_for(reads.popleft())
+        if not received and data:
+            chunk_bytes = len(data)
+            offsets = iter(range(chunk_bytes, total_bytes, chunk_bytes))
+        received += len(data)
+        if not data or (len(data) != chunk_bytes and received < total_bytes):
+            raise _BackupUnavailable(f"its snapshot is truncated after {received} of {total_bytes} bytes")
+        reads.extend(map(request, islice(offsets, READS_IN_FLIGHT - len(reads))))
+        yield data
+
+
+def _download_backup(actor: Any, path: Path) -> BackupHeader:
+    if deadline_expired():  # before the node starts a backup whose ticket would be lost
+        raise _BackupUnavailable("timed out: pass a larger timeout_s")
+    ticket = _wait_for(actor.backup_begin.remote())
     try:
-        while (header := ask(actor.backup_header, ticket)) is None:
+        while (header := _wait_for(actor.backup_header.remote(ticket))) is None:
             pass  # each call is a long poll
         with BackupWriter(path) as writer:
             writer.write_header(header)
-            received = 0
-            while received < header.snapshot_bytes:
-                data = ask(actor.backup_read, ticket, received)
-                if not data:
-                    raise _BackupUnavailable(
-                        f"its snapshot is truncated after {received} of {header.snapshot_bytes} bytes"
-                    )
+            for data in _read_chunks(partial(actor.backup_read.remote, ticket), header.snapshot_bytes):
                 writer.write(data)
-                received += len(data)
             return writer.commit()
     finally:
         if ray.is_initialized():

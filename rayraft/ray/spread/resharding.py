@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,8 +23,15 @@ from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
-from rayraft.spread.resharding import Pause, ProgressCallback, ShardCommand, StartShards, decode_stored_table
-from rayraft.spread.resharding import reshard as steps_of_resharding
+from rayraft.spread.resharding import (
+    Concurrently,
+    Pause,
+    ProgressCallback,
+    ShardCommand,
+    StartShards,
+    decode_stored_table,
+    reshard_concurrently,
+)
 
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
 MAX_START_ATTEMPTS = 5  # attempts to start new shards
@@ -38,22 +45,28 @@ def reshard(name: str, initial_shards: int, groups: int, on_progress: ProgressCa
     """
     clients: dict[int, Client] = {}
 
-    def execute(operation: ShardCommand | StartShards | Pause) -> Any:
+    def send(command: ShardCommand) -> Callable[[], Any]:
+        """Send a command, and return a function that waits for its result."""
+        if command.group not in clients:
+            clients[command.group] = new_client(GroupActors(shard_name(name, command.group)))
+        call, timeout_s = encode_call(command.method, command.args, {}), seconds_left(REQUEST_TIMEOUT_SECONDS)
+        return partial(clients[command.group].command(call, timeout_s).result, timeout_s)
+
+    def execute(operation: ShardCommand | Concurrently | StartShards | Pause) -> Any:
         if isinstance(operation, Pause):
             return time.sleep(operation.seconds)
         if isinstance(operation, StartShards):
             return _start_shards(name, operation.groups)
-        if operation.group not in clients:
-            clients[operation.group] = new_client(GroupActors(shard_name(name, operation.group)))
-        call, timeout_s = encode_call(operation.method, operation.args, {}), seconds_left(REQUEST_TIMEOUT_SECONDS)
-        return clients[operation.group].command(call, timeout_s, waits=True).result(timeout_s)
+        if isinstance(operation, Concurrently):
+            return [wait() for wait in [send(command) for command in operation.commands]]
+        return send(operation)()
 
     try:
         table = decode_stored_table(execute(ShardCommand(0, ROUTING_TABLE, (-1, b""))), initial_shards)
         # Every shard must be running and every node must support the requests, or the replicas would diverge.
         for number in range(len(table.joined)):
             GroupActors(shard_name(name, number)).reports()  # raises WrongVersion
-        operations = steps_of_resharding(initial_shards, groups, time.monotonic, on_progress)
+        operations = reshard_concurrently(initial_shards, groups, time.monotonic, on_progress)
         with contextlib.suppress(StopIteration):  # the plan is complete
             operation = next(operations)
             while True:

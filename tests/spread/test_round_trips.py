@@ -1,0 +1,80 @@
+"""The round trips of a resharding plan, counted in virtual time."""
+
+from __future__ import annotations
+
+import pickle
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from rayraft.machine.routing_table import decode_table
+from rayraft.machine.shard_commands import ASSIGN_SHARD, EXPORT_SLOTS, FINISH_MOVES, INDEX_KEYS, ROUTING_TABLE
+from rayraft.spread import resharding
+from rayraft.spread.resharding import TARGET_MOVE_SECONDS, Concurrently, Pause, ShardCommand, reshard_concurrently
+from tests.planted import caught_by
+
+KEYS_PER_SHARD, BYTES_PER_SLOT, EXPORT_SECONDS_PER_SLOT = 200_000, 10_000, 0.0005
+
+
+class Shards:
+    """Reshards from four shards to eight, where every command has the same latency."""
+
+    def __init__(self, latency: float) -> None:
+        self.now, self.longest_export, self.table = 0.0, 0.0, b""
+        self.round_trips: Counter[str] = Counter()
+        self.indexed: Counter[int] = Counter()
+        plan = reshard_concurrently(4, 8, lambda: self.now)
+        result: Any = None
+        while True:
+            try:
+                operation = plan.send(result)
+            except StopIteration:
+                break
+            result = None
+            if isinstance(operation, Pause):
+                self.now += operation.seconds
+            elif isinstance(operation, (ShardCommand, Concurrently)):
+                commands = operation.commands if isinstance(operation, Concurrently) else [operation]
+                self.now += latency
+                self.round_trips[commands[0].method] += 1
+                results: Any = [self.apply(command) for command in commands]
+                result = results if isinstance(operation, Concurrently) else results[0]
+        assert decode_table(self.table).settled
+
+    def apply(self, command: ShardCommand) -> Any:
+        if command.method == ROUTING_TABLE:
+            self.table = command.args[1] or self.table
+            return self.table
+        if command.method == INDEX_KEYS:
+            self.indexed[command.group] += command.args[0]
+            return self.indexed[command.group] < KEYS_PER_SHARD
+        if command.method == EXPORT_SLOTS:
+            seconds = len(command.args[1]) * EXPORT_SECONDS_PER_SLOT
+            self.now, self.longest_export = self.now + seconds, max(self.longest_export, seconds)
+            return pickle.PROTO + bytes(len(command.args[1]) * BYTES_PER_SLOT)
+        return {"last": 0}
+
+
+def test_latency_does_not_shrink_the_moves() -> None:
+    near, far = Shards(0.001), Shards(0.1)
+    assert far.round_trips[EXPORT_SLOTS] < near.round_trips[EXPORT_SLOTS] / 2
+    assert near.longest_export <= 1.01 * TARGET_MOVE_SECONDS
+    assert far.longest_export <= 1.01 * 0.1
+
+
+def test_commands_for_all_shards_share_their_round_trips() -> None:
+    round_trips = Shards(0.1).round_trips
+    assert (round_trips[INDEX_KEYS], round_trips[ASSIGN_SHARD], round_trips[FINISH_MOVES]) == (4, 1, 1)
+
+
+def test_counting_latency_as_work_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = resharding._CommandTimer.run
+
+    def count_everything(self: Any, command: ShardCommand) -> Any:
+        result = yield from run(self, command)
+        self.work_seconds += self.latency[command.group] / 2.5
+        return result
+
+    monkeypatch.setattr(resharding._CommandTimer, "run", count_everything)
+    caught_by(test_latency_does_not_shrink_the_moves)
