@@ -24,6 +24,7 @@ from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, LockLost, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, decode_value
+from rayraft.machine.spare_polls import spare_poll
 
 if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
@@ -41,6 +42,10 @@ RELEASE_WORKER_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_s
 # completes later.
 WITHDRAW_TIMEOUT_SECONDS = 0.5
 RECONNECT_SECONDS = 1.0  # between attempts to reach an unavailable group
+MAX_SPARE_POLLS = 8
+SPARE_POLL_LATENCY_SECONDS = 0.005  # if commands are faster, a poll's round trip is too short to justify spare polls
+# A ticket of these commands gets one grant and no updates, so its grant may overtake earlier events.
+_SINGLE_GRANT_COMMANDS: Final = frozenset({"acquire", "take"})
 
 
 class Waiter:
@@ -108,6 +113,7 @@ class Mailbox:
     1. A ticket is registered before its command is sent, so no response is missed.
     2. Every waiting ticket gets one response or an error.
     3. A command sent with `post_command` arrives unless the process exits first, which has the same effect.
+    4. A `SparePoll` only delivers grants early. Losses, the lease and the feed position come from the regular poll.
     """
 
     def __init__(self, coordinator: Handle) -> None:
@@ -124,6 +130,8 @@ class Mailbox:
         self._holdings: dict[str, weakref.ref[Holding]] = {}
         self._posted_commands: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # fire-and-forget commands
         self._is_polling = False
+        self._early_grant_waiters: weakref.WeakValueDictionary[str, Waiter] = weakref.WeakValueDictionary()
+        self._spare_polls = 0  # in flight
         self.polling_started = WaitableFuture()
         self.lease = ProcessLease()
         self.error: BaseException | None = None
@@ -170,6 +178,33 @@ class Mailbox:
                 mailbox._on_poll_response(news)
 
         self._client.poll(poll, deliver)
+
+    def expect_grant(self, waiter: Waiter) -> None:
+        """Send a spare poll if several requests wait, so that one grant does not delay the next by a round trip."""
+        with self.lock:
+            self._early_grant_waiters[waiter.ticket] = waiter
+            if self._spare_polls >= min(len(self.waiters) - 1, MAX_SPARE_POLLS):
+                return
+            self._spare_polls += 1
+        mailbox_ref = weakref.ref(self)
+
+        def deliver(response: PollResponse | BaseException) -> None:
+            if (mailbox := mailbox_ref()) is not None:
+                mailbox._on_spare_poll_response(response)
+
+        try:
+            self._client.poll(spare_poll(self._topic), deliver)
+        except RayraftError as error:  # the regular poll reports it
+            deliver(error)
+
+    def _on_spare_poll_response(self, response: PollResponse | BaseException) -> None:
+        with self.lock:
+            self._spare_polls -= 1
+        if isinstance(response, BaseException):
+            return
+        for ticket, grant in (decode_value(data) for _, _, data in response.events if data is not None):
+            if grant is not None and (waiter := self._early_grant_waiters.get(ticket)) is not None:
+                waiter.deliver(grant)
 
     # --- tickets ------------------------------------------------------------------------------------------------------
 
@@ -442,9 +477,12 @@ def request(
     group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.reply_seconds_left)
     waiter = mailbox.new_waiter(name, suffix)
     try:
+        sent_at = time.monotonic()
         answer = yield LazyCall(getattr(group, command), name, waiter.ticket, *args, **kwargs)
         if answer is None:
             arrival = waiter.response_future()
+            if command in _SINGLE_GRANT_COMMANDS and time.monotonic() - sent_at >= SPARE_POLL_LATENCY_SECONDS:
+                mailbox.expect_grant(waiter)
             RELEASE_WORKER_SLOT.get()()
             try:
                 answer = yield arrival.with_timeout(limits.seconds_left)

@@ -122,7 +122,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         self._reset_prefetching()
 
     def _reset_prefetching(self) -> None:
-        self._prefetched: deque[tuple[float, TaskT]] = deque()  # pairs of request time and task
+        self._prefetched: deque[tuple[float, float, TaskT]] = deque()  # arrival time, request time and task
         self._ended_at = 0.0  # when the last task ended
         self._should_prefetch = False  # whether the next task was requested immediately after that
 
@@ -150,7 +150,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         self._should_prefetch = since - self._ended_at < PREFETCH_SECONDS
         while self._prefetched:
             with contextlib.suppress(IndexError, LockLost):  # another thread took the task, or its TTL expired
-                since, task = self._prefetched.popleft()
+                _, since, task = self._prefetched.popleft()
                 yield from task.catch_up(since)
                 return task
         arguments, make = self._take_command_arguments(limit != 0), partial(self._make_task, since)
@@ -206,7 +206,8 @@ class TaskSource(Primitive, Generic[TaskT]):
             self._finish_later(mailbox, ticket)
             raise
         if task is not None:
-            self._prefetched.append((requested_at, task))
+            # The wait counts from the arrival, or a long round trip alone would expire the task.
+            self._prefetched.append((uptime(), requested_at, task))
             self._schedule_expiry()
         self._ended_at = uptime()
 
@@ -242,7 +243,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         latest = uptime() - but_newest
         with contextlib.suppress(IndexError, RayraftError):
             while self._prefetched[0][0] <= latest:
-                _, task = self._prefetched.popleft()
+                *_, task = self._prefetched.popleft()
                 task._end("put_back")
 
     def _summary(self) -> WaitGenerator[dict[str, Any]]:

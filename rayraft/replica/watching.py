@@ -16,12 +16,12 @@ from rayraft.machine.feed import (
     NumberedEvent,
     Poll,
     PollResponse,
-    decode_poll,
     encode,
     response_envelope,
 )
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
+from rayraft.machine.spare_polls import decode_any_poll
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import ReplyCallback
@@ -41,6 +41,7 @@ class WaitingPoll:
     reply_callback: ReplyCallback
     link: object  # the connection that the poll arrived on, if any
     expires_at: float
+    is_spare: bool = False
 
 
 class WatchHandler:
@@ -50,6 +51,7 @@ class WatchHandler:
     2. A response has all of the topic's events between the two positions, in order. If they are no longer retained, it
        has the current state instead. If the key has moved to another shard, the response says so.
     3. The cost of an event does not depend on how many polls are waiting for other topics.
+    4. A `SparePoll` is exempt from 2. It gets only new events that no other poll for its topic gets at that time.
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class WatchHandler:
     def subscribe(self, request: bytes, answer: ReplyCallback, link: object) -> None:
         """Accept an encoded `Poll`. The response may come before this returns."""
         try:
-            poll = decode_poll(request)
+            poll = decode_any_poll(request)
         except msgspec.DecodeError as error:
             answer(reply(Status.FAILED, f"a malformed poll: {error}".encode()))
             return
@@ -91,6 +93,9 @@ class WatchHandler:
             self._scheduled_call_proposer.record_keepalive(process, polling=True)
         if not self._services.shard.owns_polled_topics(poll):
             answer(reply(Status.WRONG_SHARD))
+        elif poll.spare and process:
+            expires_at = self._clock.turn_start + self._liveness.keepalive_interval
+            self._add_poll(WaitingPoll(poll, answer, link, expires_at, is_spare=True))
         elif poll.home != self._group_id or poll.after < feed.first_event_number - 1:
             self._reply_with_state(poll, answer)
         elif self._topic_index.has_events(feed, poll):
@@ -170,7 +175,12 @@ class WatchHandler:
             for length, prefixes in self._polls_by_prefix.items():
                 for watcher in prefixes.get(event[1][:length], ()):
                     hits.setdefault(watcher, []).append(event)
+        served_topics = {watcher.poll.topic for watcher in hits if not watcher.is_spare}
         for watcher, events in hits.items():
+            if watcher.is_spare:
+                if watcher.poll.topic in served_topics:
+                    continue
+                served_topics.add(watcher.poll.topic)
             self._remove_poll(watcher)
             watcher.reply_callback(self._encode_events(feed, watcher.poll, events))
 

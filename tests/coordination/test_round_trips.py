@@ -1,0 +1,107 @@
+"""Workers in one process do not wait for each other's round trips."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.client.endpoints import ReplyCallback
+from rayraft.coordination import mailbox, tasks
+from rayraft.machine.feed import decode_poll, encode
+from rayraft.machine.spare_polls import decode_any_poll
+from rayraft.replica import watching
+from tests.coordination.support import PATIENCE, Solo, Thread, solo, until
+from tests.planted import caught_by
+
+WORKERS = 4
+
+
+def spare_polls(group: Solo) -> int:
+    count: int = group.do(lambda: sum(each.is_spare for each in group.replica._watch_handler.waiting_polls))
+    return count
+
+
+def block_workers(group: Solo, patch: pytest.MonkeyPatch) -> tuple[rayraft.Queue, list[Thread]]:
+    patch.setattr(mailbox, "SPARE_POLL_LATENCY_SECONDS", 0.0)
+    jobs, workers, blocked = rayraft.Queue(group.connect(), "jobs"), [], []
+    expect_grant = mailbox.Mailbox.expect_grant
+
+    def record(self: mailbox.Mailbox, waiter: mailbox.Waiter) -> None:
+        expect_grant(self, waiter)
+        blocked.append(waiter.ticket)
+
+    patch.setattr(mailbox.Mailbox, "expect_grant", record)
+    for _ in range(WORKERS):
+        workers.append(Thread(jobs.take))
+        until(lambda: group.do(lambda: len(blocked) == len(workers)))
+    return jobs, workers
+
+
+def test_a_grant_does_not_wait_for_the_poll_after_the_previous_grant(monkeypatch: pytest.MonkeyPatch) -> None:
+    with solo() as group:
+        jobs, workers = block_workers(group, monkeypatch)
+        assert spare_polls(group) == WORKERS - 1
+        in_transit: list[tuple[Any, ...]] = []
+        poll = group.poll
+        monkeypatch.setattr(group, "poll", lambda *request: in_transit.append(request))
+        taken = []
+        for number, worker in enumerate(workers):
+            jobs.put(number)
+            assert spare_polls(group) == WORKERS - 1 - number, "one poll per grant"
+            taken.append(worker.result())
+        monkeypatch.setattr(group, "poll", poll)
+        for request in in_transit:  # the regular poll repeats the grants
+            poll(*request)
+        assert [(job.value, job.done()) for job in taken] == [(number, True) for number in range(WORKERS)]
+        group.do(group.replica._watch_handler.check)
+
+
+def test_an_older_node_delivers_every_grant_through_the_regular_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    with solo() as group:
+        poll = group.poll
+
+        def drop_unknown_fields(node: int, request: bytes, done: ReplyCallback) -> None:
+            poll(node, encode(decode_poll(request)), done)
+
+        monkeypatch.setattr(group, "poll", drop_unknown_fields)
+        jobs, workers = block_workers(group, monkeypatch)
+        assert spare_polls(group) == 0
+        jobs.put_many(range(WORKERS))
+        assert [worker.result().value for worker in workers] == list(range(WORKERS))
+
+
+def test_a_long_round_trip_does_not_expire_a_prefetched_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, request = 0.0, mailbox.request
+
+    def slow_request(*args: Any, **kwargs: Any) -> Any:
+        nonlocal now
+        now += 2.5 * tasks.PREFETCH_SECONDS
+        return request(*args, **kwargs)
+
+    monkeypatch.setattr(tasks, "uptime", lambda: now)
+    monkeypatch.setattr(tasks, "request", slow_request)
+    monkeypatch.setattr(tasks.TaskSource, "_schedule_expiry", lambda self: None)
+    with solo() as group:
+        jobs = rayraft.Queue(group.connect(), "jobs")
+        jobs.put_many("ab")
+        with jobs.take(timeout=PATIENCE):
+            pass
+        jobs._expire_prefetched()
+        assert len(jobs._prefetched) == 1
+
+
+def no_spare_polls(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(mailbox, "MAX_SPARE_POLLS", 0)
+
+
+def spare_polls_are_answered_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(watching, "decode_any_poll", lambda request: decode_any_poll(encode(decode_poll(request))))
+
+
+@pytest.mark.parametrize("plant", [no_spare_polls, spare_polls_are_answered_at_once])
+def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    plant(monkeypatch)
+    caught_by(test_a_grant_does_not_wait_for_the_poll_after_the_previous_grant, monkeypatch)
