@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 import textwrap
 from typing import Final
@@ -34,6 +35,16 @@ def make_table(title: str, *columns: str) -> Table:
         )
         result.add_column(header, justify="right" if position else "left", overflow="fold")
     return result
+
+
+def wrap_name(name: str, width: int) -> str:
+    """Wrap a dotted name to ``width`` columns, breaking only after a dot. Show it in a ``no_wrap`` column."""
+    lines = [""]
+    for part in re.split(r"(?<=\.)", name):
+        if lines[-1] and len(lines[-1]) + len(part) > width:
+            lines.append("  ")
+        lines[-1] += part
+    return "\n".join(lines)
 
 
 def format_rate(per_second: float) -> str:

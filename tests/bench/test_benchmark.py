@@ -80,7 +80,7 @@ def test_an_object_of_a_program_is_measured(ray_cluster: None, tmp_path: Path) -
     )
     figures = {f"{row['section']}.{row['figure']}": row for row in result.rows()}
     assert figures["deposit.callers.rate"]["median"] > 0
-    assert figures["total.50.p99"]["unit"] == "s"
+    assert figures["total.50.p50"]["unit"] == "s"
     assert bank.total() > 0
     assert "4 callers" in repr(result)
     result.save(tmp_path / "kept.json")

@@ -80,6 +80,9 @@ class Store:
         self.pool = ThreadPoolExecutor(1)  # a single thread: calls take effect in the order in which they were made
         self.get = Call(self.read, self.pool)
         self.put = Call(self.write, self.pool)
+        self.scan_range = Call(
+            lambda start, end, limit: sorted(item for item in self.data.items() if item[0] >= start)[:limit], self.pool
+        )
         self.get_many = Call(lambda keys: {key: self.data[key] for key in keys if key in self.data}, self.pool)
         self.commands: list[list[str]] = []  # of many puts: their keys
         self.put_many = Call(self.write_all, self.pool)
@@ -131,7 +134,7 @@ def test_every_workload_in_every_style(store: Store, witness: WriteVerifier, wor
     assert result.operations == len(result.latencies()) == 400
     shares = ALL_WORKLOADS[workload].proportions
     assert {kind for kind, share in shares.items() if share} == set(found.latencies)
-    assert result.command_count == 400 - len(result.latencies([Operation.READ]))
+    assert result.command_count == 400 - len(result.latencies([Operation.READ, Operation.SCAN]))
     assert not found.errors
     assert not found.stale_reads
     verification = witness.verify(store)

@@ -18,16 +18,17 @@ from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.html_report import comparison_results, highlights, render_page, write_report
 from rayraft.lab.bench.metrics import Latency, Metric, Unit
 from rayraft.lab.bench.notebook import NotebookReport
+from rayraft.lab.bench.open_loop import OfferedLoadResult
 from rayraft.lab.bench.peers import LoadShape
 from rayraft.lab.bench.report import Report, plan_settings_as_json
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.sections.breakdown import SpanBreakdown, breakdown_results, span_breakdowns
 from rayraft.lab.bench.sections.coordination import coordination_results
+from rayraft.lab.bench.sections.curve import Curve, curve_results
 from rayraft.lab.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
 from rayraft.lab.bench.sections.flows import workflow_rows
 from rayraft.lab.bench.sections.latency import (
-    OfferedLoadResult,
     ReadModeResult,
     open_loop_results,
     read_mode_results,
@@ -112,7 +113,7 @@ def everything(speed: float) -> dict[str, Results]:
         for name, each in cut.items()
     }
     locks = coordination_results(
-        one, one, latency(0.004), "ZooKeeper 3", one, [0.02], 0.003, 0.004, 6_000, 7_000, (0.2, 0.3), (0.1, 0.1)
+        one, one, latency(0.004), "ZooKeeper 3", one, [0.02] * 2, 0.003, 0.004, 6_000, 7_000, (0.2, 0.3), (0.1, 0.1)
     )
     grown = [ScalingPoint(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
     return {
@@ -124,6 +125,7 @@ def everything(speed: float) -> dict[str, Results]:
         "callers": throughput(9_000 * speed).results(),
         "coroutines": throughput(9_500 * speed).results(),
         "offered": open_loop_results(256, 70_000, one, steps, good),
+        "curve": curve_results(256, 2.0, [Curve(name, 3, steps) for name in ("rayraft", "etcd")], {}),
         "processes": process_results(
             256, [CombinedResult(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]
         ),
@@ -143,12 +145,15 @@ def everything(speed: float) -> dict[str, Results]:
         "writes": plain("packed.amplification", 1.1, Unit.BYTES),
         "snapshots": snapshot_results(1000, 256, [1.0], [(0.03, 0.02)], 5e4, True),
         "recovery": recovery_results(256, 100, [RecoverySample(1000, 2.0, 0.1), RecoverySample(401_000, 3.0, 1.1)]),
-        "kills": kills(0.1),
+        "kills": kills(0.1, 0.1),
         "memory": memory_results(
             256, 10, [ResourceUsageSample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
         ),
         "peers": results_by_system(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
-        "coordination": replace(locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05], 0.5, 1.5)]),
+        "network": plain("1.p50", 0.01),
+        "coordination": replace(
+            locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05] * 2, 0.5, [1.5] * 2)]
+        ),
         "workflows": workflow_results(
             500, {"rayraft": [0.001], "DBOS": [0.002]}, {"rayraft": [400], "DBOS": [100]}, "DBOS 3"
         ),
@@ -189,7 +194,7 @@ def test_the_page_stands_alone(report: Report, tmp_path: Path) -> None:
     assert "one &lt;of&gt; them" in page
     assert "etcd --name m0" in page
     assert "Other was not measured: is absent" in page
-    assert "commit pause during a snapshot of 1,000,000 keys" in page
+    assert "Performance targets" not in page
     assert json.loads((tmp_path / "out" / "report.json").read_text())["figures"]["packed.rate"]["median"] == 90_000
 
 
@@ -208,7 +213,7 @@ def test_one_figure_for_one_thing(report: Report) -> None:
     report.repeats = [{"sequential": everything(speed)["sequential"]} for speed in (1.0, 1.3, 0.7)]
     median, last = (Metric("", one, Unit.SECONDS, False) for one in (latency(0.0012).p50, latency(0.0012 / 0.7).p50))
     [sentence] = highlights(report.figures())
-    assert f"Median latency is {median} for a put" in sentence
+    assert f"Median latency is {median} (n=300) for a put" in sentence
     assert str(median) in text(report.results("sequential").table())
     assert str(median) in repr(report)
     assert str(last) not in repr(report)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import inspect
-import os
 import sys
 from collections.abc import Callable, Mapping
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Final, get_type_hints
 
@@ -25,22 +23,22 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.console import make_console
-from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.compare import compare, min_repeats
-from rayraft.lab.bench.html_report import write_report
+from rayraft.lab.bench.emulated import check_placement, emulated_machines, run_on_first_machine
+from rayraft.lab.bench.outputs import Outputs
 from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_plan, check_sections, default_sections, run_sections
 from rayraft.lab.bench.targets import QUICK_SECTIONS, quick_plan, targets_table
-from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
 # Help panel titles.
 HELP_PANEL_GROUP_AND_LOAD: Final = "Group and load"
 HELP_PANEL_SECTION_OPTIONS: Final = "Section options"
 HELP_PANEL_PLACEMENT: Final = "Placement"
+METAVARS: Final = {"seconds": "SECONDS", "warmup": "SECONDS", "nodes": "LIST", "delay_ms": "MS", "jitter_ms": "MS"}
 
 
 def _bench_help_text() -> str:
@@ -88,20 +86,23 @@ def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
 
 
 def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> inspect.Parameter:
-    section, shown, metavar = about["section"], None, "SECONDS" if name == "seconds" else "N"
+    section, shown, metavar = about["section"], None, METAVARS.get(name, "N")
     flags: tuple[str, ...] = ()
     if name == "properties":
         kind, default, flags, metavar = list[str] | None, None, ("--property", "-p"), "KEY=VALUE"
+    elif name == "nodes":
+        kind, default = str, str(default)
     elif isinstance(default, tuple):  # show the default with spaces so that it can wrap
         parts = [getattr(part, "name", str(part)) for part in default]
         kind, default, shown, metavar = str, ",".join(parts), ", ".join(parts), "LIST"
+    panel = HELP_PANEL_PLACEMENT if name in ("delay_ms", "jitter_ms") else HELP_PANEL_GROUP_AND_LOAD
     option = typer.Option(
         *flags,
         metavar=metavar,
         help=f"{section}: {about['help']}" if section else about["help"],
         min=about["least"],
         show_default=shown or True,
-        rich_help_panel=HELP_PANEL_SECTION_OPTIONS if section else HELP_PANEL_GROUP_AND_LOAD,
+        rich_help_panel=HELP_PANEL_SECTION_OPTIONS if section else panel,
     )
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
 
@@ -115,8 +116,8 @@ def measure(
         str | None,
         typer.Option(
             metavar="LIST",
-            help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs only the workload "
-            "section.",
+            help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs the workload "
+            "section, a list of --nodes runs curve, and --rate runs offered.",
             show_default=", ".join(DEFAULT_SECTIONS),
         ),
     ] = None,
@@ -141,6 +142,18 @@ def measure(
             metavar="DIR",
             help="Also write an HTML report with plots, and the metrics as JSON, to this directory. Requires `pip "
             "install 'rayraft\\[plot]'`.",
+        ),
+    ] = None,
+    csv_file: Annotated[
+        Path | None,
+        typer.Option("--csv", metavar="FILE", help="Also write every number in the tables to this CSV file."),
+    ] = None,
+    hdr: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Also write the latency histograms to this directory, as HdrHistogram logs. Requires `pip install "
+            "'rayraft\\[hdr]'`.",
         ),
     ] = None,
     fsync: Annotated[
@@ -198,11 +211,11 @@ def measure(
     chosen = default_sections(plan, given) if only is None else [name.strip() for name in only.split(",")]
     names = check_sections([*chosen, *["memory"] * memory])
     check_plan(plan, names)
-    _check_output_paths(json_file, html)  # before starting Ray or creating machines
+    outputs = Outputs(json_file, csv_file, html, hdr)
+    outputs.check()  # before starting Ray or creating machines
+    check_placement(plan, machines, address)
     if machines is not None:
-        if address is not None:
-            raise BadConfiguration("--machines starts its own Ray cluster: remove --address")
-        raise typer.Exit(_run_on_simulated_machines(machines, cores))
+        raise typer.Exit(_run_on_simulated_machines(plan, machines, cores))
     if repeats < min_repeats():
         typer.echo(
             f"To compare this run with another, `rayraft bench compare` needs {min_repeats()} repeats in each run: "
@@ -212,56 +225,23 @@ def measure(
     try:
         with bench_session(address) as console:
             run_sections(plan, names, console, repeats, report)
-            targets = targets_table(report, only_measured=True)
-            if targets.row_count:
-                console.print(targets)
     except BaseException:
         try:
-            _write_report_files(report, json_file, html)
+            outputs.write(report, typer.echo)
         except Exception as second:
             stderr_console.print(f"[bold red]error:[/] the report could not be written either: {escape(str(second))}")
         raise
-    _write_report_files(report, json_file, html)
+    outputs.write(report, typer.echo)
     _exit_if_data_lost(report)
 
 
-def _run_on_simulated_machines(count: int, cores: float) -> int:
-    """Rerun this command on the first simulated machine and return its exit code. Raises BadConfiguration.
-
-    With ``cores``, an extra unlimited machine comes first, and each of the others is limited to that fraction of a
-    core.
-    """
-    if reason := why_not():
-        raise BadConfiguration(f"--machines cannot simulate machines on this host: {reason}")
+def _run_on_simulated_machines(plan: Plan, count: int, cores: float) -> int:
+    """Rerun this command on the first simulated machine and return its exit code. Raises BadConfiguration."""
     words = without_options(sys.argv[1:], "--machines", "--cores")
-    with Machines(count + bool(cores), ray=RayOptions(cores=cores)) as machines:
+    with emulated_machines(plan, count, cores) as machines:
         if not any(word.startswith("--data-dir") for word in words):
             words += ["--data-dir", str(machines.data)]  # this path is on each machine's own disk
-        return machines.popen(1, [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head]).wait()
-
-
-def _check_output_paths(json_file: Path | None, html: Path | None) -> None:
-    """Raise BadConfiguration if the report cannot be written, before spending minutes on the benchmark."""
-    if html is not None and find_spec("matplotlib") is None:
-        raise BadConfiguration("--html needs matplotlib for its plots: pip install 'rayraft[plot]', or use --json")
-    for directory in filter(None, (json_file and json_file.parent, html)):
-        try:
-            directory.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise BadConfiguration(f"cannot write the report to {directory}: {error.strerror}") from error
-        if not os.access(directory, os.W_OK):
-            raise BadConfiguration(f"cannot write the report to {directory}: choose a writable directory")
-
-
-def _write_report_files(report: Report, json_file: Path | None, html: Path | None) -> None:
-    """Write the report, even a partial one, since the run may have taken a long time."""
-    if not report.repeats:
-        return
-    if json_file is not None:
-        report.save(json_file)
-        typer.echo(f"Metrics: {json_file}")
-    if html is not None:
-        typer.echo(f"Report: {write_report(report, html)}")
+        return run_on_first_machine(machines, [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head])
 
 
 def _exit_if_data_lost(report: Report) -> None:

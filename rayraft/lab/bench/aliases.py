@@ -15,4 +15,16 @@ def section_key(name: str) -> str:
 
 def section_label(key: str) -> str:
     """Return a section's display name."""
-    return _ALIAS_BY_SECTION_KEY.get(key, key)
+    section, nodes = split_size(key)
+    return with_size(_ALIAS_BY_SECTION_KEY.get(section, section), nodes)
+
+
+def with_size(section: str, nodes: int | None) -> str:
+    """Return the key of a section's results at one of several group sizes, such as ``single@5``."""
+    return f"{section}@{nodes}" if nodes else section
+
+
+def split_size(key: str) -> tuple[str, int | None]:
+    """Return the section and the group size of a key from `with_size`."""
+    section, _, nodes = key.partition("@")
+    return section, int(nodes) if nodes else None

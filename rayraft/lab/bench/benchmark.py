@@ -31,13 +31,15 @@ def benchmark(
             ``"sequential"``, ``"peers"`` or ``"kills"``. Method calls are real and modify the object. Each section
             starts its own group. If omitted, the default sections run.
         arguments: The arguments for the methods: a tuple, or a function that builds one from the call's sequence
-            number. Use a dictionary for per-method arguments: ``{"deposit": …, "balance": …}``.
-        seconds: The duration of each measurement.
+            number. Use a dictionary for per-method arguments: ``{"deposit": …, "balance": …}``. Arguments
+            are built before timing starts, so building them never counts as latency.
+        seconds: The duration of each measurement. For a method, it is divided evenly among the five loads.
         repeats: How many times to repeat the whole benchmark. The result reports medians. Use 4 or more to compare two
             results.
         address: The Ray cluster to run on. Defaults to the connected cluster, then RAY_ADDRESS, then a new local
             cluster.
-        options: Any other `rayraft bench` option, such as ``callers=16`` or ``value_size=4096``.
+        options: Any other `rayraft bench` option, such as ``callers=16``, ``nodes=(3, 5, 7)``, ``rate=1000``
+            or ``csv="out.csv"``. Pass YCSB's ``-p`` options as ``properties={"recordcount": 1000}``.
 
     Raises:
         BadConfiguration: A section or option is unknown, or an option's value is invalid.

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import html
 import json
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations, count
@@ -24,7 +25,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.console import make_table
+from rayraft.console import make_table, wrap_name
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.metrics import Series
@@ -32,6 +33,7 @@ from rayraft.lab.bench.results import as_html, as_text
 
 SIGNIFICANCE_LEVEL: Final = 0.05
 TOO_FEW_REPEATS_VERDICT: Final = "too few repeats to tell"
+NUMBER_COLUMNS_WIDTH: Final = 56
 MAX_PERMUTATIONS: Final = 200_000  # beyond this, assignments are sampled at random
 SavedRunSource: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
 # A fair comparison needs these to match. The commit and the command line may differ.
@@ -106,6 +108,8 @@ class Comparison:
         before, after = self.before, self.after
         pairs = [(name, before.surroundings.get(name), after.surroundings.get(name)) for name in ENVIRONMENT_KEYS]
         settings = sorted(before.settings.keys() | after.settings.keys())
+        # A run from an older version lacks newer settings, which is no difference if they are off.
+        settings = [name for name in settings if before.settings.get(name) or after.settings.get(name)]
         pairs += [(name, before.settings.get(name), after.settings.get(name)) for name in settings]
         return [f"{name}: {one} and {other}" for name, one, other in pairs if one != other]
 
@@ -126,10 +130,11 @@ class Comparison:
                 messages.append(f"some metrics of these sections are only in {run.path}: {sections}")
         return messages
 
-    def table(self, *, only_changed: bool = False) -> Table:
+    def table(self, *, only_changed: bool = False, width: int = sys.maxsize) -> Table:
         before, after = (run.surroundings.get("commit", "") for run in (self.before, self.after))
         title = f"{self.before.path} (commit {before}) → {self.after.path} (commit {after})"
         output = make_table(title, "", "before", "after", "change", "p", "")
+        output.columns[0].no_wrap = True
         colors = {"better": "green", "worse": "bold red"}
         for change in self.changes:
             if only_changed and change.verdict not in colors:
@@ -137,7 +142,9 @@ class Comparison:
             color = colors.get(change.verdict, "dim")
             shown = [str(series) for series in (change.before, change.after)]
             figures = (f"{change.relative:+.1%}", f"{change.p:.3f}")
-            output.add_row(change.name, *shown, *figures, f"[{color}]{change.verdict}[/]")
+            output.add_row(
+                wrap_name(change.name, width - NUMBER_COLUMNS_WIDTH), *shown, *figures, f"[{color}]{change.verdict}[/]"
+            )
         return output
 
     def print(self, console: Console, *, only_changed: bool = False) -> None:
@@ -145,7 +152,7 @@ class Comparison:
             console.print(f"[bold red]{escape(line)}[/]", highlight=False)
         for line in self.differences:
             console.print(f"[yellow]the runs differ in {escape(line)}[/]", highlight=False)
-        console.print(self.table(only_changed=only_changed))
+        console.print(self.table(only_changed=only_changed, width=console.width))
         console.print(self.footnote(), highlight=False)
 
     def __repr__(self) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -114,7 +115,8 @@ def _run_workload(target: GroupUnderTest, workload: Workload, seconds: float, ou
         min(kill.killed_at + DOWNTIME_WINDOW_SECONDS, result.started_at + result.seconds),
         result.recorder.completion_times,
     )
-    latencies = {"read": result.latencies([Operation.READ]), "write": result.latencies(WRITE_OPERATIONS)}
+    reads = result.latencies([Operation.READ, Operation.SCAN])
+    latencies = {"read": reads, "write": result.latencies(WRITE_OPERATIONS)}
     return WorkloadOutcome(
         workload=workload.name,
         operations=result.operations,
@@ -193,7 +195,9 @@ def _summary_table(outcomes: list[WorkloadOutcome]) -> Table:
 def _format_percentiles(latency: Latency | None) -> str:
     if latency is None:
         return "-"
-    return " / ".join(f"{each * 1e3:,.{int(each < 0.1)}f}" for each in (latency.p50, latency.p95, latency.p99))
+    percentiles = latency.p50, latency.p95, latency.p99
+    shown = ("-" if math.isnan(each) else f"{each * 1e3:,.{int(each < 0.1)}f}" for each in percentiles)
+    return f"{' / '.join(shown)} (n={latency.count:,})"
 
 
 def _error_count(wrong: int) -> str:

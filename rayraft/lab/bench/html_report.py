@@ -14,12 +14,11 @@ from string import Template
 from typing import Final
 
 from rayraft.lab.bench import baselines
-from rayraft.lab.bench.aliases import section_label
+from rayraft.lab.bench.aliases import section_label, split_size
 from rayraft.lab.bench.metrics import Series, throughput_ratio
 from rayraft.lab.bench.plots import Plot, plot_report
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.results import Results, Row, as_html
-from rayraft.lab.bench.targets import targets_table
 
 MAX_HIGHLIGHTS: Final = 4  # not counting the line that describes the setup
 # Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
@@ -70,7 +69,7 @@ def write_report(report: Report, directory: Path) -> Path:
     for picture in drawn:
         (directory / f"{picture.name}.png").write_bytes(picture.png)
     page = directory / "report.html"
-    page.write_text(render_page(report, drawn))
+    page.write_text(render_page(report, drawn), encoding="utf-8")
     return page
 
 
@@ -87,21 +86,23 @@ def render_fragment(report: Report) -> str:
 
 def render_page(report: Report, drawn: list[Plot]) -> str:
     figures, commands, versions = report.figures(), [report.surroundings["command"]], list[tuple[str, str]]()
-    if (peers := report.sections.get("peers")) is not None:
-        commands += peers.details["commands"]
-        versions += [(name, version) for name, version in peers.details["versions"].items() if name != "rayraft"]
+    for peers in filter(None, map(report.sections.get, ("peers", "curve"))):
+        commands += peers.details.get("commands", [])
+        versions += [(name, text) for name, text in peers.details.get("versions", {}).items() if name != "rayraft"]
         versions += [(name, f"not measured: {why}") for name, why in peers.details["left_out"].items()]
     about = "".join(f"<li>{escape(line)}</li>" for line in [report.about, *highlights(figures)])
     parts = [*_render_warnings(report), f"<ul>{about}</ul>"]
-    targets = targets_table(report, only_measured=True)
-    parts += [as_html(table) for table in (comparison_results(figures).table(), targets) if table.row_count]
+    if (comparison := comparison_results(figures)).rows:
+        parts.append(as_html(comparison.table()))
     for name in report.sections:
         command = _section_command(report, name)
         parts.append(
             f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2><pre><code>{escape(command)}</code></pre>'
         )
         parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
-    settings = "".join(f"<tr><td>{escape(a)}</td><td>{escape(b)}</td></tr>" for a, b in [*report.heading(), *versions])
+    settings = "".join(
+        f"<tr><td>{escape(a)}</td><td>{escape(b)}</td></tr>" for a, b in [*report.heading(), *dict.fromkeys(versions)]
+    )
     return Template((files(__package__) / "report.html").read_text()).substitute(
         commit=escape(str(report.surroundings["commit"])),
         body="\n".join(parts),
@@ -115,10 +116,13 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
 def highlights(figures: Mapping[str, Series]) -> list[str]:
     """Return the summary sentences for the top of the report, using each metric's median over all repeats."""
 
+    def shown(series: Series) -> str:
+        return series.formatted_median.removesuffix("/s") + (f" ({series.sample_note})" if series.samples else "")
+
     def filled(text: str) -> str:
         if any(name not in figures for name in re.findall(r"{(.*?)}", text)):
             return ""
-        return re.sub(r"{(.*?)}", lambda value: figures[value[1]].formatted_median.removesuffix("/s"), text)
+        return re.sub(r"{(.*?)}", lambda value: shown(figures[value[1]]), text)
 
     value = (next(filter(None, map(filled, variants)), "") for variants in HIGHLIGHT_TEMPLATES)
     return [*filter(None, value)][:MAX_HIGHLIGHTS]
@@ -147,7 +151,10 @@ def comparison_results(figures: Mapping[str, Series]) -> Results:
 
 def _section_command(report: Report, section: str) -> str:
     """Return the command that runs only this section, with the same options as the original run."""
-    words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html")
+    words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html", "--csv", "--hdr")
+    section, nodes = split_size(section)
+    if nodes:
+        words = [*without_options(words, "--nodes"), "--nodes", str(nodes)]
     return shlex.join([*(word for word in words if word != "--memory"), "--only", section_label(section)])
 
 

@@ -14,7 +14,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, Operation, Workload
 
 # Tuples, because a set lookup would call the enum's hash function.
-READ_OPERATIONS: Final = (Operation.READ, Operation.READ_MODIFY_WRITE)
+READ_OPERATIONS: Final = (Operation.READ, Operation.READ_MODIFY_WRITE, Operation.SCAN)
 WRITE_OPERATIONS: Final = (Operation.UPDATE, Operation.INSERT, Operation.READ_MODIFY_WRITE)
 
 
@@ -44,9 +44,10 @@ class Load:
     # When several processes load one store: the index of this process's first writer, and the total number of writers.
     first: int = 0
     among: int | None = None  # None: this is the only process
+    rate: float | None = None  # if set, operations arrive in an open loop at this rate; needs the pipelined style
 
     def __post_init__(self) -> None:
-        for name in ("records", "width", "batch", "seconds", "operations"):
+        for name in ("records", "width", "batch", "seconds", "operations", "rate"):
             figure = getattr(self, name)
             if figure is not None and not figure > 0:
                 raise BadConfiguration(f"{name} must be above 0, not {figure}")
@@ -56,6 +57,8 @@ class Load:
             raise BadConfiguration(
                 f"{self.total_writer_count} writers need at least one record each, but there are only {self.records}"
             )
+        if self.rate and self.style is not ClientStyle.PIPELINED:
+            raise BadConfiguration(f"an open loop needs the pipelined style, not {self.style.value}")
         if self.style in BATCHED_STYLES and not self.is_uniform_put_only:
             raise BadConfiguration(f"batches need plain puts, not workload {self.workload.name}")
         if self.style is ClientStyle.MANY and self.records < (needed := self.batch * self.total_writer_count):
@@ -85,6 +88,7 @@ class LatencyRecorder:
     completion_times: array[float] = field(default_factory=lambda: array("d"))  # when each operation succeeded
     errors: Counter[str] = field(default_factory=Counter)
     stale_reads: int = 0
+    late: int = 0  # open loop: operations sent behind schedule, or never
 
     def record_successes(self, operation: Operation, begins: Sequence[float], ends: Sequence[float]) -> None:
         self.latencies[operation].extend(map(sub, ends, begins))
@@ -96,6 +100,7 @@ class LatencyRecorder:
         self.completion_times.extend(other.completion_times)
         self.errors += other.errors
         self.stale_reads += other.stale_reads
+        self.late += other.late
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +109,7 @@ class LoadResult:
     started_at: float  # start time
     seconds: float
     recorder: LatencyRecorder
+    cpu_seconds: float = 0.0  # used by this process
 
     @property
     def operations(self) -> int:

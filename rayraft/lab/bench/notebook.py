@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import pickle
+import sys
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields, replace
 from html import escape
+from pathlib import Path
 from typing import Any, Final
 
 from rich.console import Console
 from rich.text import Text
 
-from rayraft.errors import BadConfiguration
+from rayraft.errors import BadConfiguration, RayraftError
+from rayraft.lab.bench.emulated import check_placement, emulated_machines, run_on_first_machine
 from rayraft.lab.bench.html_report import render_fragment
+from rayraft.lab.bench.outputs import Outputs
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
@@ -26,6 +33,9 @@ def run_benchmark(
     what: Sequence[Any], arguments: Any, repeats: int, address: str | None, options: Mapping[str, Any]
 ) -> Report:
     """Implement `rayraft.benchmark`."""
+    options = dict(options)
+    outputs = Outputs(*(Path(path) if (path := options.pop(each.name, None)) else None for each in fields(Outputs)))
+    machines, cores = options.pop("machines", None), options.pop("cores", 0.0)
     plan = Plan.from_options(**options)
     if not isinstance(repeats, int) or repeats < 1:
         raise BadConfiguration(f"repeats must be 1 or more, not {repeats!r}")
@@ -44,6 +54,38 @@ def run_benchmark(
                 f"{each!r}"
             )
     check_plan(plan, [name for name, run in chosen.items() if SECTIONS.get(name) is run])
+    outputs.check()
+    check_placement(plan, machines, address)
+    if machines is None:
+        report = _run_here(plan, chosen, repeats, address)
+    elif any(SECTIONS.get(name) is not run for name, run in chosen.items()):
+        raise BadConfiguration("machines starts a new Ray cluster, which cannot reach your object: remove machines")
+    else:
+        report = _run_on_emulated_machines(plan, [*chosen], repeats, machines, cores)
+    outputs.write(report)
+    return report
+
+
+def _run_on_emulated_machines(plan: Plan, names: list[str], repeats: int, count: int, cores: float) -> Report:
+    with emulated_machines(plan, count, cores) as machines, tempfile.TemporaryDirectory() as directory:
+        if plan.disks.data_dir is None:  # this path is on each machine's own disk
+            plan = replace(plan, disks=replace(plan.disks, data_dir=machines.data))
+        file = Path(directory) / "run.pickle"
+        file.write_bytes(pickle.dumps((plan, names, repeats, machines.head)))
+        code = f"from {__name__} import run_from_file; run_from_file({str(file)!r})"
+        if status := run_on_first_machine(machines, [sys.executable, "-c", code]):
+            raise RayraftError(f"the benchmark on the emulated machines exited with status {status}: see its output")
+        report: Report = pickle.loads(file.read_bytes())
+        return report
+
+
+def run_from_file(path: str) -> None:
+    """Run the benchmark that a file describes, and replace the file with the report. Runs on an emulated machine."""
+    plan, names, repeats, address = pickle.loads(Path(path).read_bytes())
+    Path(path).write_bytes(pickle.dumps(_run_here(plan, {name: SECTIONS[name] for name in names}, repeats, address)))
+
+
+def _run_here(plan: Plan, chosen: Mapping[str, SectionFunction], repeats: int, address: str | None) -> Report:
     report, stage = (
         NotebookReport.of(plan),
         NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
@@ -13,6 +14,7 @@ from typing import Any, Final
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
+from rayraft.lab.bench.bottleneck import collect_warnings
 from rayraft.lab.bench.load import ClientStyle, Load, LoadResult
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.run import run_load
@@ -35,13 +37,22 @@ class GroupUnderTest:
     records: int
     seed: int
     progress_display: ProgressDisplay
+    warmup: float = 0.0  # seconds
 
     def put_only_load(self, style: ClientStyle, width: int, batch: int = 1000, **options: Any) -> Load:
         """Return a put-only load."""
         return Load(PUT_ONLY_WORKLOAD, self.records, style, width, batch, **{"seed": self.seed, **options})
 
+    def warm_up(self, load: Load) -> None:
+        """Run the load for the warm-up time without measuring it."""
+        if self.warmup:
+            with self.progress_display.phase("Warming up"), collect_warnings():
+                run_load(self.handle, replace(load, seconds=self.warmup, operations=None), self.verifier)
+
     def run(self, title: str, load: Load) -> LoadResult:
-        """Run the load against the group and display the progress."""
+        """Run the load against the group and display the progress. A timed load is warmed up first."""
+        if load.seconds:
+            self.warm_up(load)
         with self.progress_display.phase(title, load.seconds or load.operations) as phase:
 
             def show(elapsed: float, done: int) -> None:
@@ -85,7 +96,21 @@ class Plan:
     """The settings of one run. Most are options of `rayraft bench` and arguments of `rayraft.benchmark`."""
 
     seconds: float = option(8, "Duration of each throughput measurement.", least=0.1)
-    nodes: int = option(3, "Number of nodes in the group: 1, 3, 5, 7 or 9.")
+    warmup: float = option(0, "Duration of the unmeasured load before each measurement.", least=0)
+    rate: float | None = option(
+        None,
+        "Send this many calls per second in an open loop. Applies to the offered, curve and workload sections.",
+        least=1,
+    )
+    nodes: int = option(
+        3,
+        "Number of nodes in the group: 1, 3, 5, 7 or 9. With a list, such as 3,5,7, each section measures every size.",
+    )
+    delay_ms: str | None = option(
+        None,
+        "With --machines: the round-trip time between machines in milliseconds, or a list with one for each machine.",
+    )
+    jitter_ms: float = option(0, "With --delay-ms: the round-trip time varies by up to this much.", least=0)
     records: int = option(
         40_000, "Number of records in the store. Reduced for large values to keep the total within 64 MiB.", least=1
     )
@@ -137,6 +162,7 @@ class Plan:
     kills: int = option(10, "number of times to kill the leader.", least=1, section="kills")
     memory_commands: int = option(1_000_000, "total number of commands.", least=8, section="memory")
     runs: int = option(500, "number of runs started per round.", least=1, section="workflows")
+    node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
     group_pipes: bool = True  # whether the `nodes` section also measures the pipe baseline
     read_kinds: tuple[str, ...] = ("linearizable", "lease", "follower", "stale")
     snapshots: int = 5
@@ -167,8 +193,16 @@ class Plan:
             raise BadConfiguration(
                 f"unknown option {', '.join(options)}: choose from {', '.join(sorted(PLAN_FIELDS_BY_OPTION))}"
             )
+        if counts := chosen.get("nodes"):
+            chosen["nodes"] = counts[0]
+            if len(counts) > 1:
+                chosen |= {"node_counts": counts, "group_sizes": counts}
         disks = DataDirSettings(Path(data_dir) if data_dir else None, keep)
         return cls(**chosen, disks=disks).with_settings(fsync=fsync, links=links)
+
+    @property
+    def sizes_to_measure(self) -> tuple[int, ...]:
+        return self.node_counts or (self.nodes,)
 
     @property
     def put_value_bytes(self) -> int:
@@ -231,7 +265,7 @@ class Plan:
                 verifier.preload_records(
                     handle.options(in_parts=True) if "shards" in options else handle, records, phase.advance
                 )
-            yield GroupUnderTest(handle, verifier, records, self.seed, stage)
+            yield GroupUnderTest(handle, verifier, records, self.seed, stage, self.warmup)
 
     def shared_group(self, stage: ProgressDisplay, records: int = 0) -> AbstractContextManager[GroupUnderTest]:
         """Return a preloaded key-value store, reusing the previous section's store if its settings match."""
@@ -249,11 +283,13 @@ PLAN_FIELDS_BY_OPTION: Final = {
 
 def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     """Validate and convert an option's value. A list may be a comma-separated string, as in the CLI."""
-    if name == "nodes" and given not in GROUP_SIZES:
-        raise invalid_group_size_error(given)
+    if name == "nodes":
+        return _parse_group_sizes(given)
+    if name == "delay_ms":  # `Delay.parse` validates it
+        return None if given is None else ",".join(map(str, given)) if isinstance(given, (list, tuple)) else str(given)
     if not isinstance(option.default, tuple):
-        least, kinds = option.metadata["least"], (int, float) if name == "seconds" else int
-        if given is not None and not (isinstance(given, kinds) and (least is None or given >= least)):
+        least, kinds = option.metadata["least"], (int, float) if "float" in str(option.type) else int
+        if given is not None and not (isinstance(given, kinds) and (least is None or least <= given < math.inf)):
             raise BadConfiguration(
                 f"{name} must be a number{'' if least is None else f', {least} or more'}, not {given!r}"
             )
@@ -270,6 +306,16 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     if not numbers or min(numbers) <= 0:
         raise BadConfiguration(f"{name} must be numbers above 0, not {given!r}")
     return numbers
+
+
+def _parse_group_sizes(given: Any) -> tuple[int, ...]:
+    """Return the distinct group sizes, given one size, several, or a comma-separated string."""
+    parts = given.split(",") if isinstance(given, str) else given if isinstance(given, Iterable) else [given]
+    sizes = [int(part) if isinstance(part, str) and part.strip().isdecimal() else part for part in parts]
+    for size in sizes or [given]:
+        if size not in GROUP_SIZES:
+            raise invalid_group_size_error(size)
+    return tuple(dict.fromkeys(map(int, sizes)))
 
 
 def _parse_workload(given: str | Path) -> Workload | Path:

@@ -2,37 +2,42 @@
 
 from __future__ import annotations
 
-import io
 import math
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rayraft.client.trace import STEPS
 from rayraft.console import format_duration
+from rayraft.lab.bench.aliases import split_size
+from rayraft.lab.bench.curve_plot import draw_curves, draw_offered
 from rayraft.lab.bench.metrics import Metric, Unit
+from rayraft.lab.bench.plot_style import (
+    COLORS,
+    EVENT_COLORS,
+    GRID_COLOR,
+    LATENCY_COLOR,
+    MIN_RATIO_FOR_LOG_SCALE,
+    TEXT_COLOR,
+    THROUGHPUT_COLOR,
+    figure_to_png,
+    format_axis,
+    new_figure,
+    style_axes,
+)
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.results import Results, Row
 from rayraft.machine.steps import FOLLOWER_SPANS
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-    from matplotlib.figure import Figure as Drawing
 
-TEXT_COLOR: Final = "#24292f"
-GRID_COLOR: Final = "#d0d7de"
-THROUGHPUT_COLOR: Final = "#0969da"
-LATENCY_COLOR: Final = "#8250df"
-EVENT_COLORS: Final = ("#cf222e", "#1a7f37", "#9a6700", "#bf3989", "#57606a")
-COLORS: Final = (THROUGHPUT_COLOR, LATENCY_COLOR, *EVENT_COLORS)
-TITLE_STYLE: Final[dict[str, Any]] = {
-    "x": 0.01,
-    "ha": "left",
-    "fontsize": 12,
-    "fontweight": "bold",
-    "color": TEXT_COLOR,
-}
+__all__ = [  # the chaos report draws with the same style
+    "EVENT_COLORS", "GRID_COLOR", "LATENCY_COLOR", "TEXT_COLOR", "Plot", "draw_throughput", "draw_timeline",
+    "figure_to_png", "new_figure", "plot_report", "style_axes",
+]  # fmt: skip
+
 # The units that get their own panel, and the panel titles.
 PANEL_TITLES: Final = {
     Unit.SECONDS: "Latency: lower is better",
@@ -41,7 +46,6 @@ PANEL_TITLES: Final = {
 }
 WIDTH, ROW_HEIGHT, LABEL_WIDTH = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
 LEGEND_COLUMNS: Final = 4
-MIN_RATIO_FOR_LOG_SCALE: Final = 30  # use a log scale when the largest value exceeds the smallest by this factor
 SPAN_COLORS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
 MIN_SPAN_FRACTION_FOR_LABEL: Final = 0.07  # fraction of the total; a narrower span is too small for its label
 
@@ -56,7 +60,16 @@ def plot_report(report: Report) -> Iterator[Plot]:
     """Plot the results of each section, plus a timeline for the sections that recorded one."""
     for name, last in report.sections.items():
         results = report.results(name)
-        if name == "anatomy":
+        section, nodes = split_size(name)
+        if section in ("curve", "offered"):
+            repeats, nodes = (
+                [one[name].as_json() for one in report.repeats if name in one],
+                nodes or report.settings["nodes"],
+            )
+            yield Plot(
+                name, results.title, draw_curves(repeats) if section == "curve" else draw_offered(repeats, nodes)
+            )
+        elif section == "anatomy":
             yield Plot(
                 name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results)
             )
@@ -67,50 +80,6 @@ def plot_report(report: Report) -> Iterator[Plot]:
             events = [(time, event) for time, event in last.details["events"] if time <= 2.0]
             kill = draw_timeline(near, events, "Throughput during leader failover", "Time since the kill (s)")
             yield Plot(f"{name}-timeline", "Sequential put throughput around the last leader kill.", kill)
-
-
-# --- shared helpers ---------------------------------------------------------------------------------------------------
-
-
-def new_figure(width: float, height: float, title: str = "") -> Drawing:
-    """Return an empty matplotlib figure, sized in inches. Raises ImportError if matplotlib is missing."""
-    try:
-        import matplotlib  # noqa: F401
-        from matplotlib.backends.backend_agg import FigureCanvasAgg
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ImportError("plots need matplotlib: pip install 'rayraft[plot]'") from error
-    # Avoid pyplot: its figures are process-global, and it would select a backend in the user's notebook.
-    drawing = Figure(figsize=(width, height), facecolor="white", layout="constrained")
-    FigureCanvasAgg(drawing)
-    if title:
-        drawing.suptitle(title, **TITLE_STYLE)
-    return drawing
-
-
-def figure_to_png(drawing: Drawing) -> bytes:
-    file = io.BytesIO()
-    drawing.savefig(file, format="png", dpi=120)
-    return file.getvalue()
-
-
-def style_axes(axes: Axes, grid: Literal["x", "y"] = "y") -> None:
-    """Apply the minimal axis style. ``grid`` selects the axis that gets grid lines."""
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.spines[["left", "bottom"]].set_color(GRID_COLOR)
-    axes.tick_params(colors=TEXT_COLOR, labelsize=8, length=3)
-    axes.grid(axis=grid, color=GRID_COLOR, linewidth=0.6)
-    axes.set_axisbelow(True)
-
-
-def _format_axis(axis: Any, unit: Unit) -> None:
-    from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
-
-    is_log, (low, high) = axis.get_scale() == "log", axis.get_view_interval()
-    steps = (1, 2, 5) if is_log and high < MIN_RATIO_FOR_LOG_SCALE * low else (1,)
-    axis.set_major_locator(LogLocator(subs=steps, numticks=7) if is_log else MaxNLocator(5))
-    axis.set_minor_formatter(NullFormatter())
-    axis.set_major_formatter(lambda value, _: unit.display(value) if value else "0")
 
 
 def _add_legend(axes: Axes) -> None:
@@ -153,9 +122,7 @@ def draw_timeline(
 
 
 def draw_section_results(results: Results) -> bytes | None:
-    """Return a PNG with one bar panel per unit, or a line plot over ``x``. Return None if there is no data."""
-    if results.x:
-        return _draw_lines(results, results.x)
+    """Return a PNG with one bar panel per unit. Return None if there is no data."""
     panels = [
         (unit, rows, columns)
         for unit in PANEL_TITLES
@@ -186,6 +153,10 @@ def _rows_with_unit(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]]
     return (rows, [*columns]) if rows else None
 
 
+def _bar_label(cell: Metric | str) -> str:
+    return f"{cell} (n={cell.samples:,})" if isinstance(cell, Metric) and cell.samples else str(cell)
+
+
 def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequence[str]) -> None:
     width, seen = 0.84 / len(columns), list[float]()
     for number, (column, color) in enumerate(zip(columns, COLORS, strict=False)):
@@ -197,18 +168,19 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
             seen += shown.values()
             positions = [at + (number - (len(columns) - 1) / 2) * width for at in shown]
             bars = axes.barh(positions, [*shown.values()], width * 0.9, color=color, label=column)
-            axes.bar_label(bars, [*map(unit.display, shown.values())], fontsize=7, color=TEXT_COLOR, padding=2)
+            texts = [_bar_label(rows[at][1].cells[column]) for at in shown]
+            axes.bar_label(bars, texts, fontsize=7, color=TEXT_COLOR, padding=2)
     if not seen:
         return
     if max(seen) > MIN_RATIO_FOR_LOG_SCALE * min(seen):
         axes.set_xscale("log")
-        axes.set_xlim(min(seen) / 2, max(seen) * 6)
+        axes.set_xlim(min(seen) / 2, max(seen) * 20)
     else:
-        axes.set_xlim(0, max(seen) * 1.25)
+        axes.set_xlim(0, max(seen) * 1.45)
     labels = [textwrap.fill(name, LABEL_WIDTH, break_long_words=False, break_on_hyphens=False) for name, _ in rows]
     axes.set_yticks(range(len(rows)), labels)
     axes.invert_yaxis()
-    _format_axis(axes.xaxis, unit)
+    format_axis(axes.xaxis, unit)
     style_axes(axes, grid="x")
     legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if len(columns) > 1 else 0
     # Above the legend.
@@ -217,34 +189,19 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
         _add_legend(axes)
 
 
-def _draw_lines(results: Results, x: str) -> bytes:
-    """Plot p50 and p99 against column ``x``."""
-    drawing = new_figure(WIDTH, 3.8)
-    axes: Axes = drawing.subplots()
-    for column, color in (("p50", THROUGHPUT_COLOR), ("p99", LATENCY_COLOR)):
-        pairs = [(row.cells.get(x), row.cells.get(column)) for row in results.rows]
-        points = sorted((a.value, b.value) for a, b in pairs if isinstance(a, Metric) and isinstance(b, Metric))
-        axes.plot(*zip(*points, strict=True), color=color, marker="o", markersize=3, label=column)
-    axes.set_yscale("log")
-    style_axes(axes)
-    _format_axis(axes.yaxis, Unit.SECONDS)
-    axes.xaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}")
-    axes.set_ylabel(PANEL_TITLES[Unit.SECONDS], color=TEXT_COLOR)
-    axes.set_xlabel("Achieved throughput (ops/s)", color=TEXT_COLOR)
-    _add_legend(axes)
-    return figure_to_png(drawing)
-
-
 # --- latency breakdown ------------------------------------------------------------------------------------------------
 
 
 def draw_breakdown(anatomy: Results) -> bytes:
     """Return a PNG of the leader and follower spans of sequential puts, next to untraced and etcd totals."""
     drawing = new_figure(10, 5.2, "Put latency breakdown")
-    for axes, percentile in zip(drawing.subplots(2, 1), ("p50", "p99"), strict=True):
+    spans_of_one_caller = anatomy.rows[1].cells
+    percentiles = {name: cell for name, cell in spans_of_one_caller.items() if name in ("p50", "p99")}
+    for (axes,), percentile in zip(drawing.subplots(len(percentiles), 1, squeeze=False), percentiles, strict=True):
+        count = getattr(percentiles[percentile], "samples", None)
         durations: dict[str, float] = {}
         for row in anatomy.rows:  # the rows for sequential puts come first
-            if isinstance(cell := row.cells.get(percentile), Metric):
+            if isinstance(cell := row.cells.get(percentile), Metric) and not math.isnan(cell.value):
                 durations.setdefault(row.name.strip(), cell.value)
         leader = {span: durations[span] for span in STEPS}
         lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(durations['total'])}": leader}
@@ -269,8 +226,9 @@ def draw_breakdown(anatomy: Results) -> bytes:
                 begin += seconds
         axes.set_yticks(range(len(lanes)), [*lanes])
         axes.invert_yaxis()
-        axes.set_title(f"{percentile} latency: lower is better", loc="left", fontsize=10, color=TEXT_COLOR)
+        about = f" of {count:,} traced puts" if count else ""
+        axes.set_title(f"{percentile} latency{about}: lower is better", loc="left", fontsize=10, color=TEXT_COLOR)
         style_axes(axes, grid="x")
-        _format_axis(axes.xaxis, Unit.SECONDS)
+        format_axis(axes.xaxis, Unit.SECONDS)
     drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)
     return figure_to_png(drawing)

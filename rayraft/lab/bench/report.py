@@ -13,15 +13,17 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.console import format_size, make_table
+from rayraft.console import format_size, make_table, wrap_name
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.compare import Comparison, compare
+from rayraft.lab.bench.exports import write_csv, write_histogram_logs
 from rayraft.lab.bench.metrics import Series, describe_environment
 from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, Plan
-from rayraft.lab.bench.results import Results, as_text
+from rayraft.lab.bench.results import TEXT_WIDTH, Results, as_text
 from rayraft.ray.ground import file_system
 
 JSON_FORMAT_VERSION: Final = 2  # JSON format version
+NUMBER_COLUMNS_WIDTH: Final = 48  # in the table of medians
 CPU_STEAL_WARNING_THRESHOLD: Final = 0.05  # fraction of total CPU time
 
 
@@ -51,6 +53,7 @@ class Report:
                 "min": min(series.values),
                 "max": max(series.values),
                 "unit": series.unit.value,
+                "samples": sum(series.samples) or None,
             }
             for name, series in self.figures().items()
         ]
@@ -59,6 +62,14 @@ class Report:
         """Write all metrics to a file, as `rayraft bench --json` does."""
         Path(path).parent.mkdir(parents=True, exist_ok=True)
         Path(path).write_text(json.dumps(self.as_json(), indent=2, default=str) + "\n")
+
+    def save_csv(self, path: str | Path) -> None:
+        """Write every number in the tables to a CSV file, as `rayraft bench --csv` does."""
+        write_csv(self.repeats, Path(path))
+
+    def save_histograms(self, directory: str | Path) -> None:
+        """Write one HdrHistogram log per latency distribution, as `rayraft bench --hdr` does."""
+        write_histogram_logs(self.repeats, Path(directory))
 
     def compare(self, before: str | Path | Report) -> Comparison:
         """Compare with an earlier result or its file, and test each change for significance."""
@@ -124,6 +135,9 @@ class Report:
             yield self.steal_warning
         if self.settings["file_system"] == "tmpfs":
             yield "The data is on tmpfs, where fsync costs nothing. Use --data-dir to choose a disk."
+        for name in self.sections:
+            repeats = [one.warnings for one in self._section_results_per_repeat(name)]
+            yield from (f"{section_label(name)}: {warning}" for warning in max(repeats, key=len))
 
     def figures(self) -> dict[str, Series]:
         """Return all metrics, keyed by ``section.name``, with their values in each repeat."""
@@ -133,6 +147,8 @@ class Report:
                 for figure in results.figures():
                     name = f"{section}.{figure.name}"
                     series.setdefault(name, Series(figure.unit, figure.more_is_better, [])).values.append(figure.value)
+                    if figure.samples is not None:
+                        series[name].samples.append(figure.samples)
         return series
 
     def as_json(self) -> dict[str, Any]:
@@ -167,6 +183,7 @@ class Report:
         durable = "fsync on a majority before every reply" if chosen["fsync"] else "fsync OFF"
         if not chosen["links"]:
             durable += ", Ray remote calls only"
+        sizes = ", ".join(map(str, settings.get("node_counts") or [settings["nodes"]]))
         versions = ", ".join(f"{name} {host[name]}" for name in ("rayraft", "ray", "rocksdict", "python"))
         return [
             ("command", host["command"]),
@@ -174,19 +191,25 @@ class Report:
             ("versions", versions),
             ("machine", f"{host['cores']} cores ({host['processor']}), {memory}, {host['system']}"),
             *([("Ray machines", "; ".join(others))] if len(others := host.get("machines", [])) > 1 else []),
+            *([("network", self._describe_network())] if host.get("round_trip_ms") else []),
             ("load average", f"{host['load_average']} before the run"),
-            ("group", f"{settings['nodes']} nodes, {durable}, {settings['file_system']}"),
+            ("group", f"{sizes} nodes, {durable}, {settings['file_system']}"),
             ("niceness", f"{host['niceness']} for nodes (by default), baselines and peers"),
             ("Ray workers", f"niceness {host['RAY_worker_niceness']}"),
         ]
 
-    def medians(self) -> Table:
-        """Return a table of all metrics with their medians and ranges."""
-        output = make_table(f"Medians of {len(self.repeats)} repeats", "", "median", "min", "max")
+    def _describe_network(self) -> str:
+        measured = ", ".join(f"{ms:.2f} ms to machine {to}" for to, ms in self.surroundings["round_trip_ms"].items())
+        return f"measured round trip from machine 1: {measured}"
+
+    def medians(self, width: int = TEXT_WIDTH) -> Table:
+        """Return a table of all metrics with their medians and ranges, for a console with ``width`` columns."""
+        output = make_table(f"Medians of {len(self.repeats)} repeats", "", "median", "min", "max", "samples")
+        output.columns[0].no_wrap = True
         for name, series in self.figures().items():
-            output.add_row(
-                name, series.formatted_median, *(series.unit.display(end(series.values)) for end in (min, max))
-            )
+            ends = (series.unit.display(end(series.values)) for end in (min, max))
+            label, count = wrap_name(name, width - NUMBER_COLUMNS_WIDTH), series.sample_note.removeprefix("n=")
+            output.add_row(label, series.formatted_median, *ends, count)
         return output
 
 

@@ -43,7 +43,6 @@ class Results:
     notes: Sequence[str] = ()  # lines below the table
     first_header: str = ""  # header of the first column
     hidden: Sequence[Metric] = ()  # named metrics that are left out of the table
-    x: str = ""  # the column to plot latency against; empty for a bar chart
     details: dict[str, Any] = field(default_factory=dict)  # raw measurements for the JSON
     intact: bool = True  # False if the section detected a lost write
     warnings: Sequence[str] = ()  # reasons to doubt these results

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import gc
 import math
+import random
 import threading
+import time
 from array import array
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -15,6 +17,7 @@ from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import ClientClosed
+from rayraft.lab.bench.bottleneck import LATE_SEND_SECONDS, check_cpu, check_late_sends
 from rayraft.lab.bench.load import (
     BATCHED_STYLES,
     READ_OPERATIONS,
@@ -28,7 +31,7 @@ from rayraft.lab.bench.loops import pipelined
 from rayraft.lab.bench.prepared_puts import PreparedPuts, PutGenerator
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.verifier import WriteVerifier
-from rayraft.lab.bench.ycsb import Operation, generate_operations, key_name
+from rayraft.lab.bench.ycsb import Operation, generate_operations, generate_scan_lengths
 
 T = TypeVar("T")
 PROGRESS_INTERVAL_SECONDS: Final = 0.1
@@ -62,6 +65,7 @@ def run_load(
     )
     threads = [threading.Thread(target=run.run_and_record_error, args=(work,), daemon=True) for work in works]
     gc.freeze()  # Otherwise a collection scans the verifier's million records and stalls every thread for 0.4 s.
+    cpu_seconds = time.process_time()
     run.start()
     for thread in threads:
         thread.start()
@@ -78,9 +82,12 @@ def run_load(
     if run.error is not None:
         raise run.error
     seconds, total = clock() - run.started_at, LatencyRecorder()
+    cpu_seconds = time.process_time() - cpu_seconds
+    check_cpu(cpu_seconds, seconds, f"workload {load.workload.name}, {load.style.value}")
     for writer in writers:
         total.merge(writer.collect_results())
-    return LoadResult(load, run.started_at, seconds, total)
+    check_late_sends(total.late, len(total.completion_times) + total.errors.total(), load.rate or 0.0)
+    return LoadResult(load, run.started_at, seconds, total, cpu_seconds)
 
 
 def run_with_action(
@@ -151,6 +158,7 @@ class Writer:
         self._load_run, self._load, self._verifier = run, load, run.verifier
         self._get, self._put = run.handle.get, run.handle.put
         self._writer_index, self._total_writer_count = load.first + index, load.total_writer_count
+        self._scan_lengths = generate_scan_lengths(load.workload, load.seed, self._writer_index)
         total = load.operations
         self._operation_limit = (
             None if total is None else total // load.writer_count + (index < total % load.writer_count)
@@ -167,7 +175,9 @@ class Writer:
 
     def write(self) -> None:
         load = self._load
-        if load.style in BATCHED_STYLES:
+        if load.rate:
+            asyncio.run(self._run_open_loop(load.rate))
+        elif load.style in BATCHED_STYLES:
             self._put_batches()
         elif load.style is ClientStyle.CLOSED:
             self._run_closed_loop()
@@ -213,6 +223,10 @@ class Writer:
             if self._load.is_uniform_put_only
             else self._mixed_call_generator(self._operations())
         )
+        await self._drive_async(caller)
+
+    @staticmethod
+    async def _drive_async(caller: CallGenerator) -> None:
         answer: Reply = None
         with contextlib.suppress(StopIteration):
             while True:
@@ -237,13 +251,18 @@ class Writer:
                     break
             self._finish_puts(puts, begins, ends)
 
-    def _mixed_call_generator(self, drawn: Iterator[tuple[Operation, int]]) -> CallGenerator:
-        verifier, error = self._verifier, None
+    def _mixed_call_generator(self, drawn: Iterator[tuple[Operation, int]], due: float | None = None) -> CallGenerator:
+        verifier, key_name, error = self._verifier, self._verifier.key_name, None
         for operation, key in drawn:
             begin = sent = clock()
             if operation in READ_OPERATIONS:
                 newest = verifier.last_acknowledged_version(key)
-                read, error = yield self._get, (key_name(key),)
+                name = key_name(key)
+                if operation is Operation.SCAN:  # its first record is verified like a read
+                    rows, error = yield self._load_run.handle.scan_range, (name, None, next(self._scan_lengths))
+                    read = rows[0][1] if rows and rows[0][0] == name else None
+                else:
+                    read, error = yield self._get, (name,)
                 if error is None:
                     self.recorder.stale_reads += verifier.record_read(key, read, begin) < newest
                     sent = clock()
@@ -255,7 +274,7 @@ class Writer:
                 else:
                     verifier.record_failed_write(key, version, sent, error)
             if error is None:
-                self.recorder.record_successes(operation, (begin,), (clock(),))
+                self.recorder.record_successes(operation, (due or begin,), (clock(),))
             else:
                 self.recorder.errors[type(error).__name__] += 1
                 self._load_run.stopped |= isinstance(error, ClientClosed)
@@ -331,7 +350,7 @@ class Writer:
                 result = method.remote(*arguments)
             except Exception as error:
                 result = self._failed_future(error)
-            (reads if method is self._get else writes).append((clock(), result, caller))
+            (writes if method is self._put else reads).append((clock(), result, caller))
 
         drawn = self._operations()
         for _ in range(self._load.width):
@@ -344,6 +363,41 @@ class Writer:
             except Exception as error:
                 answer = None, error
             resume(caller, answer)
+
+    # --- open loop ----------------------------------------------------------------------------------------------------
+
+    async def _run_open_loop(self, rate: float) -> None:
+        """Start operations as a Poisson process, and measure latency from their scheduled times."""
+        loop, run, tasks = asyncio.get_running_loop(), self._load_run, set[asyncio.Task[None]]()
+        backlog = threading.Semaphore(self._load.width)  # bounds the memory that an overloaded run takes
+
+        async def perform(operation: tuple[Operation, int], due: float) -> None:
+            self.recorder.late += clock() - due > LATE_SEND_SECONDS
+            try:
+                await self._drive_async(self._mixed_call_generator(iter([operation]), due))
+            except Exception as error:
+                run.error, run.stopped = error, True
+            finally:
+                backlog.release()
+
+        def start(operation: tuple[Operation, int], due: float) -> None:
+            tasks.add(task := loop.create_task(perform(operation, due)))
+            task.add_done_callback(tasks.discard)
+
+        def schedule() -> int:
+            """Return the number of operations that were due but never started."""
+            rng, due = random.Random(self._load.seed), run.started_at
+            for operation in self._operations():
+                if (due := due + rng.expovariate(rate)) >= run.deadline:
+                    break
+                backlog.acquire()
+                time.sleep(max(0.0, due - clock()))
+                loop.call_soon_threadsafe(start, operation, due)
+            return round(max(0.0, run.deadline - due) * rate) if clock() >= run.deadline else 0
+
+        unsent = await asyncio.to_thread(schedule)  # in a thread, because asyncio rounds timers up to a millisecond
+        await asyncio.gather(*tasks)
+        self.recorder.late += unsent
 
     # --- batches ------------------------------------------------------------------------------------------------------
 

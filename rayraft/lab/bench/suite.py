@@ -4,22 +4,31 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from rich.console import Console
+from rich.markup import escape
 
 from rayraft.console import format_duration, make_table
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.aliases import section_key, section_label
+from rayraft.lab.bench.aliases import section_key, section_label, with_size
+from rayraft.lab.bench.bottleneck import collect_warnings
+from rayraft.lab.bench.emulated import measured_round_trips
 from rayraft.lab.bench.metrics import cpu_ticks, describe_machines
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
+from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
 from rayraft.lab.bench.sections.workloads import check_workloads
 from rayraft.lab.bench.session import reserve_machines
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
 ALL_SECTIONS_KEYWORD: Final = "all"
+OPEN_LOOP_SECTIONS: Final = ("offered", "curve", "workload")  # the sections that `Plan.rate` applies to
+# These run once for a list of group sizes: they compare the sizes themselves, or always use three nodes.
+RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "network", "workflows")
 
 
 def run_sections(
@@ -38,14 +47,35 @@ def run_sections(
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
     with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
-        return _run_and_print_sections(plan, chosen, console, repeats, report, stage)
+        return _run_and_print_sections(plan, expand_sizes(plan, chosen), console, repeats, report, stage)
+
+
+def expand_sizes(plan: Plan, chosen: Mapping[str, SectionFunction]) -> dict[str, SectionFunction]:
+    """Return the sections to run by the key of their results: one per group size if the plan lists several."""
+    expanded: dict[str, SectionFunction] = {}
+    for name, measure in chosen.items():
+        built_in = SECTIONS.get(name) is measure
+        keep_rate = name in OPEN_LOOP_SECTIONS or not built_in
+        for nodes in plan.node_counts if plan.node_counts and built_in and name not in RUN_ONCE_SECTIONS else [None]:
+            expanded[with_size(name, nodes)] = partial(_run_section, measure, nodes, keep_rate)
+    return expanded
+
+
+def _run_section(
+    measure: SectionFunction, nodes: int | None, keep_rate: bool, plan: Plan, stage: ProgressDisplay
+) -> Results:
+    began = time.time()
+    with collect_warnings() as warnings:
+        results = measure(replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if keep_rate else None), stage)
+    title = f"{results.title} ({nodes} node{'s' * (nodes > 1)})" if nodes else results.title
+    return replace(results, title=title, warnings=[*results.warnings, *warnings.values()], period=(began, time.time()))
 
 
 def _max_nodes(plan: Plan, names: Collection[str]) -> int:
     """Return the size of the largest group that these sections start."""
     if SECTIONS.keys().isdisjoint(names):  # the user's own object is already running
         return 0
-    return max(plan.nodes, *plan.group_sizes) if "nodes" in names else plan.nodes
+    return max(*plan.sizes_to_measure, *(plan.group_sizes if "nodes" in names else [0]))
 
 
 def _run_and_print_sections(
@@ -57,6 +87,8 @@ def _run_and_print_sections(
     stage: ProgressDisplay,
 ) -> Report:
     report.surroundings["machines"] = describe_machines()
+    if round_trips := measured_round_trips():
+        report.surroundings["round_trip_ms"] = round_trips
     heading = make_table("rayraft bench", "", "")
     heading.show_header = False
     heading.columns[1].justify = "left"
@@ -75,6 +107,8 @@ def _run_and_print_sections(
                 raise
             report.add(repeat, name, results)
             console.print(results.table())
+            for warning in results.warnings:
+                console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
     finally:
         plan.shut_down_shared_group()
     stolen_now, ticks_now = cpu_ticks()
@@ -82,7 +116,7 @@ def _run_and_print_sections(
     if warning := report.steal_warning:
         console.print(f"[yellow]{warning}[/]")
     if repeats > 1:
-        console.print(report.medians())
+        console.print(report.medians(console.width))
     return report
 
 
@@ -105,12 +139,21 @@ def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: Progres
 
 def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
     """Return the sections to run if the user named none: those that the ``given`` options are meant for."""
-    return ["workload"] if {"workload", "properties"} & {*given} else [*DEFAULT_SECTIONS]
+    if {"workload", "properties"} & {*given}:
+        return ["workload"]
+    if plan.node_counts:
+        return ["curve"]
+    return ["offered"] if plan.rate else [*DEFAULT_SECTIONS]
 
 
 def check_plan(plan: Plan, names: Collection[str]) -> None:
     """Raise BadConfiguration if the sections cannot run with this plan."""
     plan.validate(names)
+    if plan.rate and names and not {*names} & {*OPEN_LOOP_SECTIONS}:
+        raise BadConfiguration(
+            f"--rate applies to the sections {', '.join(OPEN_LOOP_SECTIONS)}, not "
+            f"{', '.join(map(section_label, names))}: choose one of those, or remove --rate"
+        )
     if "workload" in names:
         check_workloads(plan)
 

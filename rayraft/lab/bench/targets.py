@@ -339,7 +339,7 @@ TARGETS: Final = (
 )
 
 
-def targets_table(report: Report, *, only_measured: bool = False) -> Table:
+def targets_table(report: Report) -> Table:
     """Return a table of the targets and whether each is met, based on the median over the repeats."""
     output = make_table("Performance targets", "", "target", "measured", "met")
     output.caption = "\n".join(
@@ -355,6 +355,6 @@ def targets_table(report: Report, *, only_measured: bool = False) -> Table:
         bound = f"{'≥' if target.comparator is ge else '≤'} {target.unit.display(target.bound)}"
         if measured is not None:
             output.add_row(what, bound, target.unit.display(measured), target.verdict(measured, report))
-        elif not only_measured:
+        else:
             output.add_row(what, bound, "not measured", target.why_not_measured(report))
     return output

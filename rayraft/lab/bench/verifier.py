@@ -69,6 +69,7 @@ class WriteVerifier:
             )
         self.value_size, self.history_sample_interval = value_size, every
         self.make_value = _value_factory(value_size, seed)
+        self.key_name: Callable[[int], str] = key_name
         self.operations: list[Operation] = []
         self._issued_versions: dict[int, int] = {}
         self._acknowledged_versions: dict[int, int] = {}
@@ -115,7 +116,7 @@ class WriteVerifier:
         self, kind: Kind, key: int, given: int | None, read: int | None, begin: float, end: float | None
     ) -> None:
         if key % self.history_sample_interval == 0:
-            self.operations.append(Operation("load", kind, key_name(key), given, read, begin, end))
+            self.operations.append(Operation("load", kind, self.key_name(key), given, read, begin, end))
 
     # --- bulk operations ----------------------------------------------------------------------------------------------
 
@@ -123,7 +124,7 @@ class WriteVerifier:
         """Send a new version of each key in one command. Return a function that awaits and records the reply."""
         made = {key: self.next_value(key) for key in keys}
         begin = clock()
-        result = handle.put_many.remote({key_name(key): value for key, (_, value) in made.items()})
+        result = handle.put_many.remote({self.key_name(key): value for key, (_, value) in made.items()})
 
         def wait() -> None:
             result.result()
@@ -146,11 +147,11 @@ class WriteVerifier:
             Verification(len(self._issued_versions)),
             self._key_chunks([*self._issued_versions], on_progress),
         )
-        sent = ((keys, clock(), handle.get_many.remote([*map(key_name, keys)])) for keys in chunks)
+        sent = ((keys, clock(), handle.get_many.remote([*map(self.key_name, keys)])) for keys in chunks)
         for keys, begin, result in pipelined(sent, CHUNKS_IN_FLIGHT):
             values = result.result()
             for key in keys:
-                self._check_read_value(verification, key, values.get(key_name(key)), begin)
+                self._check_read_value(verification, key, values.get(self.key_name(key)), begin)
         verification.history = self.check_history()
         return verification
 
@@ -171,7 +172,7 @@ class WriteVerifier:
         else:
             return
         if len(verification.examples) < 5:
-            verification.examples.append(f"{key_name(key)} {problem}")
+            verification.examples.append(f"{self.key_name(key)} {problem}")
 
     def check_history(self) -> Report:
         return check(History(self.operations), Register(), LINEARIZABILITY_CHECK_LIMITS)

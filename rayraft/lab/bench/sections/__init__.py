@@ -13,9 +13,11 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections.breakdown import anatomy
 from rayraft.lab.bench.sections.coordination import coordination
+from rayraft.lab.bench.sections.curve import curve
 from rayraft.lab.bench.sections.failures import kills, recovery, snapshots
 from rayraft.lab.bench.sections.latency import offered, reads, sequential
 from rayraft.lab.bench.sections.memory import idle, memory, writes
+from rayraft.lab.bench.sections.network import network
 from rayraft.lab.bench.sections.peer_comparison import peers
 from rayraft.lab.bench.sections.processes import processes
 from rayraft.lab.bench.sections.sharding import reshard, shards
@@ -28,8 +30,9 @@ SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
 SECTIONS: Final[dict[str, SectionFunction]] = {
     measure.__name__: measure
     for measure in (
-        sequential, anatomy, links, packed, single, callers, coroutines, offered, processes, sizes, nodes, shards,
-        reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers, coordination, workflows,
+        sequential, anatomy, links, packed, single, callers, coroutines, offered, curve, processes, sizes, nodes,
+        shards, reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers,
+        network, coordination, workflows,
     )
 }  # fmt: skip
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
 from typing import Final
@@ -17,7 +17,7 @@ from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_with_action
-from rayraft.lab.bench.stats import clock
+from rayraft.lab.bench.stats import clock, min_samples
 from rayraft.machine.steps import FOLLOWER_SPANS
 
 # The quantile range of traces that is averaged for each percentile, since a single trace is too noisy.
@@ -31,10 +31,14 @@ class SpanBreakdown:
 
     steps: dict[str, float]
     follower: dict[str, float]
+    samples: int | None = None  # the number of traces at all percentiles
 
     @property
     def total(self) -> float:
         return sum(self.steps.values())
+
+    def metric(self, name: str, seconds: float) -> Metric:
+        return replace(duration_metric(name, seconds), samples=self.samples)
 
 
 def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
@@ -44,9 +48,12 @@ def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
         low, high = (round(rank * len(traces)) for rank in ranks)
         selected = ordered[min(low, len(traces) - 1) : max(high, low + 1)]
         followers = [trace.follower for trace in selected if trace.follower is not None]
+        if len(traces) < min_samples(float(percentile[1:])):
+            continue
         breakdowns[percentile] = SpanBreakdown(
             {span: fmean(trace.steps[span] for trace in selected) for span in STEPS},
             {span: fmean(getattr(one, span) for one in followers) for span in FOLLOWER_SPANS} if followers else {},
+            len(traces),
         )
     return breakdowns
 
@@ -59,6 +66,7 @@ def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     with plan.shared_group(stage) as target, start_peers(target.handle, plan.disks, stage, *peer_names) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
+        target.warm_up(target.put_only_load(ClientStyle.CLOSED, 1, operations=1))
         for _ in stage.track("Sequential puts", range(rounds)):
             plain.append(measure_interleaved(calls, plan.sequential // rounds, INTERLEAVED_BLOCKS)[1])
             theirs += [
@@ -90,12 +98,12 @@ def breakdown_results(
         for span in STEPS:
             cells: dict[str, Metric | str] = {}
             for percentile, cut in cuts.items():
-                cells[percentile] = duration_metric(f"{name}.{percentile}.{span}", cut.steps[span])
+                cells[percentile] = cut.metric(f"{name}.{percentile}.{span}", cut.steps[span])
                 cells[f"share of {percentile}"] = fraction_metric(cut.steps[span] / cut.total)
             rows.append(Row(f"  {span}", cells))
-        rows.append(Row("  total", {at: duration_metric(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
+        rows.append(Row("  total", {at: cut.metric(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
         for span in FOLLOWER_SPANS if all(cut.follower for cut in cuts.values()) else ():
-            times = {percentile: duration_metric("", cut.follower[span]) for percentile, cut in cuts.items()}
+            times = {percentile: cut.metric("", cut.follower[span]) for percentile, cut in cuts.items()}
             rows.append(Row(f"  follower, in parallel: {span}", times))
     if etcd is not None:
         rows.append(Row("etcd, sequential", etcd.p50_p99_cells("etcd")))

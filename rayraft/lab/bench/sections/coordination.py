@@ -21,7 +21,14 @@ from rayraft.client.watch import watch
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.queues import Queue
 from rayraft.lab.bench.loops import measure_in_coroutines, measure_interleaved
-from rayraft.lab.bench.metrics import Latency, duration_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.metrics import (
+    Latency,
+    duration_metric,
+    latency_ratio,
+    median_metric,
+    rate_metric,
+    throughput_ratio,
+)
 from rayraft.lab.bench.peer_processes import NotInstalled
 from rayraft.lab.bench.peers import kazoo_lock
 from rayraft.lab.bench.plan import Plan
@@ -104,13 +111,13 @@ def coordination_results(
         named, keys: Seconds to save and to load `SNAPSHOT_ITEMS` held locks, and as many keys.
     """
     details = {**locals()}
-    dead = {"p50": duration_metric("kill.p50", median(kills)), "max": duration_metric("", max(kills))}
+    dead = {"p50": median_metric("kill.p50", kills), "max": duration_metric("", max(kills))}
     rows = [
         Row("put", put.table_cells("put")),
         Row("lock and unlock, uncontended", lock.table_cells("lock")),
         Row("lock and unlock, kazoo on ZooKeeper", kazoo.table_cells() if kazoo else {"p50": "not measured"}),
         Row("watch latency, from put to watcher", change.table_cells("change")),
-        Row(f"lock handoff after the holder is killed (n={len(kills)})", dead),
+        Row("lock handoff after the holder is killed", dead),
         Row("lock and unlock / put", {"p50": latency_ratio("lock_of_put.p50", lock.p50 / put.p50)}),
     ]
     if kazoo is not None:

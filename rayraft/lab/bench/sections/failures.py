@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
-from statistics import fmean, linear_regression, median
+from statistics import fmean, linear_regression
 from typing import Any, Final
 
 import ray
@@ -13,7 +13,7 @@ import ray
 from rayraft.errors import NoQuorum
 from rayraft.lab.bench.faults import kill_leader, wait_until_caught_up
 from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.metrics import duration_metric, latency_ratio, rate_metric
+from rayraft.lab.bench.metrics import duration_metric, latency_ratio, median_metric, rate_metric
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
@@ -58,8 +58,8 @@ class FailoverTimes:
             ("downtime", self.without_service, "without_service.p50", "without_service.max"),
             ("recovery of the killed node", self.node_back, "node_back.p50", ""),
         ):
-            cells = {"p50": duration_metric(figure, median(times)), "max": duration_metric(longest, max(times))}
-            rows.append(Row(name, {**cells, "samples (ms)": _format_samples(times)}))
+            cells = {"p50": median_metric(figure, times), "max": duration_metric(longest, max(times))}
+            rows.append(Row(name, {**cells, "each (ms)": _format_samples(times)}))
         lost = f"acknowledged writes lost: {verification.lost + verification.damaged} of {self.commands:,}"
         details = {**asdict(self), "verification": verification}
         title = f"Leader failover (n={len(self.without_service)})"

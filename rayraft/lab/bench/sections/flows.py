@@ -18,7 +18,7 @@ from rayraft.client.identity import this_process
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.pauses import sleep
 from rayraft.coordination.steps import step
-from rayraft.lab.bench.metrics import count_metric, duration_metric, latency_ratio
+from rayraft.lab.bench.metrics import count_metric, duration_metric, latency_ratio, median_metric, percentile_metric
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Row
 from rayraft.lab.bench.session import node_reports
@@ -78,25 +78,27 @@ def measure_workflows(coord: Handle, kv: Handle, value: bytes, kills: int, stage
     begin = clock()
     again = _resume_run(coord, LONG_RUN_STEPS + 1)[-1] - begin
     with stage.phase("Killing the whole worker pool"):
-        restart = median(_measure_pool_restart(coord, number) for number in range(min(kills, WORKER_POOL_RESTARTS)))
+        restarts = [_measure_pool_restart(coord, number) for number in range(min(kills, WORKER_POOL_RESTARTS))]
     with stage.phase(f"Starting {SLEEPING_RUNS:,} sleeping runs"):
         threads, entries = _measure_sleeping_runs(coord)
     return [
-        *workflow_rows(steps, puts, gaps, again, restart),
+        *workflow_rows(steps, puts, gaps, again, restarts),
         Row(f"{SLEEPING_RUNS:,} sleeping runs: threads", {"value": count_metric(threads)}),
         Row(f"{SLEEPING_RUNS:,} sleeping runs: log entries in {QUIET_SECONDS:g} s", {"value": count_metric(entries)}),
     ]
 
 
-def workflow_rows(steps: list[float], puts: list[float], gaps: list[float], again: float, restart: float) -> list[Row]:
+def workflow_rows(
+    steps: list[float], puts: list[float], gaps: list[float], again: float, restarts: list[float]
+) -> list[Row]:
     """Return the rows for step and put latency, worker failover, and resuming a long run."""
     ratio = latency_ratio("step_of_put.p50", median(step / put for step, put in zip(steps, puts, strict=True)))
-    dead = {"p50": duration_metric("step_after_kill.p50", median(gaps)), "max": duration_metric("", max(gaps))}
+    dead = {"p50": median_metric("step_after_kill.p50", gaps), "max": duration_metric("", max(gaps))}
     return [
-        Row("workflow step", {"p50": duration_metric("step.p50", median(steps))}),
+        Row("workflow step", {"p50": percentile_metric("step.p50", median(steps), 50, LONG_RUN_STEPS)}),
         Row("workflow step / put", {"p50": ratio}),
-        Row(f"workflow failover to a running worker (n={len(gaps)})", dead),
-        Row("workflow failover to a newly started worker", {"p50": duration_metric("step_after_restart", restart)}),
+        Row("workflow failover to a running worker", dead),
+        Row("workflow failover to a newly started worker", {"p50": median_metric("step_after_restart", restarts)}),
         Row(f"resuming a {LONG_RUN_STEPS:,}-step run", {"value": duration_metric("again", again)}),
     ]
 

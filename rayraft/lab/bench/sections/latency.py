@@ -13,17 +13,14 @@ from rayraft.console import format_rate
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.load import ClientStyle, Load
 from rayraft.lab.bench.loops import (
-    NOT_SENT_IN_TIME_ERROR,
-    MeasuredCall,
     measure_interleaved,
-    measure_open_loop,
     pipelined_throughput,
 )
-from rayraft.lab.bench.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.metrics import Latency, Metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
-from rayraft.lab.bench.progress import Phase, ProgressDisplay
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.verifier import Verification, version_in_value
 from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
 
@@ -50,7 +47,9 @@ def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
         with stage.phase("Sequential calls, interleaved with baselines", plan.sequential) as phase:
             return sequential_results(
                 plan.put_value_bytes,
-                measure_interleaved([put, get, *baseline_calls], plan.sequential, INTERLEAVED_BLOCKS, phase),
+                measure_interleaved(
+                    [put, get, *baseline_calls], plan.sequential, INTERLEAVED_BLOCKS, phase, plan.warmup
+                ),
             )
 
 
@@ -86,21 +85,6 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
 # --- open loop --------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class OfferedLoadResult:
-    """The results at one offered load."""
-
-    offered: float  # commands per second
-    achieved: float
-    latency: Latency  # measured from each command's scheduled send time
-    late: int  # scheduled commands that were not sent in time
-    errors: dict[str, int]
-
-    @property
-    def throughput_to_latency_ratio(self) -> float:
-        return self.achieved / self.latency.mean if self.latency.count else 0.0
-
-
 def offered(plan: Plan, stage: ProgressDisplay) -> Results:
     """Open-loop latency at increasing load, up to saturation."""
     size, each = plan.put_value_bytes, plan.seconds / 2
@@ -111,9 +95,12 @@ def offered(plan: Plan, stage: ProgressDisplay) -> Results:
             "Finding the peak throughput", target.put_only_load(ClientStyle.PIPELINED, plan.outstanding, seconds=each)
         ).rate
         points = []
-        for part in sorted(plan.offered):
-            with stage.phase(f"Offering {format_rate(part * top)}", each) as phase:
-                points.append(_run_open_loop(target, part * top, each, phase))
+        for rate in [plan.rate] if plan.rate else [part * top for part in sorted(plan.offered)]:
+            seconds = plan.seconds if plan.rate else each
+            with stage.phase(f"Offering {format_rate(rate)}", seconds) as phase:
+                if plan.warmup:
+                    open_loop_puts(target, rate, plan.warmup, phase)
+                points.append(OfferedLoadResult.of(rate, seconds, open_loop_puts(target, rate, seconds, phase)))
         return open_loop_results(size, top, relayed, points, target.verify())
 
 
@@ -127,51 +114,23 @@ def open_loop_results(
     rows = []
     for number, point in enumerate(points):
         ratio = latency_ratio("" if number else "lightest_of_relay.p50", point.latency.p50 / relay.p50)
-        failed = count_metric(point.late + sum(point.errors.values()))  # excluded from the latencies
         cells = {"offered": rate_metric("", point.offered), "achieved": rate_metric("", point.achieved)}
         latency = point.latency.table_cells("" if number else "lightest")
-        rows.append(Row(f"{point.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
+        rows.append(
+            Row(f"{point.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, **point.problem_cells()})
+        )
     knee = max(points, key=lambda point: point.throughput_to_latency_ratio)
     rows.append(Row("knee", {"achieved": rate_metric("knee", knee.achieved), **knee.latency.table_cells("knee")}))
     rows.append(Row("peak", {"achieved": rate_metric("saturation", max(point.achieved for point in points))}))
     notes = (
         "load: percentage of the peak throughput of a pipelining client",
-        "offered, achieved: ops/s scheduled and completed; failed: errors, and commands not sent in time",
-        "latency is measured from the scheduled send time; knee: beyond this load, more load mostly adds queueing "
-        "delay",
+        *OPEN_LOOP_FOOTNOTES,
+        "knee: beyond this load, more load mostly adds queueing delay",
         baselines.RELAY_BASELINE_FOOTNOTE,
     )
     details = {"value_size": size, "closed_rate": top, "relay": relay, "steps": points, "verification": verification}
     title = f"Open-loop puts, {size}-byte values"
-    return Results(title, rows, notes, "load", x="achieved", details=details, intact=verification.intact)
-
-
-def _run_open_loop(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> OfferedLoadResult:
-    put, verifier = target.handle.put, target.verifier
-
-    def send(rng: random.Random) -> MeasuredCall:
-        key = int(target.records * rng.random())
-        version, value = verifier.next_value(key)
-        sent = clock()
-        try:
-            result = put.remote(key_name(key), value)
-        except Exception as error:
-            verifier.record_failed_write(key, version, sent, error)
-            raise
-
-        def wait() -> None:
-            try:
-                result.result()
-            except Exception as error:
-                verifier.record_failed_write(key, version, sent, error)
-                raise
-            verifier.record_write(key, version, sent)
-
-        return wait
-
-    calls = measure_open_loop(send, rate, seconds, target.seed, phase)
-    late = calls.errors.pop(NOT_SENT_IN_TIME_ERROR, 0)
-    return OfferedLoadResult(rate, calls.rate, calls.latency, late, calls.errors)
+    return Results(title, rows, notes, "load", details=details, intact=verification.intact)
 
 
 # --- read modes -------------------------------------------------------------------------------------------------------
@@ -201,7 +160,9 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
             baselines.actor_call_baseline() as plain,
             stage.phase("Sequential reads, interleaved with plain calls", count) as phase,
         ):
-            call, *ones = measure_interleaved([partial(plain, bytes(size)), *gets], count, INTERLEAVED_BLOCKS, phase)
+            call, *ones = measure_interleaved(
+                [partial(plain, bytes(size)), *gets], count, INTERLEAVED_BLOCKS, phase, plan.warmup
+            )
         puts = target.run(
             "Batched puts", target.put_only_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=each)
         ).rate

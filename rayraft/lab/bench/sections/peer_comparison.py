@@ -108,8 +108,10 @@ class SystemResult:
             ("p50", partial(latency_ratio, f"{name}_p50"), self.p50s, other.p50s),
             ("p99", partial(latency_ratio, f"{name}_p99"), self.p99s, other.p99s),
         ):
-            if ratios := [mine / their for mine, their in zip(ours, theirs, strict=True) if mine and their > 0]:
+            if ratios := [mine / their for mine, their in zip(ours, theirs, strict=True) if mine > 0 < their]:
                 cells[column] = figure(median(ratios))
+            elif column != "ops/s":  # the rounds are too short for this percentile
+                cells[column] = figure(getattr(self.latency, column) / getattr(other.latency, column))
         return cells
 
 
@@ -138,6 +140,8 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
                 for turn in range(1, rounds + 1):
                     for system in systems:
                         if (shape := shapes.get(system.name)) is not None:
+                            if plan.warmup and turn == 1:
+                                system.run_load(shape, size, target.records, plan.warmup)
                             outcome = system.run_load(shape, size, target.records, plan.seconds / rounds)
                             outcomes.setdefault(system.name, []).append(outcome)
                             done += outcome.latency.count

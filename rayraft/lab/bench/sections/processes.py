@@ -11,6 +11,7 @@ from typing import Any
 import ray
 
 import rayraft
+from rayraft.lab.bench.bottleneck import check_cpu
 from rayraft.lab.bench.load import ClientStyle, Load
 from rayraft.lab.bench.metrics import Latency, count_metric, rate_metric
 from rayraft.lab.bench.plan import Plan
@@ -31,6 +32,7 @@ class ClientProcessResult:
     ended: float
     latencies: array[float]
     verification: Verification
+    cpu_seconds: float = 0.0
 
     @property
     def rate(self) -> float:
@@ -53,15 +55,16 @@ class LoadGeneratorActor:
     def run(self, load: Load, value_size: int) -> ClientProcessResult:
         verifier = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
         result = run_load(self._handle, load, verifier)
-        ended = time.time()
-        return ClientProcessResult(ended - result.seconds, ended, result.latencies(), verifier.verify(self._handle))
+        ended, verification = time.time(), verifier.verify(self._handle)
+        return ClientProcessResult(ended - result.seconds, ended, result.latencies(), verification, result.cpu_seconds)
 
     def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
         self._clients = Clients(self._handle.name, keys, WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL))
 
     def run_clients(self, seconds: float) -> ClientProcessResult:
-        began, latencies = time.time(), self._clients.run(seconds)
-        return ClientProcessResult(began, time.time(), latencies, self._clients.verifier.verify(self._handle))
+        began, used, latencies = time.time(), time.process_time(), self._clients.run(seconds)
+        ended, used = time.time(), time.process_time() - used
+        return ClientProcessResult(began, ended, latencies, self._clients.verifier.verify(self._handle), used)
 
 
 def processes(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -86,6 +89,10 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
                     among=count,
                 )
                 with stage.phase(f"{count} client processes"):
+                    if plan.warmup:
+                        _run_load_in_processes(
+                            loaders[:count], replace(load, seconds=plan.warmup), plan.put_value_bytes
+                        )
                     parts = _run_load_in_processes(loaders[:count], load, plan.put_value_bytes)
                 crowds.append(CombinedResult.from_process_results(parts, len(set(hosts[:count])), each))
             count = min(MAX_CONCURRENT_CLIENTS, plan.outstanding)
@@ -144,6 +151,8 @@ class CombinedResult:
     def from_process_results(
         cls, parts: Sequence[ClientProcessResult], machines: int, outstanding: int
     ) -> CombinedResult:
+        for part in parts:
+            check_cpu(part.cpu_seconds, part.ended - part.began, f"client processes: {len(parts)}")
         latency = Latency.from_samples(took for part in parts for took in part.latencies)
         span = max(part.ended for part in parts) - min(part.began for part in parts)
         verifications = [part.verification for part in parts]

@@ -89,7 +89,7 @@ def _measure_scaling(plan: Plan, stage: ProgressDisplay, machines: list[str], gr
         puts = [lambda keys=keys: target.verifier.put_many(target.handle, keys)() for keys in callers]
         gets = [partial(target.handle.get_many, [key_name(key) for key in keys]) for keys in callers]
         with stage.phase("Puts and reads"):
-            measure_in_threads(puts, plan.seconds / 2)  # warm-up: the machines are still starting up
+            measure_in_threads(puts, plan.warmup or plan.seconds / 2)  # warm-up: the machines are still starting up
             written, read = measure_in_threads(puts, plan.seconds), measure_in_threads(gets, plan.seconds)
         return ScalingPoint(
             len(machines),

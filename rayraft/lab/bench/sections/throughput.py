@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from itertools import product
 from typing import Final
 
-from rayraft.console import format_size
+from rayraft.console import format_rate, format_size
 from rayraft.lab.bench import baselines
 from rayraft.lab.bench.load import BATCHED_STYLES, ClientStyle, Load, LoadResult
 from rayraft.lab.bench.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
@@ -44,6 +44,8 @@ class ThroughputResult:
     stale_reads: int
     verification: Verification
     pipe: float | None = None  # ops/s of the pipe baseline, with calls of the same size
+    offered: float | None = None  # ops/s of an open loop
+    late: int = 0  # open loop: operations sent behind schedule, or never
 
     @property
     def data_intact(self) -> bool:
@@ -57,6 +59,8 @@ class ThroughputResult:
 
     @property
     def client_description(self) -> str:
+        if self.offered:
+            return f"open loop at {format_rate(self.offered)}"
         return {
             ClientStyle.CLOSED.value: f"{self.width} threads, closed loop",
             ClientStyle.AWAITED.value: f"{self.width} coroutines, closed loop",
@@ -86,6 +90,8 @@ class ThroughputResult:
             )
         for error, number in self.errors.items():
             yield Row(f"{indent}failed: {error}", {"ops/s": count_metric(number)})
+        if self.offered:
+            yield Row(f"{indent}sent late or not at all", {"ops/s": count_metric(self.late)})
 
     def batched_put_table_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
@@ -101,9 +107,13 @@ def measure_throughput(
     """Run a load against a key-value store, then verify every key.
 
     If ``packed`` is given as (commands per call, calls in flight), also measure the same calls replicated without Raft,
-    as a baseline.
+    as a baseline. With `Plan.rate`, the operations arrive in an open loop instead of in the load's style.
     """
+    if plan.rate:
+        load = replace(load, style=ClientStyle.PIPELINED, width=plan.outstanding, rate=plan.rate)
     with plan.shared_group(stage) as target:
+        if not load.seconds:
+            target.warm_up(load)
         result, pipe = (
             _run_with_pipe_baseline(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
         )
@@ -124,6 +134,8 @@ def measure_throughput(
         recorder.stale_reads,
         verification,
         pipe,
+        load.rate,
+        recorder.late,
     )
 
 
@@ -262,6 +274,8 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
             load = target.put_only_load(
                 ClientStyle.CLOSED, width, seconds=plan.seconds / ROUNDS_PER_TRANSPORT, seed=turn
             )
+            if not turn:
+                target.warm_up(load)
             result = run_load(target.handle, load, target.verifier)
             latencies[name, width] += result.latencies()
             seconds[name, width] += result.seconds

@@ -2,59 +2,163 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import math
+from collections import Counter, deque
 from collections.abc import Callable
 from itertools import count
 from typing import Any, Final
 
+import cloudpickle
+
 from rayraft.client.handle import Method
+from rayraft.console import format_duration, format_rate
+from rayraft.lab.bench.bottleneck import collect_warnings, warn
 from rayraft.lab.bench.loops import CallStats, measure_in_coroutines, measure_open_loop
-from rayraft.lab.bench.metrics import count_metric, rate_metric
+from rayraft.lab.bench.metrics import Latency, count_metric, rate_metric
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.stats import clock
 
 LOAD_FRACTIONS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
 TABLE_FOOTNOTES: Final = (
     "callers: closed loop; each caller waits for a reply before its next call",
     "open loop: calls are sent on a schedule, at a percentage of the closed-loop throughput; latency is measured "
     "from the scheduled send time",
+    "errors: calls that failed; late: calls that the load generator sent over 10 ms behind schedule, or not at all",
 )
+MAX_PREPARED_BYTES: Final = 256 << 20
+BYTES_PER_PREPARED_CALL: Final = 200  # estimated memory besides the serialized arguments
+SIZE_SAMPLE_INTERVAL: Final = 16
+SPARE_FACTOR: Final = 1.2  # arguments prepared per expected call
 
 
-def _call_stats_row(title: str, name: str, calls: CallStats) -> Row:
-    failed = {"failed": count_metric(calls.error_count)} if calls.errors else {}
-    return Row(title, {"ops/s": rate_metric(f"{name}.rate", calls.rate), **calls.latency.table_cells(name), **failed})
+class PreparedArguments:
+    """The arguments of upcoming calls. They are built between measurements, so that time is never latency."""
+
+    def __init__(self, arguments: Any) -> None:
+        self._arguments, self._numbers, self._ready = arguments, count(), deque[Any]()
+        self.seconds = 0.0  # total time spent building
+
+    def prepare(self, calls: float, seconds: float) -> None:
+        """Build arguments for this many calls, but for at most ``seconds`` and within `MAX_PREPARED_BYTES`."""
+        begin, size = clock(), 0
+        while callable(self._arguments) and len(self._ready) < calls:
+            self._ready.append(self._arguments(next(self._numbers)))
+            if not size or len(self._ready) % SIZE_SAMPLE_INTERVAL == 0:
+                size = max(size, _estimated_size(self._ready[-1]))
+            if clock() - begin >= seconds or size * len(self._ready) >= MAX_PREPARED_BYTES:
+                break
+        self.seconds += clock() - begin
+
+    def available(self) -> bool:
+        return bool(self._ready) or not callable(self._arguments)
+
+    def take(self) -> tuple[Any, ...]:
+        made = self._ready.popleft() if callable(self._arguments) else self._arguments
+        return made if isinstance(made, tuple) else (made,)
+
+
+def _estimated_size(arguments: Any) -> int:
+    try:
+        return BYTES_PER_PREPARED_CALL + len(cloudpickle.dumps(arguments))
+    except Exception:  # the call itself reports arguments that cannot be serialized
+        return BYTES_PER_PREPARED_CALL
+
+
+class MethodLoads:
+    """Closed-loop and open-loop loads on one method. Each may spend as long on arguments as on calls."""
+
+    def __init__(self, method: Method, arguments: PreparedArguments) -> None:
+        self._method, self._arguments = method, arguments
+
+    def _send(self, _: int = 0) -> Any:
+        return self._method.remote(*self._arguments.take())
+
+    def call_once(self) -> None:
+        self._arguments.prepare(1, math.inf)
+        self._send().result()
+
+    def closed_loop(self, callers: int, seconds: float) -> CallStats:
+        """Alternate between building arguments and making calls, with the clock running only for the calls."""
+        arguments, rounds, elapsed, calls = self._arguments, list[CallStats](), 0.0, 0
+        limit = arguments.seconds + seconds
+        while elapsed < seconds and arguments.seconds < limit:
+            wanted = SPARE_FACTOR * calls / elapsed * (seconds - elapsed) if elapsed else 0.0
+            arguments.prepare(max(wanted, 4 * callers), limit - arguments.seconds)
+            begin = clock()
+            rounds.append(measure_in_coroutines(self._send, callers, seconds - elapsed, arguments.available))
+            elapsed += clock() - begin
+            calls += rounds[-1].latency.count + rounds[-1].error_count
+        if elapsed < seconds:
+            self._warn_about_arguments(calls)
+        latency, errors = Latency.pooled([one.latency for one in rounds]), Counter[str]()
+        for one in rounds:
+            errors.update(one.errors)
+        measured = sum(one.latency.count / one.rate for one in rounds if one.rate)
+        return CallStats(latency.count / measured if measured else 0.0, latency, dict(errors))
+
+    def open_loop(self, rate: float, seconds: float, seed: int, phase: Phase) -> CallStats:
+        self._arguments.prepare(SPARE_FACTOR * rate * seconds + 30, seconds)  # Poisson arrivals vary in number
+        calls = measure_open_loop(lambda _: self._send().result, rate, seconds, seed, phase, self._arguments.available)
+        if not self._arguments.available():
+            self._warn_about_arguments(calls.latency.count + calls.error_count)
+        return calls
+
+    @staticmethod
+    def _warn_about_arguments(calls: int) -> None:
+        warn(
+            "arguments",
+            f"The load generator was the bottleneck: `arguments` is slow or its values are large, so a load ended "
+            f"after {calls:,} calls. Building arguments does not count toward latency or throughput.",
+        )
+
+
+def _call_stats_row(title: str, name: str, calls: CallStats, *, scheduled: bool = False) -> Row:
+    cells = {"ops/s": rate_metric(f"{name}.rate", calls.rate), **calls.latency.table_cells(name)}
+    late = {"late": count_metric(calls.late)} if scheduled else {}
+    return Row(title, {**cells, "errors": count_metric(calls.error_count), **late})
 
 
 def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDisplay], Results]:
     """Return a section that benchmarks ``method``. ``arguments`` is fixed, or a function of the call number."""
-    numbers, name = count(), method._name
-
-    def send(_: int = 0) -> Any:
-        made = arguments(next(numbers)) if callable(arguments) else arguments
-        return method.remote(*(made if isinstance(made, tuple) else (made,)))
+    loads = MethodLoads(method, PreparedArguments(arguments))
 
     def measure(plan: Plan, stage: ProgressDisplay) -> Results:
-        each = plan.seconds / (2 + len(LOAD_FRACTIONS))
-        send().result()  # fail fast on an invalid call instead of measuring errors
-        with stage.phase(f"{name}: one caller"):
-            alone = measure_in_coroutines(send, 1, each)
-        with stage.phase(f"{name}: {plan.callers} callers"):
-            together = measure_in_coroutines(send, plan.callers, each)
-        scheduled = {}
-        for part in LOAD_FRACTIONS if together.rate else ():
-            with stage.phase(f"{name}: open loop at {part:.0%}", each) as phase:
-                calls = measure_open_loop(lambda _: send().result, part * together.rate, each, plan.seed, phase)
-            scheduled[f"{part * 100:.0f}"] = calls
-        rows = [
-            _call_stats_row("one caller", "alone", alone),
-            _call_stats_row(f"{plan.callers} callers", "callers", together),
-        ]
-        rows += [_call_stats_row(f"open loop at {part}%", part, calls) for part, calls in scheduled.items()]
-        errors = sum((Counter(one.errors) for one in (alone, together, *scheduled.values())), Counter[str]())
-        notes = [*TABLE_FOOTNOTES, *(f"failed: {number:,} {error}" for error, number in errors.items())]
-        details = {"method": name, "callers": plan.callers, "alone": alone, "together": together}
-        return Results(name, rows, notes, details={**details, "scheduled": scheduled})
+        loads.call_once()  # fail fast on an invalid call instead of measuring errors
+        if plan.warmup:
+            with stage.phase(f"{method._name}: warming up", plan.warmup) as phase, collect_warnings():
+                if plan.rate:
+                    loads.open_loop(plan.rate, plan.warmup, plan.seed, phase)
+                else:
+                    loads.closed_loop(plan.callers, plan.warmup)
+        return _measure_loads(method._name, loads, plan, stage)
 
     return measure
+
+
+def _measure_loads(name: str, loads: MethodLoads, plan: Plan, stage: ProgressDisplay) -> Results:
+    rows, closed, scheduled, notes = [], {}, {}, [*TABLE_FOOTNOTES]
+    if plan.rate:
+        each, rates = plan.seconds, {"fixed": (f"open loop at {format_rate(plan.rate)}", plan.rate)}
+    else:
+        count = 2 + len(LOAD_FRACTIONS)
+        each = plan.seconds / count
+        notes.append(f"seconds={plan.seconds:g} is divided among the {count} loads: {format_duration(each)} each")
+        for key, metric, title, callers in (
+            ("alone", "alone", "one caller", 1),
+            ("together", "callers", f"{plan.callers} callers", plan.callers),
+        ):
+            with stage.phase(f"{name}: {title}"):
+                closed[key] = loads.closed_loop(callers, each)
+            rows.append(_call_stats_row(title, metric, closed[key]))
+        top = closed["together"].rate
+        rates = {f"{part * 100:.0f}": (f"open loop at {part:.0%}", part * top) for part in LOAD_FRACTIONS if top}
+    for key, (title, rate) in rates.items():
+        with stage.phase(f"{name}: {title}", each) as phase:
+            scheduled[key] = loads.open_loop(rate, each, plan.seed, phase)
+        rows.append(_call_stats_row(title, key, scheduled[key], scheduled=True))
+    errors = sum((Counter(one.errors) for one in (*closed.values(), *scheduled.values())), Counter[str]())
+    notes += [f"failed: {number:,} {error}" for error, number in errors.items()]
+    details = {"method": name, "callers": plan.callers, "seconds_per_load": each, **closed, "scheduled": scheduled}
+    return Results(name, rows, notes, details=details)

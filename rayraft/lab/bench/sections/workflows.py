@@ -16,7 +16,13 @@ from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.dbos_peer import WorkflowEngine, start_dbos
 from rayraft.lab.bench.loops import WARM_UP_CALLS
-from rayraft.lab.bench.metrics import Metric, duration_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.metrics import (
+    Metric,
+    latency_ratio,
+    percentile_metric,
+    rate_metric,
+    throughput_ratio,
+)
 from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -91,7 +97,7 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
                 measured = throughput(name, engine, plan.runs)
                 if number:
                     rates[name].append(measured)
-    return workflow_results(plan.runs, p50s, rates, peer)
+    return workflow_results(plan.runs, p50s, rates, peer, plan.sequential // STEP_LATENCY_ROUNDS - 1)
 
 
 def throughput(name: str, engine: WorkflowEngine, count: int) -> float:
@@ -103,15 +109,23 @@ def throughput(name: str, engine: WorkflowEngine, count: int) -> float:
 
 
 def workflow_results(
-    runs: int, p50s: Mapping[str, Sequence[float]], rates: Mapping[str, Sequence[float]], peer: str
+    runs: int,
+    p50s: Mapping[str, Sequence[float]],
+    rates: Mapping[str, Sequence[float]],
+    peer: str,
+    steps_per_round: int = 2,
 ) -> Results:
     """Build the results from each system's per-round step latency and runs/s.
 
     ``peer`` holds the DBOS and Postgres versions, or the reason they were not measured.
     """
+
+    def step_metric(name: str, seconds: float) -> Metric:
+        return percentile_metric(name, seconds, 50, steps_per_round * len(p50s[RAYRAFT]))
+
     rows = []
     for title, key, rounds, figure, ratio in (
-        ("no-op step, p50", "step_p50", p50s, duration_metric, latency_ratio),
+        ("no-op step, p50", "step_p50", p50s, step_metric, latency_ratio),
         (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate_metric, throughput_ratio),
     ):
         cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}

@@ -1,0 +1,113 @@
+"""The `curve` section: latency against throughput for each group size, with etcd under the same open-loop load."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import Final, TypeAlias
+
+from rayraft.console import format_rate
+from rayraft.lab.bench.bottleneck import collect_warnings
+from rayraft.lab.bench.loops import CallStats
+from rayraft.lab.bench.metrics import rate_metric
+from rayraft.lab.bench.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
+from rayraft.lab.bench.peers import LoadShape, PeerSystem, start_peers
+from rayraft.lab.bench.plan import GroupUnderTest, Plan
+from rayraft.lab.bench.progress import Phase, ProgressDisplay
+from rayraft.lab.bench.results import Results, Row
+
+RATES_PER_DECADE: Final = (1, 1.5, 2, 3, 5, 7)
+LOW_RATES: Final = (200.0, 500.0)  # latency changes little here, so the steps are wider
+POINTS_PER_DURATION: Final = 4  # each rate is offered for `Plan.seconds` divided by this
+ETCD_CONNECTIONS: Final = 8
+OpenLoop: TypeAlias = Callable[[float, float, Phase], CallStats]  # takes the rate and the duration
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """One system's results at one group size, in order of offered load."""
+
+    system: str
+    nodes: int
+    points: list[OfferedLoadResult]
+
+
+def curve(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Latency against throughput for each of --nodes, beside etcd."""
+    curves, commands, intact = list[Curve](), list[str](), True
+    versions, left_out = dict[str, str](), dict[str, str]()
+    names = ["etcd"] if plan.settings.fsync else []
+    for nodes in plan.sizes_to_measure:
+        with (
+            replace(plan, nodes=nodes).preloaded_group(stage) as target,
+            start_peers(target.handle, plan.disks, stage, *names, size=nodes) as (peers, missing),
+        ):
+            measured = measure_curves(plan, stage, _open_loops(plan, target, peers), nodes)
+            curves += [Curve(system, nodes, points) for system, points in measured.items()]
+            intact &= target.verify().intact
+        versions |= {peer.name: peer.version for peer in peers}
+        left_out |= missing if names else {"etcd": "it always runs with fsync"}
+        commands += [line for peer in peers for line in peer.command_lines]
+    results = curve_results(plan.put_value_bytes, _seconds_per_point(plan), curves, left_out)
+    return replace(results, details={**results.details, "versions": versions, "commands": commands}, intact=intact)
+
+
+def _open_loops(plan: Plan, target: GroupUnderTest, peers: Sequence[PeerSystem]) -> dict[str, OpenLoop]:
+    def on_peer(peer: PeerSystem) -> OpenLoop:
+        return lambda rate, seconds, _: peer.run_load(
+            LoadShape(ETCD_CONNECTIONS, rate=rate), plan.put_value_bytes, target.records, seconds
+        )
+
+    return {"rayraft": lambda *load: open_loop_puts(target, *load), **{peer.name: on_peer(peer) for peer in peers}}
+
+
+def _seconds_per_point(plan: Plan) -> float:
+    return plan.seconds if plan.rate else plan.seconds / POINTS_PER_DURATION
+
+
+def _rising_rates() -> Iterator[float]:
+    yield from LOW_RATES
+    for exponent in count(3):
+        yield from (step * 10.0**exponent for step in RATES_PER_DECADE)
+
+
+def measure_curves(
+    plan: Plan, stage: ProgressDisplay, systems: Mapping[str, OpenLoop], nodes: int
+) -> dict[str, list[OfferedLoadResult]]:
+    """Offer the same rising rates to the systems in turn, until each is saturated."""
+    seconds, curves = _seconds_per_point(plan), {name: list[OfferedLoadResult]() for name in systems}
+    for rate in [plan.rate] if plan.rate else _rising_rates():
+        rising = [name for name, points in curves.items() if not (points and points[-1].saturated)]
+        if not rising:
+            break
+        for name in rising:
+            with stage.phase(f"{name}, {nodes} nodes: offering {format_rate(rate)}", seconds) as phase:
+                if warmup := plan.warmup or (0 if curves[name] else seconds / 2):
+                    with collect_warnings():
+                        systems[name](rate, warmup, phase)
+                point = OfferedLoadResult.of(rate, seconds, systems[name](rate, seconds, phase))
+                if point.saturated and not plan.rate:  # one stall must not end the curve
+                    point = OfferedLoadResult.of(rate, seconds, systems[name](rate, seconds, phase))
+            curves[name].append(point)
+    return curves
+
+
+def curve_results(size: int, seconds: float, curves: Sequence[Curve], left_out: Mapping[str, str]) -> Results:
+    rows, peaks = [], []
+    for one in curves:
+        rows.append(Row(f"{one.system}, {one.nodes} node{'s' * (one.nodes > 1)}"))
+        for point in one.points:
+            name = f"{one.system}.{one.nodes}.{point.offered:.0f}"
+            cells = {"achieved": rate_metric(f"{name}.rate", point.achieved), **point.latency.p50_p99_cells(name)}
+            label = f"  {format_rate(point.offered)}{', saturated' * point.saturated}"
+            rows.append(Row(label, {**cells, **point.problem_cells()}))
+        peaks.append(rate_metric(f"{one.system}.{one.nodes}.peak", max(point.achieved for point in one.points)))
+    notes = (
+        *OPEN_LOOP_FOOTNOTES,
+        f"each rate is offered for {seconds:g} s; saturated: the system fell behind, or over 1% of the calls failed",
+        *(f"{system} was not measured: {why}" for system, why in left_out.items()),
+    )
+    details = {"value_size": size, "seconds": seconds, "curves": curves, "left_out": left_out}
+    title = f"Latency against throughput: open-loop puts, {size}-byte values"
+    return Results(title, rows, notes, "offered", peaks, details=details)
