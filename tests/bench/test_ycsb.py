@@ -28,6 +28,7 @@ PUBLISHED = {
     "B": {Operation.READ: 0.95, Operation.UPDATE: 0.05},
     "C": {Operation.READ: 1.0},
     "D": {Operation.READ: 0.95, Operation.INSERT: 0.05},
+    "E": {Operation.SCAN: 0.95, Operation.INSERT: 0.05},
     "F": {Operation.READ: 0.5, Operation.READ_MODIFY_WRITE: 0.5},
     "W": {Operation.UPDATE: 1.0},
 }
