@@ -1,0 +1,138 @@
+"""The `network` section: its loads, its table, and a short run on four machines."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rayraft.errors import Overloaded
+from rayraft.lab.bench.loops import CallStats
+from rayraft.lab.bench.peers import LoadShape
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.results import Results
+from rayraft.lab.bench.sections.network import (
+    Layout,
+    batch_scenarios,
+    caller_scenarios,
+    etcd_endpoints,
+    network_results,
+    run_on_rayraft,
+)
+from rayraft.lab.bench.verifier import WriteVerifier
+from tests.machines.support import need_machines
+
+LAYOUT = Layout({"m2": 0.005, "m3": 0.005, "m4": 0.02}, "m2", client_is_separate=True)
+
+
+def rounds_of(*latencies: float, samples: int = 2000, errors: int = 0) -> list[CallStats]:
+    return [CallStats.from_latencies([each] * samples, each, {"failed": errors}) for each in latencies]
+
+
+def metrics(results: Results) -> dict[str, float]:
+    return {metric.name: metric.value for metric in results.figures()}
+
+
+def test_both_systems_get_the_same_callers_and_pauses() -> None:
+    scenarios = caller_scenarios(0.01)
+    assert [each.key for each in scenarios] == [f"{kind}.{n}" for kind in ("puts", "reads") for n in (1, 4, 16, 64)]
+    assert all(each.shapes["rayraft"] == each.shapes["etcd"] for each in scenarios)
+    assert scenarios[-1].shapes["etcd"] == LoadShape(64, reads=True, pause_seconds=0.01)
+
+
+def test_more_batches_are_in_flight_at_longer_delays() -> None:
+    widths = [batch_scenarios(Plan(), each)[1].shapes["rayraft"].clients for each in (0.0, 0.005, 0.05, 1.0)]
+    assert widths == [8, 8, 40, 64]
+
+
+def test_ratios_are_taken_round_by_round() -> None:
+    rounds = {
+        ("puts.1", "rayraft"): rounds_of(0.010, 0.020, 0.030),
+        ("puts.1", "etcd"): rounds_of(0.020, 0.010, 0.060),
+        ("puts.4", "rayraft"): rounds_of(0.015, 0.090, 0.045),
+        ("puts.4", "etcd"): rounds_of(0.020, 0.010, 0.060, errors=2),
+    }
+    results = network_results(256, LAYOUT, caller_scenarios(0.01)[:2], rounds, {})
+    values = metrics(results)
+    assert values["puts.1.over_etcd.p50"] == pytest.approx(0.5)
+    assert values["puts.4.over_etcd.p99"] == pytest.approx(0.75)
+    assert values["puts.4.rayraft.p50_over_one_caller"] == pytest.approx(1.5)
+    assert values["puts.4.etcd.p50_over_one_caller"] == pytest.approx(1.0)
+    assert [row.name for row in results.rows if "failed" in row.name] == ["  etcd, failed"]
+    assert "m4 20.0 ms" in results.notes[0]
+    json.dumps(results.as_json())
+
+
+def test_a_ratio_needs_enough_samples() -> None:
+    rounds = {("puts.1", "rayraft"): rounds_of(0.01, samples=30), ("puts.1", "etcd"): rounds_of(0.02, samples=30)}
+    values = metrics(network_results(256, LAYOUT, caller_scenarios(0.01)[:1], rounds, {}))
+    assert values["puts.1.over_etcd.p50"] == pytest.approx(0.5)
+    assert "puts.1.over_etcd.p99" not in values
+
+
+def test_without_etcd_or_a_separate_client_machine() -> None:
+    layout, rounds = Layout({"a": 1e-5}, "a", client_is_separate=False), {("puts.1", "rayraft"): rounds_of(0.01)}
+    results = network_results(256, layout, caller_scenarios(0.01)[:1], rounds, {"etcd": "not installed"})
+    assert [row.name for row in results.rows] == ["puts, 1 caller", "  rayraft"]
+    assert "etcd was not measured: not installed" in results.notes
+    assert "--machines 4" in results.notes[-1]
+
+
+def test_etcd_endpoints() -> None:
+    lines = ["nice -n 0 etcd --name m0 --advertise-client-urls http://127.0.0.1:5", "etcd_load -endpoints=x"]
+    assert etcd_endpoints(lines) == ["http://127.0.0.1:5"]
+
+
+def test_callers_record_their_calls_and_count_errors() -> None:
+    store: dict[str, bytes] = {}
+    handle, verifier = SimpleNamespace(put=store.__setitem__, get=store.get), WriteVerifier(16)
+    target: Any = SimpleNamespace(handle=handle, verifier=verifier, records=4, seed=0)
+
+    def run(reads: bool) -> CallStats:
+        shape = LoadShape(4, reads=reads, pause_seconds=0.002)
+        while not (calls := run_on_rayraft(target, shape, 16, 4, 0.02)).latency.count + calls.error_count:
+            pass  # on a busy computer, the time can be up before the first call
+        return calls
+
+    assert run(reads=False).latency.count + run(reads=True).latency.count == len(verifier.operations)
+    assert verifier.check_history().verdict.value == "yes"
+
+    def reject(*_: object) -> None:
+        raise Overloaded("full")
+
+    handle.put = reject
+    assert set(run(reads=False).errors) == {"Overloaded"}
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_a_run_on_four_machines(tmp_path: Path) -> None:
+    need_machines()
+    options = [
+        "--only",
+        "network",
+        "--machines",
+        "4",
+        "--delay-ms",
+        "2,30,2,30",
+        "--seconds",
+        "0.3",
+        "--records",
+        "1000",
+    ]
+    command = [sys.executable, "-m", "rayraft.cli", "bench", *options, "--json", str(tmp_path / "report.json")]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    details = json.loads((tmp_path / "report.json").read_text())["repeats"][0]["network"]
+    assert details["intact"]
+    assert details["layout"]["leader"] == "m3"
+    assert list(details["layout"]["round_trips"]) == ["m2", "m3", "m4"]
+    assert details["layout"]["round_trips"]["m2"] >= 0.016
+    if shutil.which("etcd") and not details["left_out"]:
+        assert all("//10.77.0.3:" in line for line in details["commands"] if "-endpoints=" in line)
