@@ -20,7 +20,9 @@ from tests.bench.test_report import kills, plain
 
 def run_of(path: Path, gaps: list[float], **surroundings: str) -> Path:
     Report(
-        {"commit": path.stem, **surroundings}, plan_settings_as_json(Plan()), [{"kills": kills(gap)} for gap in gaps]
+        {"commit": path.stem, **surroundings},
+        plan_settings_as_json(Plan()),
+        [{"kills": kills(gap, gap)} for gap in gaps],
     ).save(path)
     return path
 

@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import app
-from rayraft.cli.lab import bench
+from rayraft.lab.bench import emulated
 from rayraft.lab.bench.report import without_options
 
 
@@ -16,7 +16,7 @@ def test_the_run_on_the_machines_makes_none(option: list[str]) -> None:
 
 
 def test_where_none_can_be_made_it_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench, "why_not", lambda: "namespaces need Linux")
+    monkeypatch.setattr(emulated, "why_not", lambda: "namespaces need Linux")
     result = CliRunner().invoke(app, ["bench", "--machines", "3"])
     assert result.exit_code == 2
     assert "namespaces need Linux" in " ".join(result.output.split())

@@ -287,7 +287,7 @@ def test_an_average_is_that_of_the_traces_around_a_percentile() -> None:
     traces = [Trace("put", *([0.0] * 8), answer=float(place)) for place in range(100, 0, -1)]
     assert span_breakdowns(traces)["p50"].total == pytest.approx(50.5)
     assert span_breakdowns(traces)["p99"].total == pytest.approx(99.5)
-    assert span_breakdowns(traces[:1])["p99"].total == pytest.approx(100)
+    assert [*span_breakdowns(traces[:99])] == ["p50"]
 
 
 def test_a_loss_is_said_first(report: Report) -> None:

@@ -76,7 +76,7 @@ def test_a_report_as_json(tmp_path: Path) -> None:
     report = Report(
         {"cores": 2},
         plan_settings_as_json(Plan(workloads=(WORKLOADS["B"], PUT_ONLY_WORKLOAD))),
-        [{"kills": FAILOVER}, {"kills": FailoverTimes([0.4], [1.0], 500).results(Verification())}],
+        [{"kills": FAILOVER}, {"kills": FailoverTimes([0.4] * 2, [1.0] * 2, 500).results(Verification())}],
     )
     report.save(tmp_path / "new" / "bench.json")
     found = json.loads((tmp_path / "new" / "bench.json").read_text())
@@ -202,4 +202,4 @@ def test_offered_loads_are_taken_in_order_and_what_is_in_no_latency_is_shown() -
         OfferedLoadResult(2e3, 1.5e3, one, 77, {"CommandTimeout": 5, "Overloaded": 1}),
     ]
     shown = text(open_loop_results(256, 2e3, one, steps, Verification()).table())
-    assert any("83" in line.split() for line in shown.splitlines())  # 77 were not sent, 6 failed
+    assert any(line.split()[-3:] == ["6", "77", "10"] for line in shown.splitlines())  # errors, late, samples

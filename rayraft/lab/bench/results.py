@@ -46,7 +46,7 @@ class Results:
     details: dict[str, Any] = field(default_factory=dict)  # raw measurements for the JSON
     intact: bool = True  # False if the section detected a lost write
     warnings: Sequence[str] = ()  # reasons to doubt these results
-    period: tuple[float, float] = (0.0, 0.0)  # when the section started and ended, in seconds since the epoch
+    period: tuple[float, float] = field(default=(0.0, 0.0), compare=False)  # start and end, since the epoch
 
     @property
     def columns(self) -> list[str]:

@@ -1,0 +1,32 @@
+"""Redraw the latency-throughput plot from stored results.
+
+python benchmarks/plot_curve.py [RESULTS.json] [--out PLOT.png]
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from rayraft.lab.bench.curve_plot import draw_curves
+
+ROOT = Path(__file__).resolve().parent.parent
+
+
+def main(
+    results: Annotated[Path, typer.Argument(exists=True, dir_okay=False)] = ROOT / "benchmarks/results/curve.json",
+    out: Path = ROOT / "docs/pictures/curve.png",
+) -> None:
+    saved = json.loads(results.read_text(encoding="utf-8"))
+    repeats = [repeat["curve"] for repeat in saved.get("repeats", ()) if "curve" in repeat]
+    if not repeats:
+        raise typer.BadParameter(f"{results} has no curve: write it with `rayraft bench --only curve --json FILE`")
+    out.write_bytes(draw_curves(repeats))
+    typer.echo(f"Plot: {out}")
+
+
+if __name__ == "__main__":
+    typer.run(main)

@@ -1,0 +1,40 @@
+"""Reproduce a published result. Without a name, list the runs in runs.yaml.
+
+python benchmarks/run.py [NAME [OPTIONS...]]
+"""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import yaml
+
+HERE = Path(__file__).resolve().parent
+
+
+def command_for(name: str, command: str, options: list[str]) -> list[str]:
+    """Return a run's command line. `rayraft bench` stores its results, unless options change the configuration."""
+    program, *words = shlex.split(command)
+    if words[0] == "bench" and words[1] != "quick" and not options:
+        options = ["--json", f"benchmarks/results/{name}.json"]
+    return [sys.executable, *(["-m", "rayraft.cli"] if program == "rayraft" else []), *words, *options]
+
+
+def main(arguments: list[str]) -> int:
+    runs = yaml.safe_load((HERE / "runs.yaml").read_text(encoding="utf-8"))
+    if not arguments or arguments[0] in ("-h", "--help"):
+        for name, run in runs.items():
+            print(f"{name}: {run['table']}\n    {run['command']}")
+        return 0
+    name, *options = arguments
+    if name not in runs:
+        print(f"unknown run {name!r}: choose from {', '.join(runs)}", file=sys.stderr)
+        return 2
+    return subprocess.run(command_for(name, runs[name]["command"], options), cwd=HERE.parent).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

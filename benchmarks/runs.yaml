@@ -1,0 +1,86 @@
+# The commands behind the tables in README.md and docs/performance.md. Run one with `python benchmarks/run.py NAME`.
+
+curve:
+  table: "README: latency against throughput"
+  command: rayraft bench --only curve --nodes 3,5,7 --repeats 3
+
+peers:
+  table: "README and Comparison with etcd: one machine"
+  command: rayraft bench --only peers
+
+peers-three-machines:
+  table: "Comparison with etcd: three machines"
+  command: rayraft bench --only peers --machines 3 --seconds 4
+
+network-0ms:
+  table: "Latency across a network with a 0 ms round trip"
+  command: rayraft bench --only network --machines 4 --delay-ms 0
+
+network-1ms:
+  table: "Latency across a network with a 1 ms round trip"
+  command: rayraft bench --only network --machines 4 --delay-ms 1
+
+network-5ms:
+  table: "Latency across a network with a 5 ms round trip"
+  command: rayraft bench --only network --machines 4 --delay-ms 5
+
+network-50ms:
+  table: "Latency across a network with a 50 ms round trip"
+  command: rayraft bench --only network --machines 4 --delay-ms 50
+
+quick:
+  table: "Throughput and latency"
+  command: rayraft bench quick
+
+clients:
+  table: "Throughput and latency: 2,000 clients"
+  command: rayraft bench --only processes --processes 4
+
+breakdown:
+  table: "Write latency breakdown"
+  command: rayraft bench --only breakdown
+
+kills:
+  table: "README: downtime after a leader crash"
+  command: rayraft bench --only kills
+
+failover:
+  table: "Failover without links"
+  command: rayraft chaos --seed 20261130 --repeats 20 --no-links --faults
+    'leader process killed,rolling restart,leader machine killed,scaled,leader cut off,leader paused'
+
+coordination:
+  table: "Locks, queues and watches; workflow recovery"
+  command: rayraft bench --only coordination
+
+workflows:
+  table: "Workflows compared with DBOS"
+  command: rayraft bench --only workflows
+
+sharding:
+  table: "Sharding: scaling out"
+  command: rayraft bench --machines 12 --cores 0.12 --shards 4 --only sharding
+
+reshard:
+  table: "Sharding: resharding under load"
+  command: rayraft bench --only reshard --nodes 1
+
+shard-overhead:
+  table: "Sharding: one shard relative to an unsharded group"
+  command: python benchmarks/shard_overhead.py
+
+links:
+  table: "Overheads: links vs. Ray calls"
+  command: rayraft bench --only links
+
+in-tasks:
+  table: "Overheads: one command per task"
+  command: python benchmarks/in_tasks.py
+
+idle:
+  table: "Overheads: an idle group"
+  command: rayraft bench --only idle --shards 1
+
+idle-shards:
+  table: "Overheads: 32 idle shards"
+  command: rayraft bench --machines 3 --only idle --shards 32

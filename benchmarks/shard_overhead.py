@@ -1,0 +1,49 @@
+"""Benchmark the put throughput of one shard relative to an unsharded group, in alternating rounds.
+
+python benchmarks/shard_overhead.py [--seconds N] [--rounds N] [--data-dir DIR] [--address ADDRESS]
+"""
+
+from __future__ import annotations
+
+import contextlib
+from statistics import median
+from typing import Final
+
+import typer
+
+from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
+from rayraft.console import make_table
+from rayraft.lab.bench.load import ClientStyle
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.run import run_load
+from rayraft.lab.bench.session import bench_session
+
+LOADS: Final = {
+    "sequential puts": (ClientStyle.CLOSED, 1, 1),
+    "one thread using .remote()": (ClientStyle.PIPELINED, 10_000, 1),
+    "put_many with 2,000 keys": (ClientStyle.MANY, 8, 2_000),
+}
+
+
+def main(
+    seconds: float = 1.0, rounds: int = 5, data_dir: DataDirOption = None, address: OptionalClusterAddressOption = None
+) -> None:
+    plan = Plan.from_options(data_dir, records=16_000)
+    table = make_table("Throughput relative to an unsharded group", "", "never resharded", "after resharding")
+    with bench_session(address) as console, contextlib.ExitStack() as stack:
+        stage = ProgressDisplay(console)
+        groups = [stack.enter_context(plan.preloaded_group(stage))]
+        groups += [stack.enter_context(plan.preloaded_group(stage, shards=count)) for count in (1, 2)]
+        groups[-1].handle.cluster.reshard(1)
+        for name, shape in LOADS.items():
+            rates = [
+                [run_load(one.handle, one.put_only_load(*shape, seconds=seconds), one.verifier).rate for one in groups]
+                for _ in stage.track(name, range(rounds))
+            ]
+            table.add_row(name, *(f"{median(each[at] / each[0] for each in rates):.2f}" for at in (1, 2)))
+        console.print(table)
+
+
+if __name__ == "__main__":
+    typer.run(main)

@@ -1,0 +1,81 @@
+"""The load generator's own time is not blamed on the system under test."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from rayraft.lab.bench.bottleneck import check_cpu, check_late_sends, collect_warnings
+from rayraft.lab.bench.loops import measure_open_loop
+from rayraft.lab.bench.progress import Phase, ProgressDisplay
+from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.sections.user_methods import method_section
+
+
+class Clock:
+    now = 0.0
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    for module in ("loops", "sections.user_methods"):
+        monkeypatch.setattr(f"rayraft.lab.bench.{module}.clock", lambda: clock.now)
+    monkeypatch.setattr("rayraft.lab.bench.loops.time", clock)
+    return clock
+
+
+class Reply:
+    def result(self) -> None: ...
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield
+
+
+@pytest.mark.parametrize("argument_seconds", [0.1, 0.0])
+def test_building_arguments_is_never_latency(clock: Clock, argument_seconds: float) -> None:
+    def remote(number: int) -> Reply:
+        clock.sleep(0.001)
+        sent.append(number)
+        return Reply()
+
+    def arguments(number: int) -> int:
+        clock.sleep(argument_seconds)
+        return number
+
+    sent: list[int] = []
+    method: Any = SimpleNamespace(remote=remote, _name="put")
+    with collect_warnings() as warnings:
+        results = method_section(method, arguments)(Plan(seconds=5, callers=4), ProgressDisplay(Console(quiet=True)))
+    assert max(results.details[load].latency.max for load in ("alone", "together")) < 0.005
+    assert results.details["alone"].rate == pytest.approx(1000)
+    assert sent == [*range(len(sent))]
+    assert ("arguments" in warnings) is bool(argument_seconds)
+    assert "seconds=5 is divided among the 5 loads: 1.00 s each" in results.notes
+
+
+def test_late_sends_are_not_errors(clock: Clock) -> None:
+    def slow_send(_: object) -> Any:
+        clock.sleep(0.05)
+        return lambda: None
+
+    with collect_warnings() as warnings:
+        calls = measure_open_loop(slow_send, 100, 1, 0, Phase(lambda *_: None, 1.0))
+    assert calls.late > 50
+    assert not calls.errors
+    assert "late" in warnings["The load generator"]
+
+
+@pytest.mark.parametrize("limited", [True, False])
+def test_only_a_limited_generator_gets_a_warning(limited: bool) -> None:
+    with collect_warnings() as warnings:
+        check_cpu(0.95 if limited else 0.5, 1.0, "a load")
+        check_late_sends(100 if limited else 10, 1000, 1000)
+    assert len(warnings) == 2 * limited
