@@ -68,7 +68,7 @@ def _run_section(
     with collect_warnings() as warnings:
         results = measure(replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if keep_rate else None), stage)
     title = f"{results.title} ({nodes} node{'s' * (nodes > 1)})" if nodes else results.title
-    return replace(results, title=title, warnings=[*results.warnings, *warnings.values()], period=(began, time.time()))
+    return replace(results, title=title, warnings=(*results.warnings, *warnings.values()), period=(began, time.time()))
 
 
 def _max_nodes(plan: Plan, names: Collection[str]) -> int:
