@@ -81,7 +81,7 @@ class Workload:
     read_modify_write: float = 0.0
     distribution: Distribution = Distribution.ZIPFIAN
     scan: float = 0.0
-    scan_lengths: Lengths = Lengths(range(1, 101))  # noqa: RUF009 (immutable)
+    scan_lengths: Lengths = Lengths(range(1, 101))
     hot_data: float = 0.2  # `HOTSPOT`: this fraction of the records receives `hot_operations` of the operations
     hot_operations: float = 0.8
     recent_data: float = 0.8571428571  # `EXPONENTIAL`: the newest records receive `recent_percentile` of them

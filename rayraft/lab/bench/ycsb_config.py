@@ -65,7 +65,7 @@ def configure_workloads(chosen: Sequence[Workload | Path], overrides: Iterable[s
         configs.append(_configure(replace(CORE_DEFAULTS, name=name), reader, from_file=True))
         if reader.known.isdisjoint(in_file):
             raise BadConfiguration(
-                f"{one} sets no YCSB property: a workload file has lines such as recordcount=1000 and readproportion=0.5"
+                f"{one} sets no YCSB property: expected lines such as recordcount=1000 and readproportion=0.5"
             )
     return configs
 
