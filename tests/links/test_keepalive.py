@@ -32,7 +32,7 @@ run("ip link set lo up")
 server = socket.create_server(("127.0.0.1", 0))
 client = socket.create_connection(server.getsockname())
 accepted, _ = server.accept()
-prepare(client)
+configure_socket(client)
 rule = f"iptables -w -R INPUT 1 -p tcp --dport {server.getsockname()[1]} -j "
 run("iptables -w -A INPUT -j ACCEPT")
 run(rule + "DROP")

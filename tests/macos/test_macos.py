@@ -22,7 +22,7 @@ for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):
     if not module.name.endswith("__main__"):
         importlib.import_module(module.name)
 from rayraft.lab.bench.metrics import describe_environment
-assert surroundings()["cores"]
+assert describe_environment()["cores"]
 """
 
 
