@@ -25,6 +25,7 @@ nav:
       - shell.md
       - recipes.md
       - benchmarks.md
+      - ycsb.md
   - Operations:
       - deploy.md
       - members.md

@@ -53,4 +53,6 @@ def emulated_machines(plan: Plan, count: int, cores: float) -> Iterator[Machines
 def run_on_first_machine(machines: Machines, command: Sequence[str]) -> int:
     """Measure the round trips from the first machine, run the command there, and return its exit code."""
     round_trips = {to: round(machines.round_trip_ms(1, to), 3) for to in machines.machines if to != 1}
+    # Entering the machine resets the working directory, which relative paths in the command depend on.
+    command = ["env", f"--chdir={os.getcwd()}", *command]
     return machines.popen(1, command, environment={ROUND_TRIPS_ENV_VAR: json.dumps(round_trips)}).wait()

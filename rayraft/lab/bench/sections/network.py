@@ -26,6 +26,7 @@ import ray
 
 from rayraft.console import format_duration
 from rayraft.errors import RayraftError
+from rayraft.lab.bench.bottleneck import watch_cpu
 from rayraft.lab.bench.load import ClientStyle
 from rayraft.lab.bench.loops import CallStats
 from rayraft.lab.bench.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
@@ -161,7 +162,7 @@ def run_on_rayraft(target: GroupUnderTest, shape: LoadShape, _size: int, _record
             except RayraftError as error:
                 errors.append(type(error).__name__)
 
-    with ThreadPoolExecutor(shape.clients) as pool:
+    with watch_cpu(f"{shape.clients} threads"), ThreadPoolExecutor(shape.clients) as pool:
         list(pool.map(repeat, range(shape.clients)))
     return CallStats.from_latencies(latencies, clock() - begin, Counter(errors))
 
