@@ -2,31 +2,31 @@
 
 curve:
   table: "README: latency against throughput"
-  command: rayraft bench --only curve --nodes 3,5,7 --repeats 3
+  command: rayraft bench --only curve --nodes 3,5,7 --seconds 4
 
 peers:
   table: "README and Comparison with etcd: one machine"
-  command: rayraft bench --only peers
+  command: rayraft bench --only peers --seconds 4
 
 peers-three-machines:
   table: "Comparison with etcd: three machines"
   command: rayraft bench --only peers --machines 3 --seconds 4
 
 network-0ms:
-  table: "Latency across a network with a 0 ms round trip"
-  command: rayraft bench --only network --machines 4 --delay-ms 0
+  table: "Network delay: none"
+  command: rayraft bench --only network --machines 4 --delay-ms 0 --seconds 3
 
 network-1ms:
-  table: "Latency across a network with a 1 ms round trip"
-  command: rayraft bench --only network --machines 4 --delay-ms 1
+  table: "Network delay: 1 ms round trip"
+  command: rayraft bench --only network --machines 4 --delay-ms 1 --seconds 3
 
 network-5ms:
-  table: "Latency across a network with a 5 ms round trip"
+  table: "Network delay: 5 ms round trip"
   command: rayraft bench --only network --machines 4 --delay-ms 5
 
 network-50ms:
-  table: "Latency across a network with a 50 ms round trip"
-  command: rayraft bench --only network --machines 4 --delay-ms 50
+  table: "Network delay: 50 ms round trip"
+  command: rayraft bench --only network --machines 4 --delay-ms 50 --seconds 4
 
 quick:
   table: "Throughput and latency"

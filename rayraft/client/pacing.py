@@ -22,6 +22,7 @@ MIN_INTERVAL_SECONDS = 0.0003  # about the service time of a small request
 REQUESTS_PER_ROUND_TRIP = 64
 MAX_REQUESTS_IN_FLIGHT = 2 * REQUESTS_PER_ROUND_TRIP
 LEADER_BYTES_PER_SECOND = 200 << 20  # more than a leader can commit, so the network never limits bulk throughput
+MAX_QUEUEING_RATIO = 4  # the most by which the average queueing delay may exceed that of the latest reply
 QUEUEING_SMOOTHING = 8  # roughly how many recent replies the queueing delay averages over
 
 
@@ -64,6 +65,8 @@ class Pacer:
         # One stalled request, as during an election, must not hold back the following ones.
         excess = min(seconds - self.min_latency, self.network_delay + self.queueing_delay)
         self.queueing_delay += (excess - self.queueing_delay) / QUEUEING_SMOOTHING
+        # A fast reply proves that the queue is gone, however long it was, as after a bulk load.
+        self.queueing_delay = min(self.queueing_delay, MAX_QUEUEING_RATIO * excess + MIN_INTERVAL_SECONDS)
         self._update_interval()
 
     @property

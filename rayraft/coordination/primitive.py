@@ -15,6 +15,11 @@ class Primitive:
     kind: ClassVar[str]
 
     def __init__(self, coordinator: Handle, name: str) -> None:
+        if not isinstance(coordinator, Handle):
+            raise BadCall(
+                f"the first argument of a {self.kind} must be a handle to a rayraft.Coordinator, not {coordinator!r}: "
+                "get one with rayraft.connect(name)"
+            )
         if not isinstance(name, str) or not name:
             raise BadCall(f"the name of a {self.kind} must be a non-empty string, not {name!r}")
         self._coordinator = coordinator

@@ -94,6 +94,14 @@ def test_the_pace_slows_while_requests_queue_and_recovers_afterwards() -> None:
         assert pacer.interval == pytest.approx(interval, rel=0.01)
 
 
+def test_one_fast_reply_restores_the_pace_after_a_bulk_load() -> None:
+    pacer = Pacer()
+    pacer.set_network_delay(0.1)
+    for latency in (0.101, *[0.6] * 50, 0.101):
+        pacer.record_latency(latency)
+    assert pacer.interval == 0.1 / REQUESTS_PER_ROUND_TRIP
+
+
 def test_one_stalled_request_barely_changes_the_pace() -> None:
     pacer = Pacer()
     pacer.set_network_delay(0.01)
