@@ -5,6 +5,7 @@ python benchmarks/run.py [NAME [OPTIONS...]]
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
@@ -23,6 +24,12 @@ def command_for(name: str, command: str, options: list[str]) -> list[str]:
     return [sys.executable, *(["-m", "rayraft.cli"] if program == "rayraft" else []), *words, *options]
 
 
+def remove_local_paths(results: Path) -> None:
+    """Replace the home and temporary directories in stored command lines, because the results are published."""
+    text = results.read_text(encoding="utf-8").replace(f"{Path.home()}/", "~/")
+    results.write_text(re.sub(r"/tmp/\S*rayraft-\w+", "DATA_DIR", text), encoding="utf-8")
+
+
 def main(arguments: list[str]) -> int:
     runs = yaml.safe_load((HERE / "runs.yaml").read_text(encoding="utf-8"))
     if not arguments or arguments[0] in ("-h", "--help"):
@@ -33,7 +40,10 @@ def main(arguments: list[str]) -> int:
     if name not in runs:
         print(f"unknown run {name!r}: choose from {', '.join(runs)}", file=sys.stderr)
         return 2
-    return subprocess.run(command_for(name, runs[name]["command"], options), cwd=HERE.parent).returncode
+    status = subprocess.run(command_for(name, runs[name]["command"], options), cwd=HERE.parent).returncode
+    if (stored := HERE / "results" / f"{name}.json").exists() and not options:
+        remove_local_paths(stored)
+    return status
 
 
 if __name__ == "__main__":
