@@ -120,7 +120,7 @@ def test_every_command_takes_an_address(command: str) -> None:
     ("arguments", "problem"),
     [
         (["demo", "--nodes", "4"], "an even number adds no fault tolerance"),
-        (["demo", "--workload", "E"], "'E' is not one of"),
+        (["demo", "--workload", "Z"], "'Z' is not one of"),
         (["demo", "--seconds", "0"], "greater than or equal to"),
         (["bench", "--value-size", "8"], "greater than or equal to"),
         (["bench", "--only", "packed,speed"], "unknown section speed: choose from sequential, breakdown, links"),
@@ -417,7 +417,7 @@ def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, m
     result = invoke("bench", "--only", "callers", "--records", "10")
     assert result.exit_code == 2
     assert "section callers: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
-    monkeypatch.setattr("rayraft.cli.lab.bench.find_spec", lambda name: None)
+    monkeypatch.setattr("rayraft.lab.bench.outputs.find_spec", lambda name: None)
     result = invoke("bench", "--html", str(tmp_path / "out"))
     assert result.exit_code == 2
     assert "'rayraft[plot]'" in " ".join(result.output.split())
@@ -425,7 +425,7 @@ def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, m
 
 def test_a_report_of_a_run_that_ended_early(tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(plan: Plan, names: list[str], console: object, repeats: int, report: Report) -> None:
-        report.add(0, "kills", kills(0.1))
+        report.add(0, "kills", kills(0.1, 0.1))
         report.ended_early = "in section memory: NoQuorum: nobody leads"
         raise NoQuorum("nobody leads")
 
@@ -448,7 +448,7 @@ def test_a_report_of_a_run_that_ended_early(tmp_path: Path, no_ray: None, monkey
 def test_the_bench(tmp_path: Path) -> None:
     file = tmp_path / "bench.json"
     sections = ["sequential", "packed", "workload", "kills"]
-    sizes = ["--records", "100", "--seconds", "1", "--commands", "40", "--kills", "1"]
+    sizes = ["--records", "100", "--seconds", "1", "--commands", "40", "--kills", "2"]
     widths = ["--batch", "50", "--in-flight", "4", "--clients", "2", "--workload", "f,put", "--no-fsync"]
     printed = rayraft_command("bench", "--only", ",".join(sections), *sizes, *widths, "--json", str(file))
     for words in ("relay", "downtime", "fsync OFF"):

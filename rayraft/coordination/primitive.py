@@ -15,11 +15,6 @@ class Primitive:
     kind: ClassVar[str]
 
     def __init__(self, coordinator: Handle, name: str) -> None:
-        if not isinstance(coordinator, Handle):
-            raise BadCall(
-                f"the first argument of a {self.kind} must be a handle to a rayraft.Coordinator, not {coordinator!r}: "
-                "get one with rayraft.connect(name)"
-            )
         if not isinstance(name, str) or not name:
             raise BadCall(f"the name of a {self.kind} must be a non-empty string, not {name!r}")
         self._coordinator = coordinator
@@ -39,7 +34,7 @@ class Primitive:
         return summary or {}
 
     def __repr__(self) -> str:
-        return f"<rayraft {type(self).__name__} {self.name!r} of {self._coordinator.name!r}>"
+        return f"<rayraft {type(self).__name__} {self.name!r} of {getattr(self._coordinator, 'name', self._coordinator)!r}>"
 
 
 def unsupported_error(coordinator: Handle, feature: str) -> BadConfiguration:

@@ -388,9 +388,3 @@ def test_a_holder_hears_of_a_group_that_is_started_again(
     group.restart()
     until(lost.lost.is_set)
     kept.check()
-
-
-@pytest.mark.parametrize("primitive", [rayraft.Lock, rayraft.Queue, rayraft.Election])
-def test_a_name_in_place_of_a_handle_is_rejected(primitive: type) -> None:
-    with pytest.raises(rayraft.BadCall, match=r"not 'coord': get one with rayraft\.connect"):
-        primitive("coord", "a")

@@ -146,3 +146,17 @@ def test_an_operation_that_the_model_does_not_know_is_an_error() -> None:
 def test_a_history_can_not_return_before_it_begins() -> None:
     with pytest.raises(ValueError, match="before it was invoked"):
         read(1, 2, 1)
+
+
+def test_sequential_appends_do_not_keep_every_state() -> None:
+    """The states add up to 200 MB, ten times the limit."""
+    appends = [append("x" * 100, None, 2 * number, 2 * number + 1) for number in range(2000)]
+    limits = Limits(max_state_bytes=20 << 20)
+    assert check(History(appends), Text(), limits).verdict is Verdict.LINEARIZABLE
+    [violation] = check(History([*appends, read("", 5000, 5001)]), Text(), limits).violations
+    assert violation.linearized_prefix == tuple(appends)
+
+
+def test_states_that_outgrow_their_limit_leave_a_key_undecided() -> None:
+    appends = [append(f"{number:100}", None, number, number + 1.5) for number in range(200)]
+    assert check(History(appends), Text(), Limits(max_state_bytes=100_000)).verdict is Verdict.UNDECIDED

@@ -195,3 +195,22 @@ def test_what_is_no_text(tmp_path: Path, content: bytes, problem: str) -> None:
     (tmp_path / "blob").write_bytes(content)
     with pytest.raises(BadHistory, match=f"blob is {problem}.*: save it as UTF-8"):
         read(tmp_path / "blob")
+
+
+HEADER = '{"rayraft_history":1,"model":"register"}\n'
+
+
+def test_nanosecond_timestamps_keep_their_order() -> None:
+    t = 1_798_303_706_000_000_000
+    model, history = parse(
+        f'{HEADER}{{"client":1,"kind":"write","key":"x","input":1,"invoked":{t},"returned":{t + 10}}}\n'
+        f'{{"client":2,"kind":"read","key":"x","invoked":{t + 20},"returned":{t + 30}}}'
+    )
+    report = check(history, model)
+    assert report.verdict is Verdict.VIOLATED
+    assert f"[{t + 20} .. {t + 30}]" in report.explain()
+
+
+def test_a_misspelled_return_time_does_not_hide_an_output() -> None:
+    with pytest.raises(BadHistory, match='unknown field "return", but no "returned"'):
+        parse(HEADER + '{"client":2,"kind":"read","key":"x","output":9,"invoked":2,"return":3}')

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import Phase, given, settings
 
-from rayraft.lab.history import History, Kind, Limits, Operation, Verdict, check, checker, formats, models
+from rayraft.lab.history import History, Kind, Limits, Operation, Verdict, check, checker, formats, jepsen, models
 from rayraft.lab.history.checker import _Configuration, _Search
 from rayraft.lab.history.models import KeyValueEntry
 from rayraft.lab.history.operations import Recording
@@ -221,12 +221,12 @@ def the_log_is_understood() -> None:
 
 
 def a_timeout_is_an_answer(patch: Patch) -> None:
-    complete = formats._complete
+    add = jepsen._Pairing.add
 
-    def mutant(recording: Recording, ticket: int, kind: Kind, begun: Any, event: Any, absent: Any) -> None:
-        complete(recording, ticket, kind, begun, event._replace(type=event.type.replace("info", "ok")), absent)
+    def mutant(self: Any, event: Any, timestamp: int) -> None:
+        add(self, event._replace(type=event.type.replace("info", "ok")), timestamp)
 
-    patch.setattr(formats, "_complete", mutant)
+    patch.setattr(jepsen._Pairing, "add", mutant)
 
 
 def a_failure_may_have_happened(patch: Patch) -> None:
@@ -234,12 +234,12 @@ def a_failure_may_have_happened(patch: Patch) -> None:
 
 
 def a_timeout_did_not_happen(patch: Patch) -> None:
-    complete = formats._complete
+    add = jepsen._Pairing.add
 
-    def mutant(recording: Recording, ticket: int, kind: Kind, begun: Any, event: Any, absent: Any) -> None:
-        complete(recording, ticket, kind, begun, event._replace(type=event.type.replace("info", "fail")), absent)
+    def mutant(self: Any, event: Any, timestamp: int) -> None:
+        add(self, event._replace(type=event.type.replace("info", "fail")), timestamp)
 
-    patch.setattr(formats, "_complete", mutant)
+    patch.setattr(jepsen._Pairing, "add", mutant)
 
 
 @pytest.mark.parametrize("plant", [a_timeout_is_an_answer, a_failure_may_have_happened, a_timeout_did_not_happen])

@@ -113,14 +113,14 @@ def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[st
 def measure(
     context: typer.Context,
     only: Annotated[
-        str | None,
+        str,
         typer.Option(
             metavar="LIST",
             help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs the workload "
             "section, a list of --nodes runs curve, and --rate runs offered.",
             show_default=", ".join(DEFAULT_SECTIONS),
         ),
-    ] = None,
+    ] = ",".join(DEFAULT_SECTIONS),
     repeats: Annotated[
         int,
         typer.Option(
@@ -207,8 +207,10 @@ def measure(
     if context.invoked_subcommand is not None:
         return
     plan = Plan.from_options(data_dir, keep, fsync, links and channels, **options)
-    given = [name for name in options if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"]
-    chosen = default_sections(plan, given) if only is None else [name.strip() for name in only.split(",")]
+    given = [
+        name for name in (*options, "only") if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
+    ]
+    chosen = [name.strip() for name in only.split(",")] if "only" in given else default_sections(plan, given)
     names = check_sections([*chosen, *["memory"] * memory])
     check_plan(plan, names)
     outputs = Outputs(json_file, csv_file, html, hdr)

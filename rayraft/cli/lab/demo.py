@@ -45,7 +45,8 @@ def demo(
         WorkloadName,
         typer.Option(
             metavar="NAME",
-            help="YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records), E (scans) or F "
+            help="YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records), "
+            "E (scans) or F "
             "(read-modify-write); also W (write-only) or put (write-only, uniform keys).",
             case_sensitive=False,
         ),

@@ -60,13 +60,15 @@ def write_histogram_logs(repeats: Repeats, directory: Path) -> None:
         with (directory / f"{name}.hlog").open("w", encoding="utf-8") as file:
             writer = HistogramLogWriter(file)
             writer.output_log_format_version()
-            writer.output_comment("Latency in nanoseconds. Each interval is one repeat of the section.")
+            writer.output_comment(
+                "Latency in nanoseconds, including Interval_Max. Each interval is one repeat of the section."
+            )
             writer.output_legend()
             for (began, ended), latency in intervals:
                 histogram = HdrHistogram(1, MAX_NANOSECONDS, SIGNIFICANT_DIGITS)
                 for nanoseconds, count in latency.histogram.items():
                     histogram.record_value(min(nanoseconds, MAX_NANOSECONDS), count)
-                writer.output_interval_histogram(histogram, began, ended)
+                writer.output_interval_histogram(histogram, began, ended, max_value_unit_ratio=1)
 
 
 def _distributions(results: Results) -> dict[str, Latency]:

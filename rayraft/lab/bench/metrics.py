@@ -207,6 +207,8 @@ class Latency:
 
 def describe_environment() -> dict[str, Any]:
     """Return the software versions and hardware details that affect the results."""
+    is_cli = Path(sys.argv[0]).parts[-3:] == ("rayraft", "cli", "__main__.py")  # `python -m rayraft.cli`
+    program = "rayraft" if is_cli else os.path.basename(sys.argv[0])
     return {
         "rayraft": version("rayraft"),
         "ray": version("ray"),
@@ -220,7 +222,7 @@ def describe_environment() -> dict[str, Any]:
         "niceness": node_niceness(),
         WORKER_NICENESS_ENV_VAR: os.environ.get(WORKER_NICENESS_ENV_VAR, f"{RAY_DEFAULT_NICENESS} (Ray's default)"),
         "commit": git_commit(),
-        "command": shlex.join([os.path.basename(sys.argv[0]), *sys.argv[1:]]),
+        "command": shlex.join([program, *sys.argv[1:]]),
     }
 
 

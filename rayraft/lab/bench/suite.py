@@ -16,7 +16,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_key, section_label, with_size
 from rayraft.lab.bench.bottleneck import collect_warnings
 from rayraft.lab.bench.emulated import measured_round_trips
-from rayraft.lab.bench.metrics import cpu_ticks, describe_machines
+from rayraft.lab.bench.metrics import Unit, cpu_ticks, describe_machines
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.results import Results
@@ -68,6 +68,10 @@ def _run_section(
     with collect_warnings() as warnings:
         results = measure(replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if keep_rate else None), stage)
     title = f"{results.title} ({nodes} node{'s' * (nodes > 1)})" if nodes else results.title
+    samples = [metric.samples for metric in results.figures() if metric.samples is not None]
+    rates = [metric.value for metric in results.figures() if metric.unit is Unit.PER_SECOND]
+    if (samples or rates) and not any((*samples, *rates)):
+        warnings["no calls"] = "No call completed, so nothing was measured. Increase --seconds or --rate."
     return replace(results, title=title, warnings=(*results.warnings, *warnings.values()), period=(began, time.time()))
 
 

@@ -11,7 +11,8 @@ These rules keep configurations few and small:
    tried.
 3. An operation with an unknown outcome may never have happened. It is tried only where it changes the state, and among
    identical ones only the first is tried. A configuration is skipped if it was already visited using fewer of them.
-4. A search that exceeds `Limits` is reported as undecided.
+4. When no alternative is left to backtrack to, the configurations visited so far are released.
+5. A search that exceeds `Limits` is reported as undecided.
 
 If all writes to a key have distinct values, `rayraft.lab.history.zones` reaches the verdict directly, and the search
 runs only to explain a violation.
@@ -20,6 +21,7 @@ runs only to explain a violation.
 from __future__ import annotations
 
 import enum
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -34,6 +36,7 @@ from rayraft.lab.history.zones import check_zones
 MAX_SHOWN_LINEARIZED_OPERATIONS: Final = 8  # trailing operations of the longest prefix that an explanation shows
 MAX_SHOWN_VIOLATIONS: Final = 3
 MAX_SHOWN_EXPECTED_OUTPUTS: Final = 6  # maximum number of expected outputs in an explanation
+RELEASE_STATES_ABOVE_BYTES: Final = 16 << 20
 MAX_SCANNED_CONFIGURATIONS: Final = 100_000  # maximum number of configurations scanned for those outputs
 
 
@@ -49,6 +52,7 @@ class Limits:
 
     max_transitions: int = 1_000_000  # operations tried on a state
     max_configurations: int = 500_000  # kept in memory
+    max_state_bytes: int = 1 << 30  # of those configurations together; appends make each state larger than the last
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +154,8 @@ class _Search:
             one for one in operations if one.is_open and not one.is_read_only
         )
         self._visited_configurations: dict[tuple[int, int, State], list[int]] = {}
-        self._cache_size = 0
+        self._cache_size = self._state_bytes = 0
+        self._released_prefix: list[Operation] = []  # linearized before the oldest configuration that is kept
         self._deepest_configuration = _Configuration(0, 0, 0, model.initial, None, None)
         self.transitions_tried = 0
 
@@ -161,14 +166,28 @@ class _Search:
             here = stack.pop()
             if here.prefix_length == goal:
                 return Verdict.LINEARIZABLE
+            is_deepest = here.depth > self._deepest_configuration.depth
+            if is_deepest and not stack and self._state_bytes > RELEASE_STATES_ABOVE_BYTES:
+                here = self._release_ancestors(here)
             if not self._is_new(here):
                 continue
+            if here.parent is not None and here.state is not here.parent.state:
+                self._state_bytes += sys.getsizeof(here.state)
+            if self._state_bytes > limits.max_state_bytes:
+                return Verdict.UNDECIDED
             if self.transitions_tried >= limits.max_transitions or self._cache_size >= limits.max_configurations:
                 return Verdict.UNDECIDED
-            if here.depth > self._deepest_configuration.depth:
+            if is_deepest:
                 self._deepest_configuration = here
             stack.extend(self._successors(here))
         return Verdict.VIOLATED
+
+    def _release_ancestors(self, here: _Configuration) -> _Configuration:
+        """Forget every other configuration, and return ``here`` without its parent."""
+        self._released_prefix += _linearized_operations(here.parent)
+        self._visited_configurations.clear()
+        self._cache_size = self._state_bytes = 0
+        return here._replace(parent=None)
 
     def _is_new(self, here: _Configuration) -> bool:
         """Record a search state as visited. Return False if an equivalent or more general state was already visited."""
@@ -249,15 +268,9 @@ class _Search:
         """Explain why the longest linearization found cannot be extended by another operation."""
         end = self._deepest_configuration
         stuck = sorted((operation for _, operation in self._candidates(end)), key=lambda one: one.returned or 0.0)
-        prefix: list[Operation] = []
-        here: _Configuration | None = end
-        while here is not None and here.last_operation is not None:
-            prefix.append(here.last_operation)
-            here = here.parent
+        prefix = (*self._released_prefix, *_linearized_operations(end))
         possible = self._possible_outputs(stuck[0], end)
-        return Violation(
-            key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._completed_operations) - end.depth
-        )
+        return Violation(key, prefix, end.state, tuple(stuck), possible, len(self._completed_operations) - end.depth)
 
     def _possible_outputs(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
         """Return the valid outputs of ``operation`` in the search state ``end`` or in other visited states."""
@@ -271,6 +284,15 @@ class _Search:
                 if output not in outputs:
                     outputs.append(output)
         return tuple(outputs)
+
+
+def _linearized_operations(here: _Configuration | None) -> list[Operation]:
+    """Return the operations that lead to ``here`` from its oldest ancestor, in order."""
+    operations = []
+    while here is not None and here.last_operation is not None:
+        operations.append(here.last_operation)
+        here = here.parent
+    return operations[::-1]
 
 
 def _extend_configuration(here: _Configuration, position: int, state: State, operation: Operation) -> _Configuration:

@@ -78,10 +78,22 @@ def _read_native(lines: list[tuple[int, str]]) -> ParsedHistory:
         model = _read_native_header(line)
         for number, line in lines[1:]:  # noqa: B007 (the error handler uses it)
             operations.append(with_hashable_values(decoder.decode(line)))
+            if operations[-1].is_open and operations[-1].output is not None:
+                _reject_misspelled_return_time(line)
     except (ValueError, msgspec.DecodeError) as error:
         hint = f": use {', '.join(kind.value for kind in Kind)}" if str(error).endswith("`$.kind`") else ""
         raise BadHistory(f"{error}{hint}", line=number) from error
     return ParsedHistory(model, History(operations))
+
+
+def _reject_misspelled_return_time(line: str) -> None:
+    """Raise ValueError rather than ignore an output, which could hide a violation."""
+    fields = msgspec.json.decode(line).keys()
+    if "returned" not in fields and (unknown := sorted(fields - Operation.__struct_fields__)):
+        raise ValueError(
+            f'the operation has an output and the unknown field "{unknown[0]}", but no "returned": add its return '
+            "time, or null if the outcome is unknown"
+        )
 
 
 def _read_native_header(line: str) -> Model:

@@ -41,8 +41,8 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     key: str
     input: Any = None
     output: Any = None
-    invoked: float = 0
-    returned: float | None = None
+    invoked: int | float = 0  # integers stay exact, because a float would round nanosecond timestamps
+    returned: int | float | None = None
 
     @property
     def is_open(self) -> bool:
@@ -57,7 +57,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     def check(self) -> None:
         """Raise ValueError if the timestamps or the input are invalid."""
         if self.returned is not None and not self.invoked <= self.returned:
-            raise ValueError(f"the operation returned at {self.returned:g}, before it was invoked at {self.invoked:g}")
+            raise ValueError(f"the operation returned at {self.returned}, before it was invoked at {self.invoked}")
         if self.kind is Kind.CAS and not (isinstance(self.input, tuple) and len(self.input) == 2):
             raise ValueError(f"the input of a cas must be the expected and the new value, not {self.input!r}")
         if self.kind is Kind.INCREMENT and not isinstance(self.input, int):
@@ -72,9 +72,15 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
             case _:
                 request = f"{self.kind.value} {format_value(self.input)}"
         if self.returned is None:
-            return f"client {self.client}: {request} => no reply  [{self.invoked:.10g} ..]"
+            return f"client {self.client}: {request} => no reply  [{_format_time(self.invoked)} ..]"
         result = "" if self.output is None and self.kind is not Kind.READ else f" => {format_value(self.output)}"
-        return f"client {self.client}: {request}{result}  [{self.invoked:.10g} .. {self.returned:.10g}]"
+        return (
+            f"client {self.client}: {request}{result}  [{_format_time(self.invoked)} .. {_format_time(self.returned)}]"
+        )
+
+
+def _format_time(time: float) -> str:
+    return str(time) if isinstance(time, int) else f"{time:.10g}"
 
 
 def format_value(value: Any) -> str:
