@@ -34,7 +34,8 @@ class Primitive:
         return summary or {}
 
     def __repr__(self) -> str:
-        return f"<rayraft {type(self).__name__} {self.name!r} of {getattr(self._coordinator, 'name', self._coordinator)!r}>"
+        group = getattr(self._coordinator, "name", self._coordinator)  # it is validated only at the first call
+        return f"<rayraft {type(self).__name__} {self.name!r} of {group!r}>"
 
 
 def unsupported_error(coordinator: Handle, feature: str) -> BadConfiguration:
