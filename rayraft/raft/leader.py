@@ -230,6 +230,8 @@ class LeaderRole:
             current = progress.on_rejection(message.index, self._next_after_conflict(message))
             if current and progress.state is REPLICATE:
                 progress.become_probe()
+                progress.max_extra_depth = 0
+                progress.inflights.set_max_messages(self._raft.config.max_inflight_messages)
             return
         advanced = progress.acknowledge(message.index)
         progress.inflights.release_acknowledged(message.index)
@@ -280,7 +282,8 @@ class LeaderRole:
         raft = self._raft
         for progress, sent_at in self._answered_heartbeats.items():
             progress.record_round_trip(raft.now - sent_at)
-            depth = extra_pipeline_depth(progress.round_trip)
+            depth = min(extra_pipeline_depth(progress.round_trip), progress.max_extra_depth)
+            progress.max_extra_depth = min(2 * progress.max_extra_depth + 1, MAX_PIPELINE_DEPTH)
             progress.inflights.set_max_messages(raft.config.max_inflight_messages + depth)
         self._answered_heartbeats.clear()
         quorum_round_trip = self.standbys.update_distances(self.progress.values())

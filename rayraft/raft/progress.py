@@ -7,6 +7,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from rayraft.raft.lease import NEVER
+from rayraft.raft.reads import MAX_PIPELINE_DEPTH
 from rayraft.raft.types import NodeId
 
 
@@ -94,6 +95,9 @@ class FollowerProgress:
     last_follower_timestamp: float = 0.0  # the follower's clock in its newest response
     quiesced_since: float = 0.0  # stamp of the newest heartbeat on which the follower agreed to quiesce
     round_trip: float = 0.0  # the network round trip in seconds, measured by heartbeats; 0 until the first one
+    # The most messages that may be added to the window to cover the round trip. A rejection resets it to 0, because
+    # every reordered message would otherwise cause a deep window to be resent.
+    max_extra_depth: int = MAX_PIPELINE_DEPTH
     has_round_trip: bool = False
     next_round_trip_sample_at: float = NEVER
     overtaken_until: float = NEVER  # a more distant follower was faster, so this one's proximity does not count

@@ -127,6 +127,18 @@ def test_a_long_round_trip_is_not_taken_for_loss() -> None:
     check_a_long_round_trip_is_not_taken_for_loss()
 
 
+def test_a_rejection_shrinks_the_window_and_it_recovers() -> None:
+    group = DelayedGroup({2: 50, 3: 50})
+    group.write()
+    group.drop(AppendEntries, dst=2)
+    for _ in range(60):
+        group.write()
+        group.advance()
+    assert group[1].progress[2].max_extra_depth <= 3
+    group.advance(1000)
+    assert max(group.latencies(group.write)) == 50
+
+
 def test_the_quorum_follows_a_route_that_gets_slower() -> None:
     group = DelayedGroup({2: 2, 3: 8})
     group.round_trips[2] = 16

@@ -99,7 +99,7 @@ def two_movers_do_not_notice_each_other(patch: pytest.MonkeyPatch) -> None:
 PLANTED = {
     keys_that_have_come_stay_behind: {"exactly once", "one owner"},
     a_move_is_made_twice: {"linearizable history"},
-    a_group_takes_any_key: {"exactly once", "one owner", "state machine safety"},
+    a_group_takes_any_key: {"exactly once", "one owner", "state machine safety", "linearizable history"},
     a_session_goes_on: {"exactly once"},
     two_movers_do_not_notice_each_other: {"liveness"},
 }
