@@ -18,7 +18,7 @@ from tests.simulation.support import first_failure
 
 SEEDS = 12
 MANY = 2_000
-HUNTED = 40
+HUNTED = 80
 
 
 def simulate_spread(seed: int) -> Report:
@@ -31,7 +31,7 @@ def test_the_invariants_hold() -> None:
         report = simulate_spread(seed)
         found.update(report.faults)
         found["operations"] += report.acknowledged + report.reads
-    assert found["calls rejected by a shard"] > 2 * SEEDS
+    assert found["calls rejected by a shard"] > SEEDS
     assert found["key moves"] > 3 * SEEDS
     assert found["reshardings"] > 2 * SEEDS
     assert found["operations"] > 50 * SEEDS

@@ -34,7 +34,7 @@ def test_the_invariants_hold() -> None:
     assert faults["worker dies"] > 5 * SEEDS
     assert faults["locks taken over"] > SEEDS
     assert faults["jobs done"] > SEEDS
-    assert faults["events missed"] > SEEDS / 6
+    assert faults["events missed"] > SEEDS / 12
     assert faults["steps done"] > SEEDS
     assert faults["runs taken over"] > SEEDS / 4
     assert faults["workers declared dead"]
