@@ -178,7 +178,7 @@ def test_one_group_is_not_started_as_many(options: dict[str, Any], start_group: 
     with pytest.raises(BadConfiguration, match=r"is not sharded.*back it up.*shards=4"):
         handle.cluster.reshard(4)
     handle.cluster.shutdown()
-    with pytest.raises(BadConfiguration, match="is one group"):
+    with pytest.raises(BadConfiguration, match="is not sharded"):
         rayraft.start(KeyValue, shards=2, **{**options, "name": "whole"})
 
 
