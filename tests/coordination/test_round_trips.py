@@ -5,21 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
 import pytest
 
 import rayraft
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.coordination import mailbox, tasks
-from rayraft.machine.feed import Poll, encode
+from rayraft.machine.feed import decode_poll, encode
 from rayraft.machine.spare_polls import decode_any_poll
 from rayraft.replica import watching
 from tests.coordination.support import PATIENCE, Solo, Thread, solo, until
 from tests.planted import caught_by
 
 WORKERS = 4
-
-decode_poll = msgspec.msgpack.Decoder(Poll).decode  # as an older node does, without the `spare` field
 
 
 def spare_polls(group: Solo) -> int:
