@@ -188,6 +188,33 @@ class DamagedBackup(StorageError):
     """A backup is truncated, fails its checksum, or is not a backup file. Nothing was restored."""
 
 
+# --- the archive ------------------------------------------------------------------------------------------------------
+
+
+class ArchiveError(RayraftError):
+    """The base class of errors in a group's archive."""
+
+
+class ArchiveUnavailable(ArchiveError):
+    """The object store is unreachable, or it rejected a request. The archive may be intact."""
+
+
+class DamagedArchive(ArchiveError):
+    """An object in the archive is missing or fails its checksum. The message names it."""
+
+
+class WrongArchive(ArchiveError):
+    """The archive belongs to another group, or it does not contain the requested point in time."""
+
+
+class ArchiveInUse(ArchiveError):
+    """A group in another cluster is still writing to the archive."""
+
+
+class ArchiveFenced(ArchiveError):
+    """Another cluster has taken over the archive, so this group is stale and rejects all calls."""
+
+
 # --- histories --------------------------------------------------------------------------------------------------------
 
 
