@@ -34,6 +34,7 @@ WRONG_SHARD_MESSAGE = (
     "effect. To connect to the whole object, call rayraft.connect(name) with the part of the name before the #"
 )
 SHUTDOWN_CHECK_SECONDS = 5.0  # how often a draining client checks whether its group was shut down
+SIBLING_CHECK_SECONDS = 0.1  # how often an unused client checks whether its archived sibling still has pending calls
 # A group that was shut down may be restarted. Calls wait for that for this fraction of their timeout, but at least this
 # many seconds.
 MIN_RESTART_GRACE_SECONDS, RESTART_GRACE_FRACTION = 5.0, 0.2
@@ -67,8 +68,11 @@ class Client(Pipeline):
         """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
         super().__init__(endpoints, config or ClientConfig(), clock)
         self.on_keys_moved: Callable[[Client], None] | None = None  # called under the lock when a shard rejects keys
-        self._polls = ChangeFeedPolls(endpoints, self._leader_tracker, self.config, self._lock, self._wake_thread)
+        self._polls = ChangeFeedPolls(
+            endpoints, self._leader_tracker, self.node_errors, self.config, self._lock, self._wake_thread
+        )
         self._successor_clients: list[Client] = []  # clients that share these connections
+        self.archived_sibling: Client | None = None  # set by `rayraft.client.durability.archived_client`
         self._keeps_links_open = False
         self._drained: list[Packet] = []  # commands handed to other clients by `drain`
         self._keep_alive: weakref.ref[KeepAlive] | None = None
@@ -226,6 +230,10 @@ class Client(Pipeline):
     def _idle_close_time(self, now: float) -> float:
         """Return the earliest time at which a client that no handle uses may close (invariant 1)."""
         self._unused_since = min(self._unused_since, now)
+        if (sibling := self.archived_sibling) is not None:
+            with sibling._lock:
+                if sibling._pending_calls and sibling._idle_close_time(now) > now:
+                    return now + SIBLING_CHECK_SECONDS
         if not self._pending_calls:
             return self._unused_since + self._linger_s
         packets, is_there = self._close_packets(), self._endpoints.shutdown_error is None
@@ -280,6 +288,8 @@ class Client(Pipeline):
 
     def end_session_and_close(self, error: BaseException | None = None) -> None:
         """Notify the group that this client's session has ended, then `close`."""
+        if self.archived_sibling is not None:
+            self.archived_sibling.end_session_and_close(error)
         with self._lock:
             if self._close_reason is None:
                 self._end_session()
@@ -318,6 +328,8 @@ class Client(Pipeline):
             self._close_reason = self._new_call_error = error
             packets, polls = [packet for lane in self._lanes() for packet in lane.clear()], self._polls.take_all()
             self._recount_pending_calls()
+        if self.archived_sibling is not None:
+            self.archived_sibling.close(error)
         for packet in packets:
             packet.fail(error)
         for poll in polls:

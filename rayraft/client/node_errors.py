@@ -40,6 +40,12 @@ def copy_error(error: BaseException) -> BaseException:
     return duplicate.with_traceback(None)
 
 
+def refusal_error(reply: bytes) -> RayraftError:
+    """Return the error in a REFUSED reply."""
+    text, error = decode_node_error(reply[1:])
+    return error or RayraftError(text)
+
+
 class NodeErrors:
     """The reasons why nodes have failed to serve calls since the last successful call.
 

@@ -19,7 +19,7 @@ from rayraft.client.hints import call_too_large_error, reject_in_signal_handler
 from rayraft.client.interrupts import wait_for
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.leader import LeaderTracker
-from rayraft.client.node_errors import NodeErrors, copy_error
+from rayraft.client.node_errors import NodeErrors, copy_error, refusal_error
 from rayraft.client.pacing import MEASURE_EVERY_SECONDS, network_delay
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
@@ -63,9 +63,9 @@ class Pipeline(ABC):
        the group applies later numbers only after it. A query is retried only until its callers time out, and never on a
        node that may still be running it. A query that one node failed to answer is flagged so that it cannot stall the
        next node (`rayraft.replica.querying`).
-    3. A session is replaced only when it has no requests in flight or has expired. On expiry, calls that may have been
-       applied fail with SessionExpired, because a retry could apply them twice. Calls that were definitely not applied
-       are sent in the new session.
+    3. A session is replaced only when it has no requests in flight, was refused, or has expired. On expiry, calls that
+       may have been applied fail with SessionExpired, because a retry could apply them twice. Calls that were
+       definitely not applied are sent in the new session.
     4. `ClientConfig.max_open_bytes` and `max_open_calls` limit the pending calls.
     """
 
@@ -511,6 +511,9 @@ class Pipeline(ABC):
                     self._on_wrong_shard(lane, sent)
                 case Status.TOO_STALE:
                     self._on_too_stale(lane, sent)
+                case Status.REFUSED:
+                    assert isinstance(answer, bytes)
+                    self._on_refused(lane, sent, refusal_error(answer))
                 case Status.FAILED:
                     self._leader_tracker.suspect_node(sent.node)
                     self._back_off(sent)
@@ -565,6 +568,18 @@ class Pipeline(ABC):
             "of the nodes is down"
         )
         self._fail(lane, sent, TooStale(error))
+
+    def _on_refused(self, lane: CallLane, sent: SentRequest, error: BaseException) -> None:
+        """Fail a request that the group refuses to serve. Later calls are still sent, because the reason may pass."""
+        if lane.reads is not None:
+            self._fail(lane, sent, error)
+            return
+        # The group applies no later request of this session, so all pending commands fail and the session is replaced.
+        packets = lane.clear()
+        self._session, lane.last_request_number = NEW_SESSION, 0
+        self._recount_pending_calls()
+        for packet in packets:
+            packet.fail(error)
 
     def _fail(self, lane: CallLane, sent: SentRequest, error: BaseException) -> None:
         sent.outcome = error

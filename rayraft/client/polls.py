@@ -16,6 +16,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.leader import LeaderTracker
+from rayraft.client.node_errors import NodeErrors, refusal_error
 from rayraft.client.retry import RetryState
 from rayraft.client.uptime import uptime
 from rayraft.machine.feed import Poll, PollResponse, decode_poll_response, encode
@@ -47,6 +48,7 @@ class ChangeFeedPolls:
 
     _endpoints: Endpoints
     _leader_tracker: LeaderTracker
+    _node_errors: NodeErrors
     _config: ClientConfig
     _lock: threading.RLock
     _wake: Callable[[], None]
@@ -117,17 +119,22 @@ class ChangeFeedPolls:
                 if (pieces := poll.on_chunk(poll.node, answer)) is None:
                     self._wake()
                     return
-            elif not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.WRONG_SHARD):
+            elif not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.WRONG_SHARD, Status.REFUSED):
                 if isinstance(answer, bytes):
                     poll.download = None
+                    if answer[0] == Status.FAILED:  # explains the timeout of a caller that waits for this poll
+                        self._node_errors.record_reply(poll.node, answer)
                 self._leader_tracker.record_rejection(poll.node, answer, time.monotonic())
                 poll.back_off(self._config)
                 self._wake()
                 return
             del self._pending[poll]
             self._leader_tracker.record_success(poll.node)
+            self._node_errors.reasons.pop(poll.node, None)
         if answer[0] == Status.WRONG_SHARD:
             poll.on_response(Elsewhere())
+        elif answer[0] == Status.REFUSED:
+            poll.on_response(refusal_error(answer))
         else:
             poll.on_response(
                 _decode_response(answer[1:] if pieces is None else b"".join(pieces), uptime() - poll.sent_at)
