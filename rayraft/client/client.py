@@ -64,9 +64,11 @@ class Client(Pipeline):
         config: ClientConfig | None = None,
         clock: Callable[[], float] = uptime,
         linger_s: float = 0.0,
+        *,
+        lock: threading.RLock | None = None,
     ) -> None:
         """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
-        super().__init__(endpoints, config or ClientConfig(), clock)
+        super().__init__(endpoints, config or ClientConfig(), clock, lock or threading.RLock())
         self.on_keys_moved: Callable[[Client], None] | None = None  # called under the lock when a shard rejects keys
         self._polls = ChangeFeedPolls(
             endpoints, self._leader_tracker, self.node_errors, self.config, self._lock, self._wake_thread
@@ -178,6 +180,11 @@ class Client(Pipeline):
             self.close(gone)
 
     @property
+    def has_lost_keys(self) -> bool:
+        """Whether this client or its archived sibling is halted, so that both must be drained and replaced."""
+        return self.halted or (self.archived_sibling is not None and self.archived_sibling.halted)
+
+    @property
     def is_drained(self) -> bool:
         """Whether `drain` was called after keys moved to another shard, so new calls need a new client."""
         return isinstance(self._close_reason, Elsewhere)
@@ -230,10 +237,9 @@ class Client(Pipeline):
     def _idle_close_time(self, now: float) -> float:
         """Return the earliest time at which a client that no handle uses may close (invariant 1)."""
         self._unused_since = min(self._unused_since, now)
-        if (sibling := self.archived_sibling) is not None:
-            with sibling._lock:
-                if sibling._pending_calls and sibling._idle_close_time(now) > now:
-                    return now + SIBLING_CHECK_SECONDS
+        sibling = self.archived_sibling  # it shares this client's lock
+        if sibling is not None and sibling._pending_calls and sibling._idle_close_time(now) > now:
+            return now + SIBLING_CHECK_SECONDS
         if not self._pending_calls:
             return self._unused_since + self._linger_s
         packets, is_there = self._close_packets(), self._endpoints.shutdown_error is None
@@ -297,15 +303,18 @@ class Client(Pipeline):
 
     def retire(self, send_final_calls: Callable[[], None]) -> None:
         """End the session and close once the group has received all calls, including those from
-        ``send_final_calls``.
+        ``send_final_calls``. The archived sibling is retired too.
         """
         with self._lock:
             if self._close_reason is not None:
                 return
-            self._new_call_error = error = ClientClosed(CLOSED_MESSAGE)
-            packets, polls = self._close_packets(), self._polls.take_all()
+            error, clients = ClientClosed(CLOSED_MESSAGE), [self, *filter(None, [self.archived_sibling])]
+            for client in clients:
+                client._new_call_error = error
+                client._capacity_freed.notify_all()
+            packets = [packet for client in clients for packet in client._close_packets()]
+            polls = [poll for client in clients for poll in client._polls.take_all()]
             send_final_calls()
-            self._capacity_freed.notify_all()
         for packet in packets:
             if packet.must_deliver:  # an exiting process waits for this packet
                 packet.release_waiters()
@@ -313,7 +322,8 @@ class Client(Pipeline):
                 packet.fail(error)
         for poll in polls:
             poll.on_response(error)
-        self._wake_thread()
+        for client in clients:
+            client._wake_thread()
 
     def close(self, error: BaseException | None = None) -> None:
         """Fail all pending calls, whose outcome is unknown, and reject new ones. This is idempotent."""
@@ -322,6 +332,8 @@ class Client(Pipeline):
         error = error or ClientClosed(CLOSED_MESSAGE)
         with self._lock:
             if self._close_reason is not None:
+                if self.archived_sibling is not None:  # it may still be draining
+                    self.archived_sibling.close(error)
                 if self.is_drained and not self._successor_clients:
                     self._endpoints.close()
                 return

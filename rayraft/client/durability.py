@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.endpoints import Endpoints, PendingReply, ReplyCallback
@@ -15,6 +15,8 @@ from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import NodeId
 
 QUORUM, ARCHIVE = "quorum", "archive"
+# Requests in flight. With several, a new call usually joins the next upload instead of waiting for an earlier reply.
+MIN_WINDOW = 4
 
 
 def check_durability(durability: object, reads: Reads) -> None:
@@ -70,11 +72,13 @@ class ArchivedClient(Client):
     """A client with its own session on its parent's links, so that ordinary calls never queue behind its calls.
 
     1. It closes with its parent, which stays open while this client has pending calls.
-    2. The parent may take this client's lock while holding its own, so never call the parent under this client's lock.
+    2. It shares its parent's lock, so either client may call the other.
     """
 
     def __init__(self, parent: Client) -> None:
-        super().__init__(ArchivedEndpoints(parent._endpoints), parent.config, parent._clock)
+        config = parent.config
+        config = replace(config, window=max(config.window, min(MIN_WINDOW, config.max_window)))
+        super().__init__(ArchivedEndpoints(parent._endpoints), config, parent._clock, lock=parent._lock)
         self._parent = parent
         self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error
 

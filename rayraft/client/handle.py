@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig, check_timeout
+from rayraft.client.durability import ARCHIVE, QUORUM, archived_client, check_durability
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.identity import this_process
 from rayraft.client.reads import LINEARIZABLE, Reads
@@ -67,7 +68,16 @@ class SerializedGroup(Group, Protocol):
 class ClientProvider:
     """Provides handles with their client, which is created on first use and lives as long as the handles."""
 
-    __slots__ = ("_client_and_keep_alive", "_closed", "_factory", "_is_client_shared", "config", "mailbox")
+    __slots__ = (
+        "_client_and_keep_alive",
+        "_closed",
+        "_factory",
+        "_is_client_shared",
+        "archived_mailbox",
+        "config",
+        "mailbox",
+    )
+    durability = QUORUM
 
     def __init__(self, hold: ClientFactory, config: ClientConfig, *, shared: bool = False) -> None:
         """``hold`` finds or creates the client, and returns the same one to concurrent callers.
@@ -80,6 +90,11 @@ class ClientProvider:
         self._client_and_keep_alive: tuple[Client, KeepAlive] | None = None
         self._closed = False
         self.mailbox: Any = None  # a `rayraft.coordination.mailbox.Mailbox`, created on demand
+        self.archived_mailbox: Any = None  # the mailbox of handles with durability="archive"
+
+    def with_durability(self, durability: str) -> ClientProvider:
+        """Return the provider that serves the same connection at this durability."""
+        return ArchivedClientProvider(self) if durability == ARCHIVE else self
 
     def client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
         """Return the client and the token that keeps it open, within ``timeout_s`` seconds.
@@ -121,14 +136,55 @@ class ClientProvider:
     def close(self) -> None:
         """Reject further calls, and close the client unless it is shared."""
         held, self._client_and_keep_alive, self._closed = self._client_and_keep_alive, None, True
-        mailbox, self.mailbox = self.mailbox, None
-        if held is not None and not self._is_client_shared:
-            if mailbox is None:
-                held[0].end_session_and_close()
-            else:
-                held[0].retire(mailbox.release_all)
-        elif mailbox is not None:
-            mailbox.release_all()
+        mailboxes = [mailbox for mailbox in (self.mailbox, self.archived_mailbox) if mailbox is not None]
+        self.mailbox = self.archived_mailbox = None
+
+        def release_all() -> None:
+            for mailbox in mailboxes:
+                mailbox.release_all()
+
+        if held is None or self._is_client_shared:
+            release_all()
+        elif mailboxes:
+            held[0].retire(release_all)
+        else:
+            held[0].end_session_and_close()
+
+
+class ArchivedClientProvider(ClientProvider):
+    """A view of a provider for handles with ``durability="archive"``. All state lives in that provider."""
+
+    __slots__ = ("_parent",)
+    durability = ARCHIVE
+
+    def __init__(self, parent: ClientProvider) -> None:
+        self._parent, self.config, self._is_client_shared = parent, parent.config, parent._is_client_shared
+
+    @property
+    def mailbox(self) -> Any:
+        return self._parent.archived_mailbox
+
+    @mailbox.setter
+    def mailbox(self, mailbox: Any) -> None:
+        self._parent.archived_mailbox = mailbox
+
+    def with_durability(self, durability: str) -> ClientProvider:
+        return self if durability == ARCHIVE else self._parent
+
+    def client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
+        client, keep_alive = self._parent.client(timeout_s)
+        return archived_client(client), keep_alive
+
+    @property
+    def current_client(self) -> Client | None:
+        client = self._parent.current_client
+        return None if client is None else client.archived_sibling
+
+    def with_new_client(self) -> ClientProvider:
+        return ArchivedClientProvider(self._parent.with_new_client())
+
+    def close(self) -> None:
+        self._parent.close()
 
 
 class Handle:
@@ -178,6 +234,7 @@ class Handle:
         max_staleness_s: float | None = None,
         fence: Any = None,
         trace: bool | Callable[[Trace], Any] | None = None,
+        durability: str | None = None,
     ) -> Self:
         """Return a handle for the same object with different settings. Omitted settings are unchanged.
 
@@ -190,6 +247,14 @@ class Handle:
         - ``"stale"``: state at most ``max_staleness_s`` seconds old, read from any node. No majority is required. A
           query raises TooStale if no node can guarantee that bound.
 
+        ``durability`` selects when a call gets its reply:
+
+        - ``"quorum"`` (the default): once a majority of the nodes has the command on disk.
+        - ``"archive"``: once the group's archive also contains everything that the reply reflects, so the effect
+          survives the loss of the whole cluster. This also applies to queries and watches, and to the locks, queues
+          and workflows that use the handle. Calls raise BadConfiguration if the group has no archive. They are not
+          ordered with calls at the other level.
+
         Args:
             timeout_s: The timeout for each call, in seconds.
             read: One of the modes above.
@@ -199,9 +264,10 @@ class Handle:
             trace: True prints a latency breakdown for each command. A function receives the breakdown as a `Trace`, on
                 any thread. Queries are not traced, and tracing does not carry over when the handle is passed to another
                 process.
+            durability: One of the levels above. ``"archive"`` requires linearizable or lease reads.
 
         Raises:
-            BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s``.
+            BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``.
         """
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         check_timeout(timeout_s)
@@ -210,7 +276,12 @@ class Handle:
         reads = self._reads if read is None else Reads.of(read, max_staleness_s)
         fence = self._fence if fence is None else _fence_string(fence)
         on_trace = self._trace if trace is None else trace_callback(trace)
-        return type(self)(self._access, self._group, timeout_s, reads, fence, on_trace)
+        access = self._access
+        if durability is not None or access.durability != QUORUM:
+            durability = access.durability if durability is None else durability
+            check_durability(durability, reads)
+            access = access.with_durability(durability)
+        return type(self)(access, self._group, timeout_s, reads, fence, on_trace)
 
     def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         """Return the handle for the group that publishes changes to a key or key prefix.
@@ -276,8 +347,11 @@ class Handle:
         return f"<rayraft handle of {self.name!r}>"
 
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
-        fence = (self._fence,) if self._fence else ()
-        return _rebuild, (self._group.passed(self._access.config), self._timeout_s, self._reads, *fence)
+        # Defaults are omitted, so that earlier releases can load the pickle.
+        optional: tuple[str, ...] = (self._fence,) if self._fence else ()
+        if self._access.durability != QUORUM:
+            optional = self._fence, self._access.durability
+        return _rebuild, (self._group.passed(self._access.config), self._timeout_s, self._reads, *optional)
 
 
 class PartHandle(Handle):
@@ -286,8 +360,10 @@ class PartHandle(Handle):
     _single_shard = True
 
 
-def _rebuild(group: SerializedGroup, timeout_s: float, reads: Reads, fence: str = "") -> Handle:
-    return Handle(group.access(), group, timeout_s, reads, fence)
+def _rebuild(
+    group: SerializedGroup, timeout_s: float, reads: Reads, fence: str = "", durability: str = QUORUM
+) -> Handle:
+    return Handle(group.access().with_durability(durability), group, timeout_s, reads, fence)
 
 
 def _fence_string(lock: Any) -> str:

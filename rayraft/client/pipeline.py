@@ -69,14 +69,16 @@ class Pipeline(ABC):
     4. `ClientConfig.max_open_bytes` and `max_open_calls` limit the pending calls.
     """
 
-    def __init__(self, endpoints: Endpoints, config: ClientConfig, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, endpoints: Endpoints, config: ClientConfig, clock: Callable[[], float], lock: threading.RLock
+    ) -> None:
         self.config = config
         self.node_errors = NodeErrors()
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self._endpoints = endpoints
         self._clock = clock
         self._leader_tracker = LeaderTracker(endpoints, random.Random())
-        self._lock = threading.RLock()  # reentrant, because a reply may arrive within the call that sends the request
+        self._lock = lock  # reentrant, because a reply may arrive within the call that sends the request
         self._commands = CallLane(self.node_errors)
         self._queries: dict[Reads, CallLane] = {}
         self._new_call_error: BaseException | None = None  # why new calls are rejected

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
-from rayraft.errors import BadCall, ClientClosed
+from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.calls import decode_results, unwrap_result
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, decode_value
 from rayraft.machine.shards import Elsewhere
@@ -61,6 +61,7 @@ def watch(
         BadCall: ``after`` is not a position, or both ``prefix`` and ``key`` are given.
         NoSuchGroup: The group was shut down.
         ClientClosed: The handle was closed.
+        ArchiveFenced: Another cluster has taken over the group's archive.
     """
     if isinstance(handle, str):
         raise BadCall(f"watch takes a handle, not a name: use rayraft.connect({handle!r})")
@@ -94,6 +95,7 @@ class Watch:
         self._lock = threading.Lock()  # two threads may share a watch
         self._response = WaitableFuture()
         self._cancel_poll: Callable[[], None] = lambda: None
+        self._refused_response: WaitableFuture | None = None  # a refusal that a caller has already seen
         if not self._must_enable_feed:
             self._send_poll()
 
@@ -144,6 +146,8 @@ class Watch:
                     change, data = self._buffered_changes.popleft()
                     self._delivered_position = change.position
                     break
+                if self._response is self._refused_response:  # the group may have an archive by now
+                    self._send_poll()
                 future = self._response
             try:
                 response: PollResponse = yield future.with_timeout(limits.seconds_left)
@@ -152,6 +156,9 @@ class Watch:
                     if future is self._response:
                         self._resume_on_new_shard()
                 continue
+            except BadConfiguration:
+                self._refused_response = future
+                raise
             with self._lock:
                 if future is self._response:  # no other thread has handled it
                     self._on_response(response)
@@ -181,6 +188,7 @@ class Watch:
     def close(self) -> None:
         """Close the watch. A loop that is waiting for a change raises ClientClosed."""
         self._cancel_poll()
+        self._refused_response = None
         self._response.resolve(ClientClosed("this watch was closed"))
 
     def __iter__(self) -> Iterator[Change]:

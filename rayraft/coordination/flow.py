@@ -15,6 +15,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, NoReturn
 
+from rayraft.client.durability import ARCHIVE
 from rayraft.client.handle import Handle
 from rayraft.client.hints import reject_await
 from rayraft.client.waiting import (
@@ -35,7 +36,7 @@ from rayraft.coordination.pauses import seconds_until
 from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
 from rayraft.coordination.replay.children import ChildResult, child_result, perform_recorded_operation, send_from_run
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import NO_STORED_CODE, Call, PackedCode, pack_code
+from rayraft.coordination.replay.code import NO_STORED_CODE, Call, PackedCode, flag_as_archived, pack_code
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.hosts import workflow_environment_for
 from rayraft.coordination.replay.identity import call_hash
@@ -107,6 +108,9 @@ class Flow(Primitive):
     Each `step` is executed once, and its outcome is recorded. After a crash the function is replayed against these
     outcomes, so it must be deterministic: do all external reads in steps. Inside a workflow, each
     method of a `Flow` is recorded too, and any run that the workflow starts becomes its child.
+
+    If the handle has ``durability="archive"``, each outcome is archived before the workflow sees it. The setting is
+    stored with the run's code, so it applies in every process that executes the run, and to the run's children.
     """
 
     kind = "flow"
@@ -338,6 +342,10 @@ class Flow(Primitive):
                     f"cannot send {name} to Ray's workers: {error}. Create objects that cannot be pickled inside a step"
                 ) from error
             code = PackedCode(NO_STORED_CODE, Classes() if parent is None else parent.classes.copy())
+        group = self._coordinator
+        inherits = parent is not None and parent.coordinator.name == group.name and parent.is_archived
+        if inherits or group._access.durability == ARCHIVE:
+            code = code._replace(data=flag_as_archived(code.data))
         self._code = code, hash_run_arguments(self._function)
         return self._code
 

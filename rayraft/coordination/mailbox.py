@@ -15,13 +15,22 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive
+from rayraft.client.durability import ARCHIVE, QUORUM
 from rayraft.client.handle import Handle
 from rayraft.client.identity import this_process
 from rayraft.client.node_errors import copy_error
 from rayraft.client.results import Result
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts, WaitableFuture, WaitGenerator
 from rayraft.coordination.lease import ProcessLease
-from rayraft.errors import BadCall, ClientClosed, CommandTimeout, LockLost, RayraftError
+from rayraft.errors import (
+    ArchiveFenced,
+    ArchiveUnavailable,
+    BadCall,
+    ClientClosed,
+    CommandTimeout,
+    LockLost,
+    RayraftError,
+)
 from rayraft.machine.calls import encode_call
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, decode_value
 from rayraft.machine.spare_polls import spare_poll
@@ -46,6 +55,7 @@ MAX_SPARE_POLLS = 8
 SPARE_POLL_LATENCY_SECONDS = 0.005  # if commands are faster, a poll's round trip is too short to justify spare polls
 # A ticket of these commands gets one grant and no updates, so its grant may overtake earlier events.
 _SINGLE_GRANT_COMMANDS: Final = frozenset({"acquire", "take"})
+_RELEASE_COMMANDS: Final = frozenset({"leave", "put_back"})
 
 
 class Waiter:
@@ -114,6 +124,7 @@ class Mailbox:
     2. Every waiting ticket gets one response or an error.
     3. A command sent with `post_command` arrives unless the process exits first, which has the same effect.
     4. A `SparePoll` only delivers grants early. Losses, the lease and the feed position come from the regular poll.
+    5. Handles with ``durability="archive"`` have a separate mailbox, which sees only events that are archived.
     """
 
     def __init__(self, coordinator: Handle) -> None:
@@ -122,6 +133,7 @@ class Mailbox:
             raise BadCall(not_a_coordinator_message(coordinator))
         self.coordinator = coordinator
         self._timeout_s = coordinator._timeout_s
+        self._is_archived = coordinator._access.durability == ARCHIVE
         self._client: Client
         self._keepalive: KeepAlive
         self._topic = f"@{this_process()}"
@@ -232,6 +244,8 @@ class Mailbox:
     def track_holding(self, holding: Holding) -> None:
         """Register a held lock, job or run, so that it is notified if this process loses it."""
         self._holdings[holding.ticket] = weakref.ref(holding)
+        if isinstance(self.error, ArchiveFenced):  # the refusal overtook the grant
+            self._mark_lost(holding.ticket)
 
     def untrack_holding(self, ticket: str) -> None:
         """Stop sending loss notifications for the lock, job or run with this request ID, which is being released."""
@@ -255,7 +269,10 @@ class Mailbox:
     def _on_poll_response(self, response: PollResponse | BaseException) -> None:
         if isinstance(response, BaseException):
             self._fail(response)
-            if self._holdings and not isinstance(response, ClientClosed):
+            if isinstance(response, ArchiveFenced):  # the group in the other cluster grants them to other processes
+                for ticket in [*self._holdings]:
+                    self._mark_lost(ticket)
+            elif self._holdings and not isinstance(response, ClientClosed):
                 threading.Thread(target=self._reconnect, name="rayraft-come-back", daemon=True).start()
             return
         if not self._is_polling:
@@ -344,11 +361,20 @@ class Mailbox:
         try:
             result = self._client.command_soon(encode_call(method, (ticket, *args), {}), timeout_s)
             self._posted_commands.append((method, (ticket, *args), result))
+            if self._is_archived and method in _RELEASE_COMMANDS:
+                self._release_during_outage(method, ticket, timeout_s)
         except ClientClosed:
             _unsent_commands.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
         with contextlib.suppress(IndexError):  # another thread may be draining the queue too
             if self._posted_commands[0][2].done():
                 self._resend_failed()
+
+    def _release_during_outage(self, method: str, ticket: str, timeout_s: float) -> None:
+        """Also send a release at quorum durability while the archive is down, so that other clients can go on."""
+        if isinstance(self._client.node_errors.cause, ArchiveUnavailable):
+            client = self.coordinator._access.with_durability(QUORUM).current_client
+            if client is not None and not client.closed:
+                client.command_soon(encode_call(method, (ticket,), {}), timeout_s)
 
     def abandon_ticket(self, ticket: str) -> None:
         """Leave the wait queue. Anything granted in the meantime is returned as if it had never been taken."""

@@ -7,12 +7,13 @@ import queue
 from collections.abc import Iterable
 from typing import Any
 
+from rayraft.client.durability import ARCHIVE
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import check_delay, check_timeout
 from rayraft.coordination.tasks import Task, TaskSource
-from rayraft.errors import BadCall, RayraftError
+from rayraft.errors import BadCall, CommandTimeout, NoSuchGroup, Overloaded, RayraftError, SessionExpired
 
 
 class Job(Task):
@@ -162,15 +163,31 @@ class Queue(TaskSource[Job]):
     def get(self, block: bool = True, timeout: float | None = None) -> WaitGenerator[Any]:
         """Remove the oldest job and return its value. Raise `queue.Empty` as `take` does.
 
-        The job is lost if this process exits before finishing the work. Use `take` to prevent that.
+        The job is lost if this process exits before finishing the work. Use `take` to prevent that. With
+        ``durability="archive"``, this method returns only once the removal is archived, even if that exceeds
+        ``timeout``.
         """
         job = yield from self._next_task(check_timeout(timeout) if block else 0)
         if job is None:
             raise queue.Empty
+        if self._coordinator._access.durability == ARCHIVE:
+            yield from self._finish_until_archived(job)
         with contextlib.suppress(RayraftError):  # the acknowledgment is resent in the background
             # Acknowledge only now, so that the job stays in the queue if the caller stopped waiting.
             yield from job.finish_steps()
         return job.value
+
+    def _finish_until_archived(self, job: Job) -> WaitGenerator[None]:
+        """Outlast an outage, because raising would lose the job and returning early could repeat it after a restore."""
+        finishing: WaitGenerator[object] = job.finish_steps()
+        while True:
+            try:
+                yield from finishing
+                return
+            except (CommandTimeout, Overloaded, SessionExpired) as error:
+                if isinstance(error.__cause__, NoSuchGroup):
+                    raise
+            finishing = self.finish(job.ticket)
 
     def get_nowait(self) -> Any:
         return self.get(block=False)

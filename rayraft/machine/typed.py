@@ -64,6 +64,7 @@ if TYPE_CHECKING:
             max_staleness_s: float | None = None,
             fence: Any = None,
             trace: bool | Callable[[Trace], Any] | None = None,
+            durability: str | None = None,
             in_parts: bool | None = None,
         ) -> Self:
             """Return a handle with different options. See `Handle.options`. ``in_parts`` applies to sharded objects."""

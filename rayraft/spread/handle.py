@@ -115,7 +115,7 @@ class ShardedHandle(Handle):
         while True:
             routing = router.routing
             number = routing.shard_by_slot[slot]
-            if number != SLOT_IN_TRANSIT and not router.client(routing.handles[number]).halted:
+            if number != SLOT_IN_TRANSIT and not router.client(routing.handles[number]).has_lost_keys:
                 return self._shard_handle(routing, number)
             router.wait_for_new_routing(routing, self._timeout_s)
 
@@ -261,7 +261,8 @@ class ShardedMethod:
             return method.marked(SplittableCall, args, kwargs)
         except Elsewhere:  # other parts were already sent and must not be resent
             _, encode, name, sealed, timeout_s, reads = method._send_parameters
-            return self._router.send(SplittableCall(encode(name, args, kwargs, sealed)), reads, timeout_s)
+            call = SplittableCall(encode(name, args, kwargs, sealed))
+            return self._router.send(call, reads, timeout_s, method._access.durability)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the result."""
@@ -414,7 +415,7 @@ class ShardedBatch:
                 batch.__exit__(kind, error, trace)
             except Elsewhere:
                 batch._packet.collecting = False
-                self._handle._router.reroute(None, batch._packet)
+                self._handle._router.reroute(None, batch._packet, batch._access.durability)
                 batch._wait()
 
     def __getattr__(self, name: str) -> Callable[..., Result]:

@@ -13,6 +13,7 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias
 
 from rayraft.client.client import Client, KeepAlive
+from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
 from rayraft.client.handle import Handle
 from rayraft.client.interrupts import wait_for
 from rayraft.client.reads import Reads
@@ -52,6 +53,11 @@ class RejectedCalls(NamedTuple):
     # The client that returned the calls. It is kept alive until they are resent, so that an exiting process waits for
     # them.
     client: Client | None
+    durability: str
+
+    def resend(self, packet: Packet, client: Client) -> None:
+        """Send these calls, or a part of them, to the shard of ``client`` with their original options."""
+        (archived_client(client) if self.durability == ARCHIVE else client).resend(packet, self.reads)
 
 
 _routers: weakref.WeakSet[Router] = weakref.WeakSet()
@@ -103,7 +109,7 @@ class Router:
         # Protects the fields below. Never block while holding it: clients call `wake` with their own lock held.
         self._routing_changed = threading.Condition()
         self._halted_clients: list[Client] = []  # clients whose shards have rejected keys
-        self._unsent_packets: list[tuple[Reads | None, Packet]] = []  # packets that no client has accepted
+        self._unsent_packets: list[tuple[Reads | None, Packet, str]] = []  # packets that no client has accepted
         self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
         self._waiters = 0  # callers waiting for the router thread
         self._is_thread_running = False
@@ -143,20 +149,20 @@ class Router:
                 outcome_known=True,
             )
 
-    def reroute(self, reads: Reads | None, packet: Packet) -> None:
+    def reroute(self, reads: Reads | None, packet: Packet, durability: str) -> None:
         """Send a packet that its shard's client no longer accepts."""
         packet.close()
         with self._routing_changed:
-            self._unsent_packets.append((reads, packet))
+            self._unsent_packets.append((reads, packet, durability))
             before = self._wakeups
             # This thread's later calls must not overtake it.
             self._wait(lambda: self._wakeups_handled > before, packet.max_timeout)
 
-    def send(self, call: bytes, reads: Reads | None, timeout_s: float) -> Result:
+    def send(self, call: bytes, reads: Reads | None, timeout_s: float, durability: str) -> Result:
         """Send a call as soon as the owner of its keys is known."""
         packet = Packet()
         result = packet.add(call, timeout_s)
-        self.reroute(reads, packet)
+        self.reroute(reads, packet, durability)
         return result
 
     # --- the routing table --------------------------------------------------------------------------------------------
@@ -222,7 +228,7 @@ class Router:
         losers = [
             number
             for number, handle in enumerate(routing.handles)
-            if number in lost or number >= groups or ((held := handle._access.current_client) and held.halted)
+            if number in lost or number >= groups or ((held := handle._access.current_client) and held.has_lost_keys)
         ]
         handles = list(routing.handles)
         if groups > len(handles):
@@ -254,15 +260,18 @@ class Router:
             self._halted_clients, self._unsent_packets = [], []
         for client in dict.fromkeys([*refusing, *losers]):
             for reads, packet in client.drain():
-                self._calls_awaiting_move += self._unpack_rejected(reads, packet, client)
-        for reads, packet in unsent:
-            self._calls_awaiting_move += self._unpack_rejected(reads, packet)
+                self._calls_awaiting_move += self._unpack_rejected(reads, packet, QUORUM, client)
+            if (sibling := client.archived_sibling) is not None:  # a drained client gets no new sibling that is open
+                for reads, packet in sibling.drain():
+                    self._calls_awaiting_move += self._unpack_rejected(reads, packet, ARCHIVE, sibling)
+        for reads, packet, durability in unsent:
+            self._calls_awaiting_move += self._unpack_rejected(reads, packet, durability)
         return wakes
 
     def _fail_waiting(self, error: ClientClosed) -> None:
         """Fail all calls waiting in this router."""
         with self._routing_changed:
-            packets = [one.packet for one in self._calls_awaiting_move] + [packet for _, packet in self._unsent_packets]
+            packets = [one.packet for one in self._calls_awaiting_move] + [one[1] for one in self._unsent_packets]
             self._calls_awaiting_move, self._unsent_packets, self._wakeups_handled = [], [], self._wakeups
             self._routing_changed.notify_all()
         for packet in packets:
@@ -293,7 +302,7 @@ class Router:
             if one.slots is None:  # the caller retries a call to all shards
                 one.packet.fail(Elsewhere())
             elif len(groups) == 1:
-                clients[groups.pop()].resend(one.packet, one.reads)
+                one.resend(one.packet, clients[groups.pop()])
             else:
                 self._send_parts(one, owners, clients)
         for slot in blocked:
@@ -318,12 +327,12 @@ class Router:
         calls = {number: SplittableCall(encode_call(name, *given)) for number, given in parts.items()}
         packets = split_packet(rejected.packet, calls, lambda answers: route.merge_results(name, answers, args, kwargs))
         for number, packet in packets.items():
-            clients[number].resend(packet, rejected.reads)
+            rejected.resend(packet, clients[number])
 
     # --- rejected calls -----------------------------------------------------------------------------------------------
 
     def _unpack_rejected(
-        self, reads: Reads | None, packet: Packet, client: Client | None = None
+        self, reads: Reads | None, packet: Packet, durability: str, client: Client | None = None
     ) -> list[RejectedCalls]:
         """Split a packet into calls that can be resent separately, unless they must stay together."""
         packet.sort_key = packet.sort_key or (next(self._packet_sequence),)
@@ -334,10 +343,10 @@ class Router:
         if packet.whole or len(calls) == 1:
             slots = [self._hash_slots_of_call(call) for call in calls]
             together = None if None in slots else frozenset[int]().union(*filter(None, slots))
-            return [RejectedCalls(reads, packet, together, client)]
+            return [RejectedCalls(reads, packet, together, client, durability)]
         packets = split_packet(packet, dict(enumerate(calls)))
         return [
-            RejectedCalls(reads, packets[position], self._hash_slots_of_call(call), client)
+            RejectedCalls(reads, packets[position], self._hash_slots_of_call(call), client, durability)
             for position, call in enumerate(calls)
         ]
 

@@ -94,7 +94,7 @@ class LocalGroup:
         """Disconnect all handles, stop the node, and verify its log. Raises StateDiverged."""
         has_failed = self.node.shutdown_error is not None
         for access in [*self._client_providers]:
-            if access.mailbox is not None:  # notify lock holders and workflow runs
+            if access.mailbox or access.archived_mailbox:  # notify lock holders and workflow runs
                 access.close()
         self.node.stop(closed := ClientClosed(SANDBOX_CLOSED_MESSAGE))
         self._disconnect(closed)

@@ -13,6 +13,7 @@ from queue import Empty, SimpleQueue
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.leader import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
+from rayraft.machine.archived_calls import ArchivedCall, envelop
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, reply
 from rayraft.machine.steps import LeaderSteps
@@ -34,6 +35,10 @@ _REPLICA_CONFIG = ReplicaConfig(
     snapshot_entries=_UNLIMITED,
     snapshot_bytes=_UNLIMITED,
     silence=2 * SESSION_LIFETIME_SECONDS,
+)
+# A sandbox has no archive, so calls with durability="archive" are served like any others.
+_COMMAND_ENVELOPE, _QUERY_ENVELOPE, _POLL_ENVELOPE = map(
+    envelop, (ArchivedCall.COMMAND, ArchivedCall.QUERY, ArchivedCall.POLL)
 )
 _replica_lock = threading.RLock()  # `APPLY_CONTEXT` is process-wide, so only one replica runs at a time
 
@@ -203,10 +208,13 @@ class LocalNode:
         self.submit(node, request, done)
 
     def query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> None:
-        self._inbox.put(lambda replica: replica.query(queries, done))
+        if queries.startswith(_COMMAND_ENVELOPE):
+            self.submit(node, queries.removeprefix(_COMMAND_ENVELOPE), done)
+        else:
+            self._inbox.put(lambda replica: replica.query(queries.removeprefix(_QUERY_ENVELOPE), done))
 
     def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
-        self._inbox.put(lambda replica: replica.watch(poll, done))
+        self._inbox.put(lambda replica: replica.watch(poll.removeprefix(_POLL_ENVELOPE), done))
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         if leader != SANDBOX_NODE_ID:

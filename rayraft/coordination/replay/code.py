@@ -27,6 +27,7 @@ from rayraft.machine.code.modules import (
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 NO_STORED_CODE: Final = b"-"  # placeholder for a function that only its own process can run
 _MODULES_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
+_ARCHIVED_FLAG: Final = b"\0archived"  # directly follows the pickle of a run with durability="archive"
 _DIGEST_LENGTH: Final = 12  # hexadecimal digits
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
 
@@ -62,6 +63,20 @@ def modules_digest(data: bytes) -> str:
         if data.endswith(_MODULES_TRAILER)
         else ""
     )
+
+
+def _flag_offset(data: bytes) -> int:
+    return len(data) - (len(_MODULES_TRAILER) + _DIGEST_LENGTH if data.endswith(_MODULES_TRAILER) else 0)
+
+
+def flag_as_archived(data: bytes) -> bytes:
+    """Return stored code with the flag that makes every process execute the run with ``durability="archive"``."""
+    offset = _flag_offset(data)
+    return data[:offset] + _ARCHIVED_FLAG + data[offset:]
+
+
+def is_flagged_as_archived(data: bytes) -> bool:
+    return data.endswith(_ARCHIVED_FLAG, 0, _flag_offset(data))
 
 
 def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:

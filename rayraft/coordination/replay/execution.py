@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rayraft.client.durability import ARCHIVE, QUORUM
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitableFuture, WaitGenerator, current_task_or_thread, wait_async
@@ -24,6 +25,7 @@ from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCanc
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
+from rayraft.coordination.replay.code import is_flagged_as_archived
 from rayraft.coordination.replay.failures import DEADLINE_SUFFIX, FailureTracker, is_cleaning_up
 from rayraft.coordination.replay.history import FLAG_REUSED_AFTER_RETRY, FLAG_SKIP_ARGUMENT_CHECK, History, HistoryEntry
 from rayraft.coordination.replay.hosts import workflow_environment_for
@@ -37,7 +39,15 @@ from rayraft.coordination.replay.identity import (
 )
 from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired
+from rayraft.errors import (
+    ArchiveFenced,
+    BadConfiguration,
+    ClientClosed,
+    CommandTimeout,
+    FlowStopped,
+    Overloaded,
+    SessionExpired,
+)
 from rayraft.machine.coordination.runs import CANCELLATION, TIMED_OUT
 
 if TYPE_CHECKING:
@@ -92,12 +102,14 @@ class RunExecution(Holding):
     1. An outcome is committed before the workflow sees it.
     2. Every nondeterministic decision that is not the outcome of a step is also a history entry.
     3. Once ``stop_exception`` is set or the run is lost, every call and every wait raises `StopExecution`.
+    4. In a run with ``durability="archive"``, an outcome is also archived before the workflow sees it.
     """
 
     def __init__(
         self, mailbox: Mailbox, ticket: str, name: str, token: int, start_count: int, cancel: str = "", code: Any = None
     ) -> None:
         self.name, self.start_count, self.cancel_reason = name, start_count, cancel
+        self.coordinator: Handle = mailbox.coordinator
         self.code: bytes | None = code
         self.history, self.classes = History(), Classes()
         self.failures = FailureTracker(self.history)
@@ -127,8 +139,8 @@ class RunExecution(Holding):
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
 
     @property
-    def coordinator(self) -> Handle:
-        return self._mailbox.coordinator
+    def is_archived(self) -> bool:
+        return self.coordinator._access.durability == ARCHIVE
 
     @property
     def inbox(self) -> Inbox:
@@ -146,6 +158,13 @@ class RunExecution(Holding):
                 self.history, self.code = History(stored), code
                 self.failures = FailureTracker(self.history)
         return self.code
+
+    def apply_stored_durability(self) -> None:
+        """Switch to ``durability="archive"`` if the run was submitted with it, whichever handle acquired the run."""
+        if is_flagged_as_archived(self.load()) and not self.is_archived:
+            self.coordinator = self.coordinator.options(read="linearizable", durability=ARCHIVE)
+            # A barrier: the grant and the loaded history may be committed but not archived yet.
+            take_steps(self.call_with_retries(self.coordinator.answers, []))
 
     # --- ownership ----------------------------------------------------------------------------------------------------
 
@@ -369,8 +388,19 @@ class RunExecution(Holding):
                 return (yield LazyCall(method, *args))
             except (CommandTimeout, Overloaded, SessionExpired):
                 continue
-            except ClientClosed as error:
+            except (ClientClosed, ArchiveFenced) as error:
                 raise self.stop_execution(_raising(error)) from error
+            except BadConfiguration as error:
+                if not self.is_archived and self.stop_exception is None:
+                    raise
+                # Every other worker would be refused too, so fail the run instead of handing it back.
+                self.coordinator = self.coordinator.options(durability=QUORUM)
+                raise self.halt(
+                    f"the run {self.name!r} was started with durability='archive', but its group has no archive now. "
+                    "Start the group with archive=... and call run.retry(), or start the run again through a handle "
+                    "without that option and call run.retry()",
+                    [],
+                ) from error
 
     def send(self, method: Any, *args: Any) -> WaitGenerator[Any]:
         """Send a command for this run. The response is False if this process has lost the run."""

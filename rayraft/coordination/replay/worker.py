@@ -23,7 +23,7 @@ from rayraft.coordination.outcomes import (
     traceback_of,
 )
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import NO_STORED_CODE, Call
+from rayraft.coordination.replay.code import NO_STORED_CODE, Call, flag_as_archived
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.failures import causes_of
 from rayraft.coordination.replay.hosts import workflow_environment_for
@@ -140,7 +140,8 @@ def _execute(run: RunExecution, call: Call | None) -> Outcome:
 
 def _load_run_code(run: RunExecution, call: Call | None) -> Call:
     code = run.load()
-    if call is None and code == NO_STORED_CODE:
+    run.apply_stored_durability()
+    if call is None and code in (NO_STORED_CODE, flag_as_archived(NO_STORED_CODE)):
         raise BadCall(
             f"the function of {run.name!r} could not be stored, so only an application that defines it can resume "
             "the run"

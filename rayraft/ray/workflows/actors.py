@@ -10,7 +10,7 @@ from typing import Any
 import ray
 
 from rayraft.client.handle import Handle
-from rayraft.errors import NoSuchGroup
+from rayraft.errors import ArchiveFenced, NoSuchGroup
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.ray.cluster import connect
 from rayraft.ray.names import actor_names, is_worker_of, worker_names
@@ -19,6 +19,7 @@ from rayraft.ray.scheduling import colocation_options
 
 WORKERS_PER_POOL = 2  # per pool, so that one can take over at once if the other dies
 RETRY_SECONDS, MISSING_GROUP_TIMEOUT_SECONDS = 1.0, 180.0  # retry interval and total timeout for finding the group
+FENCED_RETRY_SECONDS = 15.0  # a fenced group serves nothing until it is restarted
 
 
 def pool_actors(group: str, pool: str, generation: int) -> list[str]:
@@ -65,6 +66,8 @@ def serve_group(group: str, serve: Callable[[Handle], None]) -> None:
             coordinator, misses = connect(group), 0
             serve(coordinator)
             break
+        except ArchiveFenced:
+            time.sleep(FENCED_RETRY_SECONDS)
         except Exception as error:
             misses = misses + 1 if isinstance(error, NoSuchGroup) else 0
         time.sleep(RETRY_SECONDS)
