@@ -125,14 +125,18 @@ class EntryApplier:
         """
         if self._health.stuck is None:
             return False
-        index, commit = self._health.stuck.index, self._log.commit
-        if self._log.repairs.safe_commit_index(commit, commit) < index:  # a repair is not committed yet
+        index = self._health.stuck.index
+        if self.awaits_repair(index):
             return False
         if self._crash_marker.crash_count < MAX_CRASHES_PER_ENTRY or self._crash_marker.has_new_repair(
             len(self.repairs_for_entry(index))
         ):
             self._health.stuck = None
         return self._health.stuck is None
+
+    def awaits_repair(self, index: int) -> bool:
+        """Return whether the log holds an uncommitted repair of an entry up to ``index``."""
+        return self._log.repairs.last_repair_up_to(index) > self._log.commit
 
     def close(self) -> None:
         self._crash_marker.close()

@@ -9,7 +9,7 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.ready import Ready
 from rayraft.raft.types import AnyMessage, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta, SnapshotRequest
 from rayraft.replica.compaction import Compaction
-from rayraft.replica.health import StateHealth
+from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.status import Counters
 from rayraft.replica.transfer import SnapshotReceiver, SnapshotSender
 from rayraft.storage.protocol import LogStore, SnapshotStore
@@ -60,7 +60,9 @@ class SnapshotExchange:
         raft, halted = self._raft, self._health.halted
         if halted is not None:
             halted.snapshot_requesters[message.src] = raft.now
-            return
+            # A stuck state is correct, so its snapshot can take another node past an earlier poison entry.
+            if halted.reason is not HaltReason.STUCK or self._store.snapshot().index < message.index:
+                return
         if message.src not in raft.progress or message.src in self._sender.transfers_by_follower:
             return
         self._compaction.record_snapshot_for_halted_peer(message.index)

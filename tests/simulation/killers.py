@@ -111,7 +111,10 @@ class Deadly(Simulation):
         """
         stuck = max(found, key=lambda one: one.index)
         applied = any(one.reached >= stuck.index for one in found)
+        statuses = {node.id: node.replica.status() for node in nodes if node.replica is not None}
         if FATAL in stuck.command and stuck.place is not None and not applied:
+            if repairing.nodes_awaiting_snapshot(statuses):
+                return
             leader = next((node for node in nodes if node.is_leader), nodes[0])
             repair = Repair(stuck.index, skipped=stuck.place)
             if repair not in self._skipped:
@@ -119,7 +122,6 @@ class Deadly(Simulation):
                 self.recovery_timeout_reset_at = self.scheduler.now
             self._order(leader, RepairEntry(repair))
             return
-        statuses = {node.id: node.replica.status() for node in nodes if node.replica is not None}
         for id, own in repairing.retryable_nodes(statuses, max(status.commit for status in statuses.values())).items():
             self._order(self.world.nodes[id], TryAgain(own.index))
 

@@ -40,6 +40,12 @@ def test_a_node_that_is_cut_off_does_not_retry_what_the_others_have_skipped(monk
     assert first_failure(simulate, [882], killing=Killing.SOME).violation.name == "state machine safety"
 
 
+def test_a_skip_waits_for_a_node_that_a_snapshot_is_about_to_unblock(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulate(418, Killing.SOME)
+    monkeypatch.setattr(repairing, "nodes_awaiting_snapshot", lambda nodes: [])
+    assert first_failure(simulate, [418], killing=Killing.SOME).violation.name == "repairs"
+
+
 # --- planted bugs -----------------------------------------------------------------------------------------------------
 
 

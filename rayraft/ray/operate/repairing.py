@@ -134,6 +134,17 @@ def upgrade_stuck_group(cluster: GroupActors, cls: type, *, without_absent: bool
     return version
 
 
+def nodes_awaiting_snapshot(nodes: Mapping[NodeId, ReplicaStatus]) -> list[NodeId]:
+    """Return the nodes that are stuck on an entry that the leader's snapshot covers. Without a leader, any one counts.
+
+    Such a node resumes on its own once it has the snapshot. It may then apply a later command that crashes the others.
+    """
+    leaders = [status for status in nodes.values() if status.role == "leader"]
+    senders = [max(leaders, key=lambda status: status.term)] if leaders else nodes.values()
+    covered = max((status.snapshot for status in senders), default=0)
+    return [node for node, status in nodes.items() if status.stuck is not None and status.stuck.index <= covered]
+
+
 def retryable_nodes(nodes: Mapping[NodeId, ReplicaStatus], commit: int) -> dict[NodeId, Stuck]:
     """Return the stuck nodes that have committed the log up to ``commit``.
 
@@ -183,7 +194,7 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
 def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[Stuck, dict[NodeId, Stuck]]:
     """Wait until all members are stuck. Return the `stuck_command` and where each reachable member is stuck.
 
-    Until then, a node that is still starting may be able to apply the command.
+    Until then, a node that is still starting or is about to receive a snapshot may be able to apply the command.
     """
     for _ in poll():
         cluster.look_again()
@@ -193,7 +204,8 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
             raise _not_stuck_error(cluster)
         members = non_witness_members(newest.configuration)
         absent = {node: reports.get(node, "it has no actor") for node in members if node not in up}
-        waiting = [node for node in members if node in up and up[node].stuck is None]
+        resuming = nodes_awaiting_snapshot(up)
+        waiting = [node for node in members if node in up and (up[node].stuck is None or node in resuming)]
         if not waiting and (not absent or without_absent):
             return stuck, {node: own for node, own in _stuck_nodes(reports).items() if node in members}
         text = f"no action was taken on {stuck.command} (entry {stuck.index})"

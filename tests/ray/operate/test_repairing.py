@@ -61,6 +61,7 @@ class ScriptedGroup:
                 serves=node == 1 and stuck is None,
                 term=3,
                 last_index=9,
+                snapshot=4,
                 commit=6 if node in self.behind else 9,
                 stuck=stuck,
                 honoured=tuple(map(repair_key, self.honoured)),
@@ -102,6 +103,15 @@ def test_nothing_is_skipped_where_nothing_is_stuck_or_one_may_go_on() -> None:
     with pytest.raises(RayraftError, match="node 3 may be able to apply it"):
         skipped(group)
     assert not group.orders
+
+
+def test_nothing_is_skipped_while_a_node_is_stuck_on_an_entry_in_the_leaders_snapshot() -> None:
+    group = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: Stuck(4, (0, 0), "shrink('huge.png')", 3)})
+    with pytest.raises(RayraftError, match="node 3 may be able to apply it"):
+        skipped(group)
+    assert not group.orders
+    group.stuck[3] = Stuck(5, (0, 0), "shrink('huge.png')", 3)  # no snapshot takes it past this one
+    assert skipped(group) == BROKEN
 
 
 def test_who_is_away_may_have_applied_it() -> None:
