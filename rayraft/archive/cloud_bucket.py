@@ -116,13 +116,13 @@ class CloudBucket:
                     with _ignore_missing_object():
                         self._store().delete(name)
 
-    def upload(self, name: str, file: Path) -> None:
+    def upload(self, name: str, content: Path | bytes) -> None:
         """Write or replace an object of any size. It becomes visible only when it is complete."""
         with self._translate_errors("write", name):
-            size = file.stat().st_size
+            size = content.stat().st_size if isinstance(content, Path) else len(content)
             part_bytes = max(PART_BYTES, -(-size // MAX_PARTS))
             store = self._store(upload_bytes=min(size, part_bytes * PARTS_IN_FLIGHT))
-            store.put(name, file, chunk_size=part_bytes, max_concurrency=PARTS_IN_FLIGHT)
+            store.put(name, content, chunk_size=part_bytes, max_concurrency=PARTS_IN_FLIGHT)
 
     def stream(self, name: str) -> Iterator[bytes] | None:
         """Return an object's content in chunks, or None if it does not exist."""

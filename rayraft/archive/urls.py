@@ -77,9 +77,14 @@ def url_or_path(value: str | Path) -> str | Path:
     return url if is_url(url) else Path(url if is_url(value) else value)
 
 
+def is_bucket_root(url: str) -> bool:
+    """Return whether a normalized cloud URL has no prefix."""
+    return url.count("/") == 2
+
+
 def open_parent(url: str) -> tuple[CloudBucket, str]:
     """Return the bucket that contains the object at a normalized cloud URL, and the object's name in it."""
-    if url.count("/") < 3:
+    if is_bucket_root(url):
         raise BadConfiguration(f"{url} is a bucket: add the name of an object, as in {url}/name")
     parent, _, name = url.rpartition("/")
     return CloudBucket(parent), name

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 from rich.markup import escape
 
+from rayraft.archive.urls import url_or_path
 from rayraft.cli.common import (
     HELP_PANEL_BACKUP,
     GroupNameArgument,
@@ -25,7 +26,7 @@ from rayraft.cli.common import (
 )
 from rayraft.console import format_size
 from rayraft.ray.cluster import find_cluster
-from rayraft.ray.operate.backup import take_backup
+from rayraft.ray.operate.backup import local_backup, take_backup
 from rayraft.ray.restore import restore as restore_group
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.backups import backup_files, verify_complete
@@ -33,7 +34,9 @@ from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 from rayraft.spread.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
 
-BackupFileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Path of the backup on this machine.")]
+BackupFileArgument = Annotated[
+    str, typer.Argument(metavar="FILE", help="Path of the backup on this machine, or an s3://, gs:// or az:// URL.")
+]
 
 
 @command(HELP_PANEL_BACKUP)
@@ -44,18 +47,20 @@ def backup(
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for the whole backup.", min=1.0)] = 3600.0,
     as_json: JsonFlag = False,
 ) -> None:
-    """Back up a running group to a file.
+    """Back up a running group to a file or to object storage.
 
     The group keeps serving. The backup contains every command acknowledged before it started. An existing file is
     replaced only once the new one is complete. Prints the same summary as `rayraft backup-info`. A sharded object is
-    backed up to a directory with one file per shard.
+    backed up to a directory or prefix with one file per shard.
     """
+    target = url_or_path(file)
     with ray_session(address, local=False):
         if groups_of(name) == [name]:
-            headers = {file: take_backup(find_cluster(name), file, timeout_s=timeout)}
+            headers = {str(target): take_backup(find_cluster(name), file, timeout_s=timeout)}
         else:
             taken = ShardedCluster(name).backup(file, timeout_s=timeout)
-            headers = dict(zip(backup_files(file, len(taken)), taken.values(), strict=True))
+            files = [_join(target, each.name) for each in backup_files(Path(), len(taken))]
+            headers = dict(zip(files, taken.values(), strict=True))
     for into, header in headers.items():
         _print_summary(into, header, as_json)
 
@@ -66,7 +71,12 @@ def backup_info(file: BackupFileArgument, as_json: JsonFlag = False) -> None:
 
     Reads the whole file and verifies its checksums. Does not run any code from the file or need a Ray cluster.
     """
-    headers = verify_complete(file) if file.is_dir() else {file: verify_backup(file)}
+    source = url_or_path(file)
+    with local_backup(source) as path:
+        if path.is_dir():
+            headers = {_join(source, each.name): header for each, header in verify_complete(path).items()}
+        else:
+            headers = {str(source): verify_backup(path)}
     for each, header in headers.items():
         _print_summary(each, header, as_json)
 
@@ -129,9 +139,13 @@ def restore(
     typer.echo(f"{name} is running with {size}, restored from {file}")
 
 
-def _print_summary(file: Path, header: BackupHeader, as_json: bool) -> None:
+def _join(directory: str | Path, name: str) -> str:
+    return str(directory / name) if isinstance(directory, Path) else f"{directory}/{name}"
+
+
+def _print_summary(file: str, header: BackupHeader, as_json: bool) -> None:
     summary: dict[str, Any] = {
-        "file": str(file),
+        "file": file,
         "group": header.group,
         "cluster id": header.cluster_id,
         "index": header.index,

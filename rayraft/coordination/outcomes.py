@@ -17,11 +17,11 @@ from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.client.handle import Handle
+from rayraft.coordination.spill_storage import delete_results, read_result, write_result
 from rayraft.errors import BadCall, CommandFailed, Unreadable
 from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
-from rayraft.storage.files import make_directory, write_file
 
 Serializer: TypeAlias = Callable[[Any], bytes]
 COMMAND_OVERHEAD_BYTES: Final = 4096  # bytes that a command needs in addition to the step's result
@@ -33,7 +33,7 @@ LOST_TYPE_ATTRIBUTE: Final = (
 )
 # Python 3.11+.
 _EXCEPTION_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))
-_SPILL_PREFIX: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path follow
+_SPILL_PREFIX: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path or URL follow
 _SPILL_PATH_OFFSET: Final = len(_SPILL_PREFIX) + hashlib.sha256().digest_size
 _LIBRARY_DIRS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
 _LIBRARY_FRAME_PREFIXES: Final = tuple(f'  File "{folder}/' for folder in _LIBRARY_DIRS)
@@ -60,7 +60,7 @@ class Outcome(NamedTuple):
 
 
 def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Serializer = pickle_value) -> bytes:
-    """Serialize a call's result, spilling it to a file if needed. Raise BadCall or OSError on failure."""
+    """Serialize a call's result, spilling it to a file if needed. Raise BadCall, or an error of `write_result`."""
     try:
         data = dumps(value)
     except Exception as error:
@@ -74,9 +74,8 @@ def spill(data: bytes, spill_dir: str | None) -> bytes:
     """Write large data to a file in ``spill_dir``, if given, and return its path and hash. Otherwise return it."""
     if spill_dir is None or len(data) < SPILL_THRESHOLD_BYTES:
         return data
-    path = Path(spill_dir, f"{secrets.token_hex(16)}.result")  # a worker presumed dead writes a different file
-    make_directory(path.parent)
-    write_file(path, data)
+    name = f"{secrets.token_hex(16)}.result"  # a worker presumed dead writes a different file
+    path = write_result(spill_dir, name, data)
     return _SPILL_PREFIX + hashlib.sha256(data).digest() + os.fsencode(path)
 
 
@@ -84,11 +83,8 @@ def read_spilled(data: bytes) -> bytes:
     """Return the data that was passed to `spill`. Raise Unreadable if its file is missing or corrupt."""
     if not data.startswith(_SPILL_PREFIX):
         return data
-    path = Path(os.fsdecode(data[_SPILL_PATH_OFFSET:]))
-    try:
-        content = path.read_bytes()
-    except OSError as error:
-        raise Unreadable(f"{error}. Every machine that executes the run needs the same spill_dir") from error
+    path = os.fsdecode(data[_SPILL_PATH_OFFSET:])
+    content = read_result(path)
     if hashlib.sha256(content).digest() != data[len(_SPILL_PREFIX) : _SPILL_PATH_OFFSET]:
         raise Unreadable(f"{path} is damaged")
     return content
@@ -105,9 +101,7 @@ def spilled_files(results: Iterable[bytes]) -> list[bytes]:
 
 
 def remove_files(paths: Iterable[bytes]) -> None:
-    for path in paths:
-        with contextlib.suppress(OSError):  # the file may not be visible from this machine
-            os.unlink(path)
+    delete_results(map(os.fsdecode, paths))
 
 
 def check_size(coordinator: Handle, what: str, data: bytes) -> bytes:

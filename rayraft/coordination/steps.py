@@ -14,6 +14,7 @@ from difflib import get_close_matches
 from types import FrameType, MethodType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
+from rayraft.archive.urls import normalize_url
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, ThisStep
 from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.calls import InlineStepCall, call_remotely, call_unrecorded
@@ -21,7 +22,7 @@ from rayraft.coordination.replay.execution import HistorySlot
 from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.results import StepResult, completion_order
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.errors import BadCall
+from rayraft.errors import BadCall, BadConfiguration
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -201,8 +202,9 @@ def step(
     Args:
         function: The function, if ``@rayraft.step`` is used without parentheses.
         retries: The number of retries after an exception.
-        spill_dir: A directory shared by all machines. Results of 100 KiB or more are stored there as files and have no
-            size limit. The files are removed when the run succeeds or is deleted.
+        spill_dir: A directory shared by all machines, or an ``s3://``, ``gs://`` or ``az://`` URL. Results of 100 KiB
+            or more are stored there as files and have no size limit. The files are removed when the run succeeds or is
+            deleted.
         timeout: Seconds that each attempt may run before it fails with `StepTimeout`, which is retried like any other
             error.
         non_retryable: Exception classes that fail the step immediately, as `NonRetryableError` does.
@@ -258,12 +260,11 @@ def _check_options(given: dict[str, Any]) -> dict[str, Any]:
         if not all(isinstance(each, type) and issubclass(each, BaseException) for each in errors):
             raise BadCall(f"non_retryable= takes exception classes, as `except` does, not {given['non_retryable']!r}")
     if (directory := options.get("spill_dir")) is not None:
-        if not isinstance(directory, (str, os.PathLike)) or "://" in str(directory):
-            raise BadCall(
-                f"spill_dir must be a directory path, not {directory!r}: mount the bucket, or write to it in the step"
-            )
-        # Workers have different working directories.
-        options["spill_dir"] = os.path.abspath(os.path.expanduser(directory))
+        try:
+            # A path becomes absolute because workers have different working directories.
+            options["spill_dir"] = normalize_url(os.curdir if directory == "" else directory)
+        except BadConfiguration as error:
+            raise BadCall(f"spill_dir must be a directory path or an object storage URL: {error}") from None
     return options
 
 

@@ -7,10 +7,12 @@ import json
 import os
 import secrets
 import shutil
+import signal
 import socket
 import subprocess
 import time
 import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
 
 from rayraft.errors import BadConfiguration
@@ -52,7 +54,7 @@ class S3Server:
         return f"s3://{self.bucket}/{prefix}".rstrip("/")
 
     def start(self) -> None:
-        """Start the server unless it is running, and wait until it serves writes and reads."""
+        """Start the server unless it is running, and wait until it serves requests, which takes about 17 s."""
         if self._process is not None:
             return
         if (binary := find_weed()) is None:
@@ -85,6 +87,21 @@ class S3Server:
             self._process.kill()
             self._process.wait()
             self._process = None
+            for service in _SERVICES:  # SeaweedFS creates these sockets in a fixed place
+                Path(f"/tmp/seaweedfs-{service}-grpc-{self._ports[f'{service}.port.grpc']}.sock").unlink(
+                    missing_ok=True
+                )
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Freeze the server. Requests hang, and may take effect afterward. Recovery is immediate, unlike `start`."""
+        assert self._process is not None, "the server is not running"
+        process = self._process
+        process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            process.send_signal(signal.SIGCONT)
 
     def __enter__(self) -> S3Server:
         self.start()
@@ -103,7 +120,7 @@ class S3Server:
             aws_endpoint_url_s3=self.endpoint,
             access_key_id=self.env["AWS_ACCESS_KEY_ID"],
             secret_access_key=self.env["AWS_SECRET_ACCESS_KEY"],
-            client_options={"allow_http": True, "timeout": "10s"},
+            client_options={"allow_http": True, "timeout": "30s"},
             retry_config={"max_retries": 0},
         )
         # The filer stores each bucket as a directory, and needs no request signature.
@@ -115,7 +132,9 @@ class S3Server:
             with contextlib.suppress(OSError):  # not listening yet, or the bucket exists
                 opener.open(mkdir, timeout=5).close()
             with contextlib.suppress(BaseError, OSError):
-                store.put("ready", bytes(4096))
+                # The first write succeeds early. Later ones block until the master's 15 s warm-up ends.
+                for _ in range(2):
+                    store.put("ready", bytes(4096))
                 store.get("ready").bytes()
                 store.delete("ready")
                 return

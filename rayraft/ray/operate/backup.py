@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -11,9 +12,11 @@ from typing import Any
 
 import ray
 
+from rayraft.archive.urls import url_or_path
 from rayraft.errors import BadConfiguration, DiskFailed, NoQuorum
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import error_message, format_node_reasons, result_of
+from rayraft.ray.operate.backup_urls import downloaded, uploading_file
 from rayraft.ray.operate.deadlines import deadline_expired, deadline_from_timeout_argument
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.process.backup_source import BACKUP_ABANDONED_AFTER_SECONDS
@@ -29,8 +32,31 @@ class _BackupUnavailable(Exception):
 
 @deadline_from_timeout_argument
 def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> BackupHeader:
-    """Write a backup to ``path``. Implements `Cluster.backup`."""
-    path = Path(path).expanduser()
+    """Write a backup to a path or URL. Implements `Cluster.backup`."""
+    target = url_or_path(path)
+    if isinstance(target, Path):
+        return _write_backup(cluster, target.expanduser(), timeout_s)
+    if str(path).endswith("/"):
+        raise BadConfiguration(f"{target}/ is a prefix: add the name of the backup, as in {target}/monday.backup")
+    with uploading_file(target) as staged:
+        return _write_backup(cluster, staged, timeout_s)
+
+
+@contextlib.contextmanager
+def local_backup(source: str | Path) -> Iterator[Path]:
+    """Yield a backup's local file or directory. A URL is downloaded to a temporary one, which is deleted on exit.
+
+    Raises DamagedBackup if the URL has no backup, and ArchiveUnavailable if the store cannot be read.
+    """
+    location = url_or_path(source)
+    if isinstance(location, Path):
+        yield location.expanduser()
+    else:
+        with downloaded(location) as path:
+            yield path
+
+
+def _write_backup(cluster: GroupActors, path: Path, timeout_s: float) -> BackupHeader:
     if path.is_dir():
         raise BadConfiguration(f"{str(path)!r} is a directory: pass the path of the file to write the backup to")
     if not path.parent.is_dir():

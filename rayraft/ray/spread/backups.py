@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from rayraft.archive.urls import url_or_path
 from rayraft.errors import DamagedBackup
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
+from rayraft.ray.operate.backup_urls import SHARD_BACKUP_NAME, uploading_shards
 from rayraft.storage.backup import BackupHeader, verify_backup
 from rayraft.storage.files import TEMPORARY_SUFFIX, sync_directory
 from rayraft.storage.space import translate_disk_errors
-
-_BACKUP_NAME = re.compile(rf"{SHARD_DIRECTORY_PREFIX}\d+-of-(\d{{1,4}})\.backup")
 
 
 def backup_files(directory: Path, groups: int = 0) -> list[Path]:
@@ -24,7 +23,7 @@ def backup_files(directory: Path, groups: int = 0) -> list[Path]:
     """
     if groups:
         return [directory / f"{SHARD_DIRECTORY_PREFIX}{number}-of-{groups}.backup" for number in range(groups)]
-    counts = {match[1] for file in directory.iterdir() if (match := _BACKUP_NAME.fullmatch(file.name))}
+    counts = {match[1] for file in directory.iterdir() if (match := SHARD_BACKUP_NAME.fullmatch(file.name))}
     if len(counts) != 1:
         contents = f"backups of {' and '.join(sorted(counts))} shards" if counts else "no backup"
         raise DamagedBackup(
@@ -42,7 +41,7 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
     Raises DamagedBackup, including when the names and headers show that the set is incomplete or mixed.
     """
     if not path.is_dir():
-        header, named = verify_backup(path), _BACKUP_NAME.fullmatch(path.name)
+        header, named = verify_backup(path), SHARD_BACKUP_NAME.fullmatch(path.name)
         if is_shard(header.group) and (shard_number_of(header.group) or (named and int(named[1]) > 1)):
             raise single_shard_error(path, header)
         return {path: header}
@@ -61,7 +60,9 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
 
 def single_shard_error(path: Path, header: BackupHeader) -> DamagedBackup:
     directory = (
-        f"its directory, {path.parent}" if _BACKUP_NAME.fullmatch(path.name) else ("the directory of a complete backup")
+        f"its directory, {path.parent}"
+        if SHARD_BACKUP_NAME.fullmatch(path.name)
+        else ("the directory of a complete backup")
     )
     return DamagedBackup(
         f"{path} holds only shard {shard_number_of(header.group)} of {object_name_of(header.group)!r}, so the "
@@ -71,12 +72,18 @@ def single_shard_error(path: Path, header: BackupHeader) -> DamagedBackup:
 
 
 @contextlib.contextmanager
-def replacing_backup(directory: Path, groups: int) -> Iterator[list[Path]]:
-    """Yield a temporary path for each shard. These replace the backup in ``directory`` unless the block raises.
+def replacing_backup(target: str | Path, groups: int) -> Iterator[list[Path]]:
+    """Yield a temporary path for each shard. These replace the backup at ``target`` unless the block raises.
 
     The old files are deleted first, so a crash leaves an incomplete set, which is rejected, and never a mix. Raises
-    DiskFailed.
+    DiskFailed, or ArchiveUnavailable for a URL.
     """
+    location = url_or_path(target)
+    if isinstance(location, str):
+        with uploading_shards(location) as staged:
+            yield backup_files(staged, groups)
+        return
+    directory = location.expanduser()
     with translate_disk_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)
         staging = tempfile.TemporaryDirectory(TEMPORARY_SUFFIX, "backup.", directory)
@@ -84,7 +91,7 @@ def replacing_backup(directory: Path, groups: int) -> Iterator[list[Path]]:
         files = backup_files(Path(staging.name), groups)
         yield files
         with translate_disk_errors(directory):
-            for old in [file for file in directory.iterdir() if _BACKUP_NAME.fullmatch(file.name)]:
+            for old in [file for file in directory.iterdir() if SHARD_BACKUP_NAME.fullmatch(file.name)]:
                 old.unlink()
             sync_directory(directory)
             for file in files:

@@ -332,6 +332,8 @@ class ShardedCluster:
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> dict[int, BackupHeader]:
         """Write one backup file per shard to the directory ``path``, creating it if needed. See `rayraft.restore`.
 
+        ``path`` can also be a prefix in object storage, such as ``s3://bucket/monday``.
+
         The files do not represent a single point in time. Each contains every command that its shard acknowledged
         before this call. Raises BadConfiguration if keys move between shards during the backup, because some would be
         missing.
@@ -341,7 +343,7 @@ class ShardedCluster:
             raise BadConfiguration(
                 f"keys of {self.name!r} are moving between shards. Take the backup after resharding finishes"
             )
-        with replacing_backup(Path(path).expanduser(), len(self.numbers)) as files:
+        with replacing_backup(path, len(self.numbers)) as files:
             headers = self._map_shards(
                 lambda group: group.backup(files[shard_number_of(group.name)], timeout_s=timeout_s)
             )
