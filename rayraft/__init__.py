@@ -1,5 +1,7 @@
 """Fault-tolerant Python objects: replicate a plain class across Ray actors with Raft, durable on a majority."""
 
+from rayraft.archive.options import Archive
+from rayraft.archive.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Batch, Handle
 from rayraft.client.identity import this_process
@@ -19,6 +21,10 @@ from rayraft.coordination.schedules import Schedule
 from rayraft.coordination.steps import as_completed, step, this_step, wait, wait_first
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import (
+    ArchiveError,
+    ArchiveFenced,
+    ArchiveInUse,
+    ArchiveUnavailable,
     BadCall,
     BadConfiguration,
     BadHistory,
@@ -26,6 +32,7 @@ from rayraft.errors import (
     ClientClosed,
     CommandFailed,
     CommandTimeout,
+    DamagedArchive,
     DamagedBackup,
     DamagedLog,
     DamagedSnapshot,
@@ -54,6 +61,7 @@ from rayraft.errors import (
     TooStale,
     Unreadable,
     UpgradeFailed,
+    WrongArchive,
     WrongDirectory,
     WrongVersion,
 )
@@ -76,6 +84,12 @@ from rayraft.storage.backup import BackupHeader
 from rayraft.versions import __version__ as __version__
 
 __all__ = [
+    "Archive",
+    "ArchiveError",
+    "ArchiveFenced",
+    "ArchiveInUse",
+    "ArchiveStatus",
+    "ArchiveUnavailable",
     "BackupHeader",
     "BadCall",
     "BadConfiguration",
@@ -90,6 +104,7 @@ __all__ = [
     "CommandFailed",
     "CommandTimeout",
     "Coordinator",
+    "DamagedArchive",
     "DamagedBackup",
     "DamagedLog",
     "DamagedSnapshot",
@@ -140,6 +155,7 @@ __all__ = [
     "Unreadable",
     "UpgradeFailed",
     "Watch",
+    "WrongArchive",
     "WrongDirectory",
     "WrongVersion",
     "after",

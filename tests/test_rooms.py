@@ -31,7 +31,7 @@ MAY_IMPORT = {
     "storage": {"raft"},
     "machine": {"raft"},
     "archive": {"raft", "storage", "machine"},
-    "replica": {"raft", "storage", "machine"},
+    "replica": {"raft", "storage", "machine", "archive"},
     "client": {"raft", "machine"},
     "coordination": {"storage", "machine", "archive", "client"},
     "spread": {"machine", "client"},

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import cloudpickle
 import msgspec
 
-from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
+from rayraft.errors import ArchiveFenced, BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
 from rayraft.machine import shard_commands
 from rayraft.machine.arguments import PLAIN_TYPES, SealedArguments
 from rayraft.machine.calls import (
@@ -91,6 +91,7 @@ class ObjectMachine:
         self.guard: QueryGuard | None = None
         self.interrupter = Interrupter()
         self.services = Services()
+        self._fenced = ""  # why the object's own methods must not run
         self._use_class(self._initial_class, _NOT_UPGRADED)
         with APPLY_CONTEXT.during_init():
             self._object = cls(*args, **(kwargs or {}))
@@ -156,6 +157,18 @@ class ObjectMachine:
         }
         if self.guard is not None:
             self.guard.bind(self._object)
+        if self._fenced:
+            for name, mark in self._marked_methods.items():
+                (self._commands if mark.is_command else self._queries)[name] = self._raise_fenced
+
+    def reject_calls(self, fenced: str) -> None:
+        """Make the object's commands and queries raise ArchiveFenced with this message, or with "" run again."""
+        if fenced != self._fenced:
+            self._fenced = fenced
+            self._bind_methods()
+
+    def _raise_fenced(self, /, *args: Any, **kwargs: Any) -> None:
+        raise ArchiveFenced(self._fenced)
 
     def _run_atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run a command, and roll it back if it raises."""

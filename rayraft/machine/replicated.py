@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import KEYVALUE_MODULE
 from rayraft.machine.moment import APPLY_CONTEXT
@@ -16,6 +17,7 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.query_guard import QueryGuard
 from rayraft.machine.recursion import set_recursion_headroom
 from rayraft.machine.requests import (
+    ARCHIVE_SESSION,
     CLOSE_SESSION,
     NEW_SESSION,
     TIMER_SESSION,
@@ -41,11 +43,13 @@ _LENGTH_PREFIX = struct.Struct("<Q")
 class ReplicatedMachine:
     """Applies log entries in order."""
 
-    __slots__ = ("machine", "services", "sessions", "upgrade_proposed")
+    __slots__ = ("_reject_calls", "archive", "machine", "services", "sessions", "upgrade_proposed")
 
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
         self.machine, self.services = machine, machine.services
         self.sessions = SessionTable() if sessions is None else sessions
+        self.archive = ArchiveState()
+        self._reject_calls = machine.reject_calls  # ``machine`` is wrapped while an entry is applied call by call
         self.upgrade_proposed = False  # a class upgrade has been proposed
 
     @property
@@ -64,6 +68,8 @@ class ReplicatedMachine:
             batch.founded,
             batch.opened,
         )
+        if self.archive.attachment is not None:
+            self.archive.log_bytes += len(entry.data)
         set_recursion_headroom()
         return list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
 
@@ -80,7 +86,7 @@ class ReplicatedMachine:
             return header[:2], reply(Status.OK if self.sessions.close(header.session) else Status.SESSION_EXPIRED)
         answer = self.sessions.reply_without_applying(header)
         if answer is not None:
-            return header[:2], answer
+            return header[:2], self._control_archive(request) if header.session == ARCHIVE_SESSION else answer
         tracebacks: dict[int, str] = {}
         try:
             answer = _OK_REPLY + self.machine.apply(request_packet(request))
@@ -93,6 +99,18 @@ class ReplicatedMachine:
         self.sessions.cache_reply(header, answer)
         return header[:2], answer + encode_tracebacks(tracebacks) if tracebacks else answer
 
+    def _control_archive(self, request: bytes) -> bytes:
+        try:
+            control = decode_control(request)
+        except (msgspec.DecodeError, IndexError) as error:
+            return reply(Status.FAILED, f"malformed request: {error}".encode())
+        if isinstance(control, Attach) and control.restored:
+            # The end of the log may be lost, so no old client's request numbers can be trusted.
+            self.sessions.close_all()
+        self.archive.apply(control)
+        self._reject_calls(self.archive.fenced)
+        return _OK_REPLY
+
     def reject_unloadable_calls(self, request: bytes) -> bytes:
         """Return the request to log. Calls that this node cannot unpickle become rejections, so all nodes agree.
 
@@ -102,16 +120,17 @@ class ReplicatedMachine:
         return replace_request_commands(request, self.machine.reject_unloadable_calls(request_packet(request)))
 
     def save(self, stream: BinaryIO) -> None:
-        sessions = self.sessions.dump()
+        sessions = self.sessions.dump(self.archive.dump())
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
 
     def restore(self, stream: BinaryIO) -> None:
         (length,) = _LENGTH_PREFIX.unpack(stream.read(_LENGTH_PREFIX.size))
-        self.sessions.load(stream.read(length))
+        self.archive = ArchiveState.load(self.sessions.load(stream.read(length)))
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
+        self._reject_calls(self.archive.fenced)
 
     def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:
         """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none.

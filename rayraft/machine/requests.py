@@ -16,6 +16,7 @@ import msgspec
 NEW_SESSION = 0
 CLOSE_SESSION = 0  # the request number that closes a session
 TIMER_SESSION = (1 << 64) - 1  # the pseudo-session in which a leader logs due timers
+ARCHIVE_SESSION = TIMER_SESSION - 1  # the pseudo-session of `rayraft.machine.archive_state`
 _UNIQUE_SESSION_ID_BIT = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
 _BATCH_POSITION_BITS = 20
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from array import array
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -56,6 +56,14 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         for slot in self.move.slots if self.move is not None else ():
             owners[slot] = SLOT_IN_TRANSIT
         return owners
+
+    def is_consistent_with(self, last_moves: Mapping[int, int]) -> bool:
+        """Return whether shards that last took part in these moves could have existed together with this table."""
+        ahead = {shard for shard, last in last_moves.items() if last != self.joined[shard]}
+        move = self.move
+        if move is None or not ahead:
+            return not ahead
+        return ahead in ({move.source}, {move.source, move.target}) and {last_moves[s] for s in ahead} == {move.number}
 
     def to_move(self) -> int:
         """Return the number of slots that still have to move."""

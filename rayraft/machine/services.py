@@ -40,6 +40,10 @@ class Services:
         self.shard = Shard()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
 
+    @property
+    def last_token(self) -> int:
+        return self._last_token
+
     def next_token(self, bootstrap_time: int) -> int:
         """Return the next token of a group that was bootstrapped at Unix time ``founded``.
 

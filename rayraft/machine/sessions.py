@@ -30,9 +30,10 @@ class Session(msgspec.Struct, array_like=True):
         return self.last_used + self.ttl
 
 
-class SessionTableSnapshot(msgspec.Struct, array_like=True):
+class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
     time: int
     sessions: list[tuple[int, Session]]
+    archive: bytes = b""  # the `ArchiveState`, which older versions ignore
 
 
 class SessionTable:
@@ -104,6 +105,10 @@ class SessionTable:
         self._total_reply_bytes -= self._reply_sizes.pop(session, 0)
         return self._sessions.pop(session, None) is not None
 
+    def close_all(self) -> None:
+        for session in list(self._sessions):
+            self.close(session)
+
     def last_applied_request(self, session: int) -> int | None:
         """Return a session's highest applied request number, or None if the session is unknown."""
         known = self._sessions.get(session)
@@ -154,10 +159,11 @@ class SessionTable:
             self._total_reply_bytes -= self._reply_sizes.pop(oldest)
             self._sessions[oldest].replies.clear()
 
-    def dump(self) -> bytes:
-        return msgspec.msgpack.encode(SessionTableSnapshot(self.time, list(self._sessions.items())))
+    def dump(self, archive: bytes = b"") -> bytes:
+        return msgspec.msgpack.encode(SessionTableSnapshot(self.time, list(self._sessions.items()), archive))
 
-    def load(self, data: bytes) -> None:
+    def load(self, data: bytes) -> bytes:
+        """Replace the sessions with the result of `dump`, and return its ``archive``."""
         dump = msgspec.msgpack.decode(data, type=SessionTableSnapshot)
         self.time, self._sessions = dump.time, dict(dump.sessions)
         for _, known in dump.sessions:
@@ -167,6 +173,7 @@ class SessionTable:
         self._total_reply_bytes = sum(self._reply_sizes.values())
         self._evict_replies()
         self._rebuild_expiry_heap()
+        return dump.archive
 
     def _rebuild_expiry_heap(self) -> None:
         self._expiry_heap = [(known.deadline, session) for session, known in self._sessions.items()]

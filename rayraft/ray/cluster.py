@@ -13,11 +13,21 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import ray
 
+from rayraft.archive.restoring import format_time
+from rayraft.archive.source import ArchiveStatus
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
-from rayraft.errors import BadConfiguration, GroupExists, NoSuchGroup, WrongVersion
+from rayraft.errors import (
+    ArchiveFenced,
+    ArchiveUnavailable,
+    BadConfiguration,
+    GroupExists,
+    NoSuchGroup,
+    RayraftError,
+    WrongVersion,
+)
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId
@@ -36,7 +46,7 @@ from rayraft.ray.names import (
     list_groups,
     object_name_of,
 )
-from rayraft.ray.operate import members, repairing, rolling, upgrades
+from rayraft.ray.operate import archive, members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import gather, result_of, terminate_actor
 from rayraft.ray.operate.backup import take_backup
 from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, independent_deadline, poll
@@ -61,11 +71,12 @@ NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
 
 
 class Origin(enum.Enum):
-    """Whether `rayraft.start` bootstrapped the group, found it running, or resumed it."""
+    """Whether `rayraft.start` bootstrapped the group, found it running, resumed it, or restored it."""
 
     NEW = "a new group"
     RUNNING = "it runs already"
     RESUMED = "resumed from its disks"
+    RESTORED = "restored from its archive"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +89,7 @@ class Found:
     unfinished: Mapping[NodeId, str] = field(default_factory=dict)  # directories of nodes that never became members
     data_dir: str = ""
     stuck: str = ""  # the poison command that the group is stuck on, if any
+    restored_until: float | None = None  # the Unix time up to which a restored group has all commands
 
     def __str__(self) -> str:
         machines = set(self.places.values())
@@ -86,6 +98,8 @@ class Found:
             where = f"its {len(self.places)} nodes share the machine {machines.pop()}"
         data = f" in {self.data_dir}" if self.data_dir else ""
         origin = "already running" if self.origin is Origin.RUNNING else self.origin.value  # the values are public
+        if self.restored_until is not None:
+            origin += f" as of {format_time(self.restored_until)}"
         text = f"{origin}{data}; {where}"
         if self.lost:
             text += "; without " + ", ".join(f"node {node} ({why})" for node, why in sorted(self.lost.items()))
@@ -146,6 +160,19 @@ class Cluster(GroupActors):
         written. No partial file is left behind.
         """
         return take_backup(self, path, timeout_s=timeout_s)
+
+    @deadline_from_timeout_argument
+    def flush_archive(self, timeout_s: float = 60.0) -> None:
+        """Wait until every command that was acknowledged before this call is in the archive.
+
+        Raises ArchiveUnavailable after ``timeout_s`` seconds, ArchiveFenced, NoQuorum, or BadConfiguration if the group
+        has no archive.
+        """
+        archive.flush_archive(self)
+
+    def archive_status(self) -> ArchiveStatus | None:
+        """Return the archive's URL, lag and errors as the leader sees them, or None if the group has no archive."""
+        return archive.archive_status(self)
 
     # --- membership and leadership ------------------------------------------------------------------------------------
 
@@ -319,18 +346,43 @@ class Cluster(GroupActors):
         rolling.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         rolling.restart_supervisor(self, environment)
 
-    @independent_deadline()  # also cleans up after a start that has timed out
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 
         Lagging nodes get a few seconds to catch up first. Raises GroupExists if any of the group's actors remain after
         ``timeout_s`` seconds.
+
+        A group with an archive first uploads its last commands. If that fails for ``timeout_s`` seconds, the group
+        still shuts down, and this raises ArchiveUnavailable.
         """
+        failure = self._terminate(timeout_s, release=True)
+        if failure is not None:
+            raise ArchiveUnavailable(
+                f"{self._name!r} has shut down, but its archive may be incomplete ({failure}). Keep its disks, and "
+                "start it again to upload the rest"
+            )
+
+    def _release_archive(self, timeout_s: float) -> RayraftError | None:
+        """Return the reason if the archive could not be completed."""
+        try:
+            with deadline(timeout_s):
+                if archive.archive_status(self) is not None:
+                    archive.release_archive(self)
+        except (ArchiveFenced, BadConfiguration, WrongVersion):  # this group cannot extend the archive
+            pass
+        except RayraftError as error:
+            return error
+        return None
+
+    @independent_deadline()  # also cleans up after a start that has timed out
+    def _terminate(self, timeout_s: float = 30.0, *, release: bool = False) -> RayraftError | None:
+        """Stop the group's actors. With ``release``, return the result of `_release_archive`."""
         for client in self._clients:
             client.close()
         close_shared_clients(self._name)
         stop_supervisor(self._name)  # first, or it would restart the nodes
         self.look_again()
+        failure = self._release_archive(timeout_s) if release else None
         # An incompatible group must be stoppable, to restart it on this version.
         with contextlib.suppress(WrongVersion):
             self.wait_until_all_have(min(timeout_s, SHUTDOWN_CATCH_UP_SECONDS))
@@ -342,7 +394,7 @@ class Cluster(GroupActors):
         for _ in poll(timeout_s):
             remaining = _kill_actors(self._name)  # includes actors that another client has started meanwhile
             if not remaining:
-                return
+                return failure
         raise GroupExists(
             f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(remaining)}. Make sure "
             "that no "

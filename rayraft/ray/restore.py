@@ -1,22 +1,30 @@
-"""Start a new group from a backup."""
+"""Start a new group from a backup or an archive."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 
+from rayraft.archive.chain import Chain
+from rayraft.archive.options import Archive, parse_restore_time
+from rayraft.archive.restoring import point_of
+from rayraft.archive.urls import is_url, normalize_url, open_bucket
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError
+from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError, WrongArchive
 from rayraft.machine.parting import check_reshardable
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.names import is_shard, shard_number_of
+from rayraft.ray.founding import open_initial_class
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, shard_number_of
 from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
+from rayraft.ray.operate.backup import local_backup
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.upgrades import non_witness_members
 from rayraft.ray.placement import PlacementLike, placement_of
@@ -24,9 +32,11 @@ from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.backups import backup_files, single_shard_error, verify_complete
-from rayraft.ray.spread.cluster import check_routes
+from rayraft.ray.spread.cluster import check_routes, connect_sharded
 from rayraft.ray.starting import start_object
-from rayraft.ray.startup.options import check_arguments
+from rayraft.ray.startup.archived import is_sharded_archive
+from rayraft.ray.startup.options import StartOptions, check_arguments
+from rayraft.spread.handle import ShardedHandle
 from rayraft.spread.resharding import decode_stored_table
 from rayraft.storage.backup import BackupHeader, open_backup
 
@@ -53,8 +63,14 @@ def restore(
     settings: Settings | None = None,
     timeout_s: float = DEFAULT_TIMEOUT_S,
     start_timeout_s: float = 120.0,
+    at: str | datetime | float | None = None,
+    archive: str | Path | Archive | None = None,
 ) -> Handle:
-    """Start a new object from the backup at ``path``, and return a handle once it is serving.
+    """Start a new object from the backup or archive at ``path``, and return a handle once it is serving.
+
+    ``path`` is a local path or an ``s3://``, ``gs://`` or ``az://`` URL. An archive is restored to its latest state, or
+    to the time ``at``: a datetime, a Unix time or a string such as ``"2026-12-24 09:00"``, in local time unless it
+    names a zone. The archive and its group are not affected. To archive the new object too, pass an unused ``archive``.
 
     The backup of a sharded object is a directory. It is restored to the same number of shards, or to ``shards``. An
     unsharded backup can also be restored to ``shards`` if its methods declare their routing (see `command`). With
@@ -65,32 +81,78 @@ def restore(
     clients are not restored, so none of their commands is applied twice. The directories ``data_dir/node-i`` must be
     missing or empty.
 
-    Raises DamagedBackup if the backup is damaged or lacks a shard, GroupExists, WrongDirectory, BadConfiguration or
-    NoQuorum.
+    Raises DamagedBackup if the backup is damaged or lacks a shard, DamagedArchive, WrongArchive if the archive does not
+    cover ``at``, ArchiveUnavailable, GroupExists, WrongDirectory, BadConfiguration or NoQuorum.
     """
-    path = Path(path).expanduser()
+
+    def options_for(cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> StartOptions:
+        rules = placement_of(placement, allow_colocated=allow_colocated)
+        options = check_arguments(cls, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
+        return replace(options.with_archive(archive), supervise=supervise, start_timeout_s=start_timeout_s)
+
+    url, restore_at = normalize_url(path), None if at is None else parse_restore_time(at)
+    if (is_sharded := is_sharded_archive(url) if is_url(url) or os.path.isdir(url) else None) is not None:
+        if shards is not None and not is_sharded:
+            raise BadConfiguration(
+                f"{url} is the archive of an object without shards. Restore it without shards=, then take a backup and "
+                f"restore that with shards={shards}"
+            )
+        cls = machine or _archived_class(f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url)
+        options = options_for(cls, (), None)
+        upgrade = machine is not None
+        return _restore_archive(replace(options, restore_from=url, restore_at=restore_at, upgrade=upgrade), shards)
+    if at is not None:
+        raise WrongArchive(f"{url} is not an archive, so it cannot be restored to a point in time. Check the location")
+    with local_backup(path) as local:
+        return _restore_backup(Path(local).expanduser(), machine, args, kwargs, shards, options_for)
+
+
+def _archived_class(url: str) -> type:
+    chain = Chain(open_bucket(url))
+    head = chain.head()
+    assert head is not None
+    cls, *_ = open_initial_class(chain.content(point_of(url, head).base.class_name))
+    return cls
+
+
+def _restore_archive(options: StartOptions, shards: int | None) -> Handle:
+    handle = start_object(options, None)
+    if isinstance(handle, ShardedHandle):
+        found = handle.cluster.found
+        handle.close()  # its routes are those of the initial class, which may have been upgraded since
+        handle = connect_sharded(options.name, options.settings.client, options.timeout_s)
+        handle.cluster.found = found
+        if shards not in (None, len(found)):
+            handle.cluster.reshard(shards)
+    return handle
+
+
+def _restore_backup(
+    path: Path,
+    machine: Any,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    shards: int | None,
+    options_for: Callable[[Any, Sequence[Any], Mapping[str, Any] | None], StartOptions],
+) -> Handle:
     headers = verify_complete(path)
     files, (header, *_) = list(headers), headers.values()
     sharded = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
     if machine is None:
         machine, args, kwargs = _class_from_backup(header, path)
     machine = unwrap_user_class(machine)
-    voters = tuple(range(1, nodes + 1))
-    configuration = Configuration(voters=voters, witnesses=voters[nodes - witnesses :])
 
     def plant(cluster: Cluster) -> None:
-        _seed_nodes(cluster, files[shard_number_of(cluster.name)], configuration)
+        _seed_nodes(cluster, files[shard_number_of(cluster.name)], options.initial_configuration)
 
     if sharded:
         check_routes(machine, len(files) if shards is None else shards)
     if shards not in (None, len(files)):
         check_reshardable(machine)
-    rules = placement_of(placement, allow_colocated=allow_colocated)
-    options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
-    options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, seed_disks=plant)
+    options = replace(options_for(machine, args, kwargs), seed_disks=plant)
     handle = start_object(options, len(files) if sharded else None)
     if not sharded and is_shard(header.group):
-        with deadline(start_timeout_s):
+        with deadline(options.start_timeout_s):
             _reject_partial_shard_backup(handle.cluster, path, header)
     if shards not in (None, len(files)):
         handle.cluster.reshard(shards)

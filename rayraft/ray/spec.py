@@ -9,9 +9,10 @@ from typing import NamedTuple
 
 from ray.exceptions import RayError
 
+from rayraft.archive.restoring import RestorePoint
 from rayraft.errors import RayraftError
 from rayraft.machine.arguments import SealedArguments
-from rayraft.raft.types import NO_NODE, NodeId
+from rayraft.raft.types import NO_NODE, Entry, NodeId
 from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT, UNKNOWN_LOCATION, Place, Placement
 from rayraft.ray.process.priority import NICENESS
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
@@ -37,6 +38,14 @@ class Vitals(NamedTuple):
     leader: NodeId
     members: tuple[NodeId, ...]
     well: bool  # healthy and, if it is the leader, in contact with all followers
+
+
+class ArchiveSeed(NamedTuple):
+    """What a new node downloads from an archive."""
+
+    url: str
+    point: RestorePoint
+    closing: Entry
 
 
 def explain_no_reply(error: Exception) -> str:

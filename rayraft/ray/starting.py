@@ -6,26 +6,30 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import msgspec
 
+from rayraft.archive.options import Archive
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration, NoQuorum
+from rayraft.errors import ArchiveFenced, BadConfiguration, NoQuorum, WrongArchive
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
-from rayraft.ray.cluster import Origin, stop_supervisor
+from rayraft.ray.cluster import Cluster, Origin, stop_supervisor
 from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.operate.group import received_reports
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
 from rayraft.ray.spread.cluster import check_routes, distribute_leaders, make_sharded_handle
+from rayraft.ray.startup.archive_hooks import start_archiving
+from rayraft.ray.startup.archived import ArchiveClaimLost, is_sharded_archive
 from rayraft.ray.startup.attach import attach, reconcile_code
 from rayraft.ray.startup.launch import Launch, abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions, check_arguments
@@ -39,6 +43,7 @@ if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
+MAX_ARCHIVE_RESTARTS = 3  # a start is planned again if the archive turns out to have moved on
 MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
 
 
@@ -60,11 +65,14 @@ def start(
     start_timeout_s: float = 120.0,
     upgrade: bool | None = None,
     create: bool = True,
+    archive: str | Path | Archive | Literal[False] | None = None,
+    takeover: bool = False,
 ) -> Instance:
     """Start a Raft group that replicates one instance of your class, and return a handle to it.
 
-    Bootstrap the group if it is new, resume it if its data exists, or connect to it if it is already running.
-    ``handle.cluster.found`` reports which case applied. The call returns once the group is serving.
+    Bootstrap the group if it is new, resume it if its data exists, restore it if only its archive exists, or connect
+    to it if it is already running. ``handle.cluster.found`` reports which case applied. The call returns once the
+    group is serving.
 
     Args:
         machine: Your class, with methods decorated by `rayraft.command` and `rayraft.query`. Type checkers treat the
@@ -90,6 +98,11 @@ def start(
             never does. None upgrades if the group was not running, and otherwise keeps the old code and logs a warning.
         create: Whether to bootstrap the group if it has never existed. Pass False in production, so that an unmounted
             volume causes an error instead of an empty object.
+        archive: Where to archive the log continuously, so that the object outlives its cluster: an ``s3://``, ``gs://``
+            or ``az://`` URL, a shared directory, or an `Archive`. None keeps the group's current archive, if any, and
+            False switches it off.
+        takeover: Whether to restore from the archive even if a group in another cluster is still writing to it. That
+            group is fenced, and the commands that it has not archived are lost. By default, this call waits for it.
 
     Raises:
         BadConfiguration: An argument is invalid.
@@ -102,11 +115,15 @@ def start(
         GroupExists: Another group has this name.
         NoQuorum: A majority of the nodes did not start in time.
         UpgradeFailed: The object cannot be migrated to the edited class.
+        ArchiveUnavailable: The archive is unreachable, so the newest state cannot be determined.
+        ArchiveInUse: A group in another cluster kept writing to the archive for ``start_timeout_s``.
+        WrongArchive: The archive belongs to another group.
+        DamagedArchive: An object that the restore needs is missing or damaged.
     """
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)
-    return cast("Instance", start_object(options, shards))
+    return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
 
 
 def start_object(options: StartOptions, shards: int | None) -> Handle:
@@ -118,12 +135,31 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
     rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
+    for _ in range(MAX_ARCHIVE_RESTARTS):
+        try:
+            return _start_object(options, shards)
+        except StaleDisks as stale:
+            options = replace(options, stale_cluster_ids=options.stale_cluster_ids | {stale.cluster_id})
+        except ArchiveClaimLost:
+            pass
+    return _start_object(options, shards)
+
+
+def _start_object(options: StartOptions, shards: int | None) -> Handle:
     running = list_groups()
     existing = 1 + max(shard_numbers_in(running, options.name), default=-1)
     if options.name in running:
         if shards is not None:
             raise not_sharded_error(options.name)
         return _start_group(options)
+    if not existing and (url := options.restore_from or (options.archive and options.archive.url)):
+        is_sharded = is_sharded_archive(url)
+        if is_sharded:
+            return _start_sharded(options, shards, 1, is_archived=True)
+        if is_sharded is False and shards is not None:
+            raise WrongArchive(
+                f"{url} is the archive of an object without shards. Start it without shards=, or choose another archive"
+            )
     if shards is None and not existing:
         with deadline(options.start_timeout_s):
             disks = survey_when_ready(options)
@@ -133,6 +169,14 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
             raise directory_in_use_error(options.data_dir)
         existing = disks.shard_count
     return _start_sharded(options, shards, existing)
+
+
+class StaleDisks(ArchiveFenced):
+    """The disks that a group was launched from do not continue its archive. The group has been stopped."""
+
+    def __init__(self, message: str, cluster_id: str = "") -> None:
+        super().__init__(message)
+        self.cluster_id = cluster_id
 
 
 def _start_group(options: StartOptions, launched: Launch | None = None) -> Handle:
@@ -147,29 +191,48 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
                 )
         remaining = max(seconds_left(), MIN_POST_START_SECONDS)
     with independent_deadline(remaining):
+        _start_archiving_or_stop(cluster, launched.plan.options if launched else options)
         if options.supervise:
             ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
         result = cluster.found
         assert result is not None
         log.log(logging.WARNING if result.lost else logging.INFO, "%r: %s", cluster.name, result)
-        if result.origin is not Origin.NEW:
+        if result.origin is not Origin.NEW and not (options.restore_from and options.upgrade is False):
             reconcile_code(cluster, result, options)
         handle = cluster.handle(options.settings.client, options.timeout_s)
     resume_workers(handle)
     return handle
 
 
-def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> ShardedHandle:
+def _start_archiving_or_stop(cluster: Cluster, options: StartOptions) -> None:
+    """Stop a group that this call has launched if it cannot be shown to be the archive's newest state."""
+    assert cluster.found is not None
+    try:
+        start_archiving(cluster, options)
+    except BaseException as error:
+        if cluster.found.origin is Origin.RUNNING:
+            raise
+        identities = [report.identity for report in received_reports(cluster.quick_reports()).values()]
+        cluster._terminate()
+        if isinstance(error, ArchiveFenced) and options.archive is not None:
+            raise StaleDisks(str(error), next((each.cluster_id for each in identities if each), "")) from None
+        raise
+
+
+def _start_sharded(
+    options: StartOptions, shards: int | None, existing: int, *, is_archived: bool = False
+) -> ShardedHandle:
     """Start the shards of an object, and return a handle to the whole object.
 
     If ``shards`` is None, keep the existing number, for which ``existing`` is the best estimate. The first shard stores
     the actual number, so it starts before the others. If any shard fails, the shards that were not already running are
-    shut down again.
+    shut down again. With ``is_archived``, the object exists in an archive, so no shard may start empty.
     """
     name, existing = options.name, existing if shards is None else shards
     routes = check_routes(options.cls, existing)
     launches: dict[str, Launch] = {}
     started: dict[int, Handle] = {}
+    last_moves: dict[int, int] = {}
 
     def create_actors(numbers: Iterable[int]) -> None:
         running = list_groups()
@@ -184,11 +247,12 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
         handle = started[number] = _start_group(part, launches.pop(part.name, None))
         client, _ = handle._access.client(options.timeout_s)
         call = encode_call(ASSIGN_SHARD, (number, of, number >= of), {})
-        known: int = client.command(call, options.timeout_s).result()["of"]
-        return known
+        assignment: dict[str, int] = client.command(call, options.timeout_s).result()
+        last_moves[number] = assignment["last"]
+        return assignment["of"]
 
     try:
-        create_actors(range(existing))
+        create_actors(range(1 if is_archived else existing))
         of = start_shard(0, existing)
         client, _ = started[0]._access.client(options.timeout_s)
         table = decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), options.timeout_s).result(), of)
@@ -198,7 +262,8 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
                 f"handle.cluster.reshard({shards})"
             )
         first = started[0].cluster
-        if first.found.origin is not Origin.NEW and (table.version or first.configuration().preferred):
+        is_restored = first.found.origin is Origin.RESTORED
+        if is_restored or (first.found.origin is not Origin.NEW and (table.version or first.configuration().preferred)):
             # Leaders are assigned once all shards exist, so a shard without disks has lost them and must not start
             # empty.
             options = replace(options, create=False)
@@ -209,12 +274,21 @@ def _start_sharded(options: StartOptions, shards: int | None, existing: int) -> 
                 f"{name!r} includes shards of another object, which was bootstrapped with {wrong.pop()} shards"
             )
         groups = {number: handle.cluster for number, handle in sorted(started.items())}
-        new = {number: group.found.places for number, group in groups.items() if group.found.origin is Origin.NEW}
+        if options.restore_from is not None and not table.is_consistent_with(last_moves):
+            raise WrongArchive(
+                f"keys were moving between the shards in {options.restore_from} at that moment, and the shards' states "
+                f"do not line up. Empty {options.data_dir}, and restore a time a few seconds earlier or later"
+            )
+        new = {
+            number: group.found.places
+            for number, group in groups.items()
+            if group.found.origin in (Origin.NEW, Origin.RESTORED)
+        }
         distribute_leaders(groups, new)
     except BaseException:
         for handle in started.values():
             if handle.cluster.found.origin is not Origin.RUNNING:
-                handle.cluster.shutdown()
+                handle.cluster._terminate()
         if not shard_numbers_in(list_groups(), name):
             stop_supervisor(name)
         raise

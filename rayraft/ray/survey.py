@@ -6,6 +6,7 @@ import contextlib
 import enum
 import os
 import re
+import time
 import zlib
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -16,7 +17,7 @@ import msgspec
 import ray
 from msgspec.structs import astuple, replace
 
-from rayraft.errors import StorageError
+from rayraft.errors import StorageError, WrongDirectory
 from rayraft.raft.types import NodeId
 from rayraft.ray.draining import draining_ray_nodes
 from rayraft.ray.founding import INITIAL_CLASS_FILE
@@ -30,6 +31,7 @@ from rayraft.versions import between_versions, pickled_as
 
 _NODE_DIRECTORY_PATTERN = re.compile(r"node-[1-9][0-9]*")
 _SHARD_DIRECTORY_PATTERN = re.compile(rf"{SHARD_DIRECTORY_PREFIX}(\d+)")
+STALE_DIRECTORY_PREFIX = "stale-"  # followed by the cluster ID
 LOCATIONS_FILE = "places"  # next to the identity file; the node locations known to this node
 
 
@@ -360,6 +362,25 @@ def _retire(directory: str, node: NodeId, cluster_id: str) -> None:
     identity = read_identity(directory)
     if identity is not None and (identity.node_id, identity.cluster_id) == (node, cluster_id):
         record_node_removed(directory)
+
+
+def _set_aside(directory: str, disk_id: str) -> str:
+    """Move a node's directory to where no survey finds it. Return the new path, or "" if it is no longer there."""
+    identity, path = read_identity(directory), Path(directory)
+    if identity is None or identity.disk_id != disk_id:
+        return ""
+    target = path.with_name(f"{STALE_DIRECTORY_PREFIX}{identity.cluster_id}") / path.name
+    if os.path.lexists(target):
+        target = target.with_name(f"{path.name}-{time.time_ns()}")
+    try:
+        make_directory(target.parent)
+        path.rename(target)
+        sync_directory(path.parent)
+    except OSError as error:
+        raise WrongDirectory(
+            f"{path} holds superseded data, and cannot be moved to {target} ({error}). Move its contents elsewhere"
+        ) from error
+    return str(target)
 
 
 def read_locations(directory: str | Path) -> dict[NodeId, Place]:

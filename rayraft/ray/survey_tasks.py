@@ -12,11 +12,11 @@ from typing import Any, ClassVar
 import ray
 from ray.exceptions import RayError
 
-from rayraft.errors import NoQuorum
+from rayraft.errors import NoQuorum, StorageError
 from rayraft.raft.types import NodeId
 from rayraft.ray.context import is_ray_client
 from rayraft.ray.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place
-from rayraft.ray.survey import Answer, DiskSurvey, _retire, examine_machine
+from rayraft.ray.survey import Answer, DiskSurvey, _retire, _set_aside, examine_machine
 
 MACHINE_LIVENESS_CHECK_SECONDS = 1.0  # between checks for which machines are up
 SCAN_RETRY_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
@@ -189,6 +189,15 @@ _examine_if_installed.__module__ = "__main__"  # so that it is pickled by value
 def retire_disk_remotely(place: Place, directory: str, node: NodeId, cluster_id: str, timeout_s: float) -> None:
     """Mark the disk of a removed node whose process cannot do so. Another node's disk is left unchanged."""
     ray.get(_task_on_machine(_retire, place).remote(directory, node, cluster_id), timeout=timeout_s)
+
+
+def set_disk_aside_remotely(place: Place, directory: str, disk_id: str, timeout_s: float) -> str:
+    """Move a superseded disk out of the way, and return its new path. Raises WrongDirectory or NoQuorum."""
+    try:
+        return str(ray.get(_task_on_machine(_set_aside, place).remote(directory, disk_id), timeout=timeout_s))
+    except RayError as error:
+        cause = getattr(error, "cause", None)
+        raise cause if isinstance(cause, StorageError) else NoQuorum(f"{place} did not respond: {error}") from None
 
 
 def _task_on_machine(function: object, place: Place) -> ray.remote_function.RemoteFunction:

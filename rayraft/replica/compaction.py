@@ -37,6 +37,7 @@ class Compaction:
        therefore cannot spread, a restart begins from a correct one, and the log has everything since. The exception is
        when the next snapshot falls due before there is a verdict.
     4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
+    5. Entries that are not archived yet are kept, unless they exceed the archive's backlog limit.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Compaction:
         )
         self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
         self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
+        self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
 
@@ -125,7 +127,7 @@ class Compaction:
     def restore_from_peer_snapshot(self, snapshot: SnapshotMeta) -> None:
         """Restore the state from another node's ``snapshot``. The log already covers it and is kept."""
         keep_from = snapshot.index + 1 - self._config.snapshot_trailing
-        self._store.compact(snapshot, max(self._store.first_index(), keep_from))
+        self._compact(snapshot, keep_from)
         self.load(snapshot)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState, *, bare: bool) -> None:
@@ -267,13 +269,22 @@ class Compaction:
         done, self._pending_snapshot = self._pending_snapshot, None
         if done is None or done.index <= self._store.snapshot().index:
             return
-        self._store.compact(done, max(self._store.first_index(), min(self._first_index_to_keep, done.index + 1)))
+        self._compact(done, min(self._first_index_to_keep, done.index + 1))
         # Otherwise a slow follower might never receive a complete snapshot.
-        if not self._snapshot_sender.transfers_by_follower:
+        if not self._snapshot_sender.transfers_by_follower and self.pinned_snapshot is None:
             self._snapshots.discard_except(done)
         self._counters.snapshots += 1
         self._admission.prune_idle_sessions()
         self.last_snapshot_error = ""
+
+    def _compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
+        archive = self._machine.archive
+        if archive.attachment is not None and not archive.fenced:
+            if archive.log_bytes - archive.archived_bytes <= archive.attachment.settings.max_backlog_bytes:
+                keep_from = min(keep_from, archive.archived_index + 1)
+            if self.pinned_snapshot is not None:
+                keep_from = min(keep_from, self.pinned_snapshot.index + 1)
+        self._store.compact(snapshot, max(self._store.first_index(), keep_from))
 
     def close(self) -> None:
         self._snapshotter.close()

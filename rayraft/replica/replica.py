@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
+from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.pieces import is_chunk_request
@@ -33,6 +34,7 @@ from rayraft.raft.types import (
 from rayraft.replica.administration import AdminRequestHandler
 from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.applying import EntryApplier
+from rayraft.replica.archiving import Archiving
 from rayraft.replica.clock import TurnClock
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
@@ -79,7 +81,7 @@ class Replica:
 
     The write path is `submit`, `turn`, `_process_pending_work`, `_propose_requests`, `_process_ready` and `_apply`.
     Everything else is delegated to components. Each is given the components it needs, never this object, and their only
-    callback into it is `halt`.
+    callbacks into it are `halt` and `submit`.
     """
 
     def __init__(
@@ -155,6 +157,19 @@ class Replica:
         self.log_time = raft.log_time = LogTime(
             raft, machine, health, clock, wall_clock, cluster_creation_time(cluster_id)
         )
+        self.archiving = Archiving(
+            raft,
+            machine,
+            store,
+            snapshots,
+            self.compaction,
+            health,
+            self.log_time,
+            clock,
+            wall_clock,
+            cluster_id,
+            self.submit,
+        )
         self.liveness = Liveness(config.silence)
         self._scheduled_call_proposer = ScheduledCallProposer(raft, machine, turn_clock, self.log_time, self.liveness)
         self.query_runner = QueryRunner(raft, machine, turn_clock, health, pause, forks=fork_queries)
@@ -220,6 +235,7 @@ class Replica:
             stuck=stuck,
             steps=self._tracing.recent_spans,
             honoured=self.applier.applied_repairs,
+            archive=self.archiving.status(),
         )
 
     @property
@@ -257,19 +273,41 @@ class Replica:
             self.query_runner.fetch(queries, answer)
         elif self._read_handler.can_serve_now(queries, max(self._turn_clock.turn_start, self.clock())):
             self._read_handler.run(queries, answer)
+        elif queries[:1] == ENVELOPE_PREFIX:
+            self._accept_archived_call(queries, answer)
         else:
             self._read_handler.submit(queries, answer)
+
+    def _accept_archived_call(self, envelope: bytes, answer: ReplyCallback, link: object = None) -> None:
+        """Accept a call whose reply waits for the archive (`rayraft.machine.archived_calls`)."""
+        kind, call = int.from_bytes(envelope[1:2], "big"), envelope[2:]
+        if self._health.halted is not None:
+            answer(self._health.rejection_reply())
+        elif kind == ArchivedCall.RELEASE:
+            self.archiving.release(answer)
+        elif (hold := self.archiving.hold_reply(answer)) is None:
+            return
+        elif kind == ArchivedCall.COMMAND:
+            self.submit(call, hold)
+        elif kind == ArchivedCall.POLL:
+            self.watch(call, hold, link)
+        else:
+            self.query(call, hold)
 
     def watch(self, poll: bytes, answer: ReplyCallback, link: object = None) -> None:
         """Accept a client's encoded long poll for events. ``link`` identifies its connection for
         `drop_polls_for_link`.
         """
-        if self._must_hold_requests():
+        if poll[:1] == ENVELOPE_PREFIX:
+            self._accept_archived_call(poll, answer, link)
+        elif self._must_hold_requests():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
             answer(not_leader_reply(self.raft.leader, self.raft.term))
         elif self._health.halted is not None:
             answer(self._health.rejection_reply())
+        elif self.machine.archive.fenced:
+            answer(self.archiving.fenced_reply())
         else:
             self._watch_handler.subscribe(poll, answer, link)
 
@@ -445,13 +483,14 @@ class Replica:
         A new leader does not know what its predecessor left in the log until its no-op is applied (§8). A leader that
         is transferring leadership stops proposing (thesis §3.10), so requests wait for the next leader, or for this one
         if the transfer fails. During a class upgrade, the leader cannot tell what the new class will be able to
-        unpickle.
+        unpickle. After a release, the archive must stay complete until the group has shut down.
         """
         leading, log = self.raft.leading, self.raft.log
         return leading is not None and (
             log.applied < leading.noop_index
             or leading.transfer is not None
             or log.applied < self._last_class_upgrade_index <= log.last
+            or self.archiving.is_draining
         )
 
     def _hold_or_reject_requests(self) -> None:
@@ -512,6 +551,10 @@ class Replica:
             self._admin_handler.reply_to_finished()
         if (raft.leading is not None) is not self._was_leader:
             self._on_role_change()
+        if self.machine.archive.attachment is not self.archiving.attachment:
+            self.archiving.on_attachment_changed()
+            if self.machine.archive.fenced:
+                self._watch_handler.reject_all(self.archiving.fenced_reply())
         if compares:
             check.send_digest()
         if (halt := self._health.halted) is not None and not self.apply_pause.readers and self._recovery.advance(halt):
@@ -530,6 +573,7 @@ class Replica:
     def _on_role_change(self) -> None:
         """Handle a role change. Losing leadership rejects all callers, though their entries may still commit."""
         self._was_leader = self.raft.is_leader
+        self.archiving.on_role_change()
         if self._was_leader:
             if self._health.halted is not None:
                 self._health.halted.halted_since = self.raft.now
@@ -554,12 +598,14 @@ class Replica:
         self._read_handler.reject_all(data)
         self._watch_handler.reject_all(data)
         self.query_runner.reject_all(data)
+        self.archiving.reject_all(data)
         self._reject_requests(data)
 
     def check(self) -> None:
         """Raise AssertionError if a component's invariants are violated. Call this between turns."""
         self.raft.check()
         self.machine.sessions.check()
+        self.archiving.check()
         assert self._health.halted is None or not (self.pending_requests or self.pending_polls), (
             "5: a caller is waiting at a halted node"
         )

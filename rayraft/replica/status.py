@@ -6,6 +6,7 @@ import zlib
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from rayraft.archive.source import ArchiveStatus
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import Configuration, NodeId
@@ -88,3 +89,4 @@ class ReplicaStatus:
     stuck: Stuck | None = None
     steps: LeaderSteps | None = None  # mean latency spans of recent requests; None on a follower or when idle
     honoured: tuple[RepairKey, ...] = ()  # the repairs applied since its state was last loaded
+    archive: ArchiveStatus | None = None

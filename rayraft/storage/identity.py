@@ -64,9 +64,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
         return Configuration(voters=self.voters, witnesses=self.witnesses)
 
 
-def new_cluster_id() -> str:
-    """Return a new ID for a group that is being bootstrapped, restored or recovered."""
-    return f"{int(time.time()):0{_TIME_DIGITS}x}{secrets.token_hex(_RANDOM_BYTES)}"
+def new_cluster_id(created_at: float | None = None) -> str:
+    """Return a new ID for a group that is being bootstrapped, restored or recovered, by default now."""
+    return f"{int(created_at or time.time()):0{_TIME_DIGITS}x}{secrets.token_hex(_RANDOM_BYTES)}"
 
 
 def cluster_creation_time(cluster_id: str) -> int:

@@ -1,4 +1,4 @@
-"""Seed the disk of an unsealed node from a backup, as if the node had held that state from the start."""
+"""Seed the disk of an unsealed node from a backup or an archive, as if the node had held that state from the start."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from rayraft.errors import WrongDirectory
-from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
+from rayraft.raft.types import NO_NODE, Configuration, HardState, SnapshotMeta
 from rayraft.storage.identity import Identity, record_backup_restored
+from rayraft.storage.protocol import LogStore, SnapshotStore
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
@@ -28,16 +29,27 @@ def finish_seeding(
     interruption. Raises DamagedSnapshot if the received snapshot is incomplete or corrupt, WrongDirectory or
     DiskFailed.
     """
+
+    def fill(log: LogStore, snapshots: SnapshotStore) -> None:
+        if write_witness_snapshot is not None:
+            snapshots.save(meta, write_witness_snapshot)
+        else:
+            snapshots.finish(meta)
+        log.install(meta, HardState(meta.term, NO_NODE, meta.index))
+
+    return seed_disk(directory, identity, meta.configuration, fill)
+
+
+def seed_disk(
+    directory: Path, identity: Identity, configuration: Configuration, fill: Callable[[LogStore, SnapshotStore], None]
+) -> Identity:
+    """Call ``fill`` to write the log and snapshot durably, then allow `seal`. Raises WrongDirectory or DiskFailed."""
     if identity.sealed or not identity.awaiting:
         raise WrongDirectory(
             f"cannot restore a backup to {directory}: its group is already bootstrapped, or was not created for a "
             "restore"
         )
     snapshots = FileSnapshotStore(directory / "snapshots")
-    if write_witness_snapshot is not None:
-        snapshots.save(meta, write_witness_snapshot)
-    else:
-        snapshots.finish(meta)
-    with closing(RocksLogStore(directory / "log", meta.configuration, owner=identity.disk_id)) as log:
-        log.install(meta, HardState(meta.term, NO_NODE, meta.index))
+    with closing(RocksLogStore(directory / "log", configuration, owner=identity.disk_id)) as log:
+        fill(log, snapshots)
     return record_backup_restored(directory)

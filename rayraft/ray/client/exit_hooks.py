@@ -9,6 +9,7 @@ import atexit
 import contextlib
 import functools
 import logging
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +22,24 @@ from rayraft.ray.context import is_ray_client, record_ray_shutdown
 
 log = logging.getLogger("rayraft")
 _is_outside_cluster = False  # whether this process may be outside the Ray cluster, where its exit cannot be detected
+_disconnect_hooks: dict[str, Callable[[], None]] = {}
+
+
+def call_before_disconnect(key: str, hook: Callable[[], None]) -> None:
+    """Call ``hook`` once after the last commands are drained, before this driver exits or shuts Ray down."""
+    _disconnect_hooks[key] = hook
+
+
+def _run_disconnect_hooks() -> None:
+    while _disconnect_hooks:
+        key, hook = _disconnect_hooks.popitem()
+        try:
+            hook()
+        except Exception as error:  # Ray must shut down regardless
+            log.error("the final work for %r failed: %s", key, error)
+
+
+os.register_at_fork(after_in_child=_disconnect_hooks.clear)
 
 
 def install_drain_hooks() -> None:
@@ -53,6 +72,7 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:
         release_all_holdings()  # the holdings become unusable, and the process may run for a long time
         wait_for_pending_commands("the shutdown of Ray in this process")
+        _run_disconnect_hooks()
         record_ray_shutdown()
         try:
             shutdown(*args, **kwargs)
@@ -69,6 +89,7 @@ def _at_exit() -> None:
         if _is_outside_cluster:
             release_all_holdings()
             wait_for_pending_commands("the end of this process")
+        _run_disconnect_hooks()
     record_ray_shutdown()
 
 

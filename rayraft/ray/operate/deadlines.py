@@ -38,6 +38,14 @@ def independent_deadline(timeout_s: float = FOREVER) -> Iterator[None]:
         _deadline.reset(token)
 
 
+@contextmanager
+def deadline_extended() -> Iterator[None]:
+    """Postpone the current deadline by the time that the block takes."""
+    started = time.monotonic()
+    yield
+    _deadline.set(_deadline.get() + time.monotonic() - started)
+
+
 def deadline_from_timeout_argument(method: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
     """Decorate a method so that its ``timeout_s`` argument sets the deadline for the whole call."""
     signature = inspect.signature(method)

@@ -12,10 +12,14 @@ import time
 import traceback
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from msgspec import structs
 
+from rayraft.archive.chain import Chain
+from rayraft.archive.restoring import restore_to_disk
+from rayraft.archive.urls import open_bucket
 from rayraft.errors import (
     ClassNotLoadable,
     DamagedSnapshot,
@@ -48,6 +52,7 @@ from rayraft.ray.founding import (
 )
 from rayraft.ray.leases import acquire_lease
 from rayraft.ray.placement import Place
+from rayraft.ray.process.archiver import Archiver
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
 from rayraft.ray.process.disk_monitor import DiskMonitor, damaged_snapshot_error
 from rayraft.ray.process.loop import EXIT_AFTER_FAILURE_SECONDS, RaftLoop
@@ -56,7 +61,7 @@ from rayraft.ray.process.observer import Observer
 from rayraft.ray.process.oom import MemoryPressureMonitor, record_clean_exit, record_oom_kill
 from rayraft.ray.process.priority import limit_malloc_arenas, lower_oom_score, set_niceness
 from rayraft.ray.process.runtime import Runtime
-from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
+from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import create_symlink, read_locations, write_locations
 from rayraft.ray.wire import check_version
 from rayraft.replica import Replica, ReplicaStatus
@@ -74,7 +79,7 @@ from rayraft.storage.identity import (
     seal,
 )
 from rayraft.storage.lease import DirectoryLease
-from rayraft.storage.seeding import finish_seeding, seed_chunk
+from rayraft.storage.seeding import finish_seeding, seed_chunk, seed_disk
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
 from rayraft.storage.space import check_free_space
 
@@ -193,6 +198,7 @@ class Lifecycle:
         self._backups = BackupSource(self._spec, identity.cluster_id, loop)
         if self._spec.data_dir:
             create_symlink(self._spec.data_dir, self._spec.home, self._spec.node_id, self._spec.directory)
+        loop.archiving.wake_writer = Archiver(loop, self._spec.machine).wake
         loop.start()
         self._disk_monitor = DiskMonitor(self._spec.directory, loop, self._backups)
         self._disk_monitor.start()
@@ -301,6 +307,8 @@ class Lifecycle:
                 # Store the class and log first: a sealed disk without a log counts as lost, and one without its class
                 # could run a different class.
                 self._spec = replace(self._spec, machine=store_initial_class(self._spec.directory, self._spec.machine))
+                if self._spec.keep_class:
+                    record_upgrade_on_disk(self._spec.directory)
                 with _holding_lease(self):
                     loop = self._open_log(self._identity, create=True)
                     self._identity = seal(self._spec.directory, self._describe())
@@ -318,13 +326,21 @@ class Lifecycle:
         """Seed the disk with the next backup chunk, between `format` and `seal`. Return the total bytes stored."""
         return seed_chunk(Path(self._spec.directory), meta, offset, data)
 
-    def planted(self, meta: SnapshotMeta) -> NodeReport:
-        """Finish seeding: make the stored backup the snapshot that the log starts from."""
+    def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | None = None) -> NodeReport:
+        """Finish seeding: make the stored backup the snapshot that the log starts from, or download ``seed``."""
         if self._state is NodeState.FORMATTED and self._identity is not None:
             try:
+                directory, configuration = Path(self._spec.directory), meta.configuration
                 machine = ReplicatedMachine(self._initial_machine or make_initial_machine(self._spec.machine))
-                bare = machine.save if self._spec.node_id in meta.configuration.witnesses else None
-                self._identity = finish_seeding(Path(self._spec.directory), self._identity, meta, bare)
+                bare = machine.save if self._spec.node_id in configuration.witnesses else None
+                if seed is not None and bare is None:
+                    fill = partial(
+                        restore_to_disk, Chain(open_bucket(seed.url)), seed.point, seed.closing, configuration
+                    )
+                    self._identity = seed_disk(directory, self._identity, configuration, fill)
+                else:
+                    meta = meta if seed is None else SnapshotMeta(seed.closing.index, seed.closing.term, configuration)
+                    self._identity = finish_seeding(directory, self._identity, meta, bare)
             except Exception as error:
                 self._fail(error)
         return self.report()
@@ -340,10 +356,7 @@ class Lifecycle:
                 self._fail(self._error or used)
                 return self.report()
             self.format(cluster_id, ())
-            report = self.seal()
-            if self._spec.keep_class:
-                record_upgrade_on_disk(self._spec.directory)
-            return report
+            return self.seal()
 
     # --- status -------------------------------------------------------------------------------------------------------
 

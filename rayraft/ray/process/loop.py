@@ -145,6 +145,7 @@ class RaftLoop:
             store.close()
             self._hub.close()
             raise
+        self.archiving = self._replica.archiving
         self._failure_detector = FailureDetector(self._replica, self._query_machines)
         self.leader_changes = 0  # the number of leader changes that this process has seen
         self.new_leaders: deque[LeaderChange] = deque(maxlen=1000)  # queued for the `Observer`
@@ -240,6 +241,11 @@ class RaftLoop:
     def timing(self) -> ReplicaLatencies:
         """The node's latency histograms. Safe to read from any thread."""
         return self._replica.latencies
+
+    @property
+    def is_leader(self) -> bool:
+        """Safe to read from any thread."""
+        return self._replica.raft.is_leader
 
     @property
     def stuck(self) -> Stuck | None:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import cloudpickle
 
+from rayraft.archive.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
@@ -352,6 +353,14 @@ class ShardedCluster:
                     f"keys of {self.name!r} moved between shards during the backup. Take the backup again"
                 )
         return headers
+
+    def flush_archive(self, timeout_s: float = 60.0) -> None:
+        """Wait until every acknowledged command is in the archive. See `Cluster.flush_archive`."""
+        self._map_shards(lambda group: group.flush_archive(timeout_s))
+
+    def archive_status(self) -> dict[int, ArchiveStatus | None]:
+        """Return the status of each shard's archive."""
+        return self._map_shards(Cluster.archive_status)
 
     def _newest_table(self) -> Table:
         self.refresh()

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from rayraft.client.client import Client
+from rayraft.client.durability import archived_client
 from rayraft.errors import NoQuorum, RayraftError
+from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.calls import encode_call
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.ray.founding import describe_class, open_initial_class
 from rayraft.ray.names import list_groups, shard_name
 from rayraft.ray.operate.actors import create_nodes, gather, map_concurrently
+from rayraft.ray.operate.archive import archive_of_shard, attach_archive, settings_of
 from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
@@ -44,19 +49,22 @@ def reshard(name: str, initial_shards: int, groups: int, on_progress: ProgressCa
     and any of them may be interrupted. Raises BadConfiguration, NoQuorum, or any error from `rayraft.start`.
     """
     clients: dict[int, Client] = {}
+    archive = _archive_of_object(name)
 
     def send(command: ShardCommand) -> Callable[[], Any]:
         """Send a command, and return a function that waits for its result."""
         if command.group not in clients:
             clients[command.group] = new_client(GroupActors(shard_name(name, command.group)))
         call, timeout_s = encode_call(command.method, command.args, {}), seconds_left(REQUEST_TIMEOUT_SECONDS)
-        return partial(clients[command.group].command(call, timeout_s).result, timeout_s)
+        # Each shard has its own archive. They restore to a consistent state if no step precedes the last one's upload.
+        client = clients[command.group] if archive is None else archived_client(clients[command.group])
+        return partial(client.command(call, timeout_s).result, timeout_s)
 
     def execute(operation: ShardCommand | Concurrently | StartShards | Pause) -> Any:
         if isinstance(operation, Pause):
             return time.sleep(operation.seconds)
         if isinstance(operation, StartShards):
-            return _start_shards(name, operation.groups)
+            return _start_shards(name, operation.groups, archive)
         if isinstance(operation, Concurrently):
             return [wait() for wait in [send(command) for command in operation.commands]]
         return send(operation)()
@@ -81,20 +89,33 @@ def reshard(name: str, initial_shards: int, groups: int, on_progress: ProgressCa
             client.end_session_and_close()
 
 
-def _start_shards(name: str, numbers: Iterable[int]) -> None:
+def _archive_of_object(name: str) -> ArchiveSettings | None:
+    _, status = GroupActors(shard_name(name, 0)).leader_report(seconds_left(REQUEST_TIMEOUT_SECONDS))
+    if status.archive is None:
+        return None
+    return structs.replace(settings_of(status.archive), url=status.archive.url.rpartition("/")[0])
+
+
+def _start_shards(name: str, numbers: Sequence[int], archive: ArchiveSettings | None) -> None:
     """Start the shards that are not running, modeled on the first shard. Retry if a node fails meanwhile."""
     for attempt in range(1, MAX_START_ATTEMPTS + 1):
         try:
             running = list_groups()
             if missing := [number for number in numbers if shard_name(name, number) not in running]:
-                _start_shards_like_first_shard(name, missing)
+                _start_shards_like_first_shard(name, missing, archive)
+            if archive is not None:
+                map_concurrently(partial(_attach_shard, name, archive), numbers)
             return
         except NoQuorum:
             if attempt == MAX_START_ATTEMPTS or deadline_expired():
                 raise
 
 
-def _start_shards_like_first_shard(name: str, numbers: Iterable[int]) -> None:
+def _attach_shard(name: str, archive: ArchiveSettings, number: int) -> None:
+    attach_archive(GroupActors(shard_name(name, number)), archive_of_shard(archive, number))
+
+
+def _start_shards_like_first_shard(name: str, numbers: Iterable[int], archive: ArchiveSettings | None) -> None:
     first = GroupActors(shard_name(name, 0))
     report, status = first.leader_report(seconds_left())
     leader = first.actor(report.node_id)
@@ -103,7 +124,7 @@ def _start_shards_like_first_shard(name: str, numbers: Iterable[int]) -> None:
         raise NoQuorum(f"the leader of {first.name!r} is not responding")
     cls, *_ = open_initial_class(spec.machine)
     nodes, witnesses = len(status.configuration.voters), len(status.configuration.witnesses)
-    whole = StartOptions(spec, cls, describe_class(cls), nodes, witnesses)
+    whole = StartOptions(spec, cls, describe_class(cls), nodes, witnesses, archive=archive, upgrade=True)
     whole = whole.with_template(group=name, data_dir=str(Path(spec.data_dir).parent), keep_class=False)
     parts = [whole.for_shard(number) for number in numbers]
     launches = launch(parts, create=partial(in_group_environment, first, create_nodes))

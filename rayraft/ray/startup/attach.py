@@ -52,7 +52,7 @@ def _attach(options: StartOptions, rescue: StrandedNodeRelocator) -> Cluster | N
             cluster = Cluster(options.name)
         except NoSuchGroup:
             return None
-        if options.seed_disks is not None:
+        if options.seed_disks is not None or options.restore_from is not None:
             raise GroupExists(
                 f"{options.name!r} is already running: a backup is restored as a new group, so choose an unused name"
             )

@@ -12,6 +12,7 @@ from typing import Any
 import ray
 from ray.exceptions import ActorDiedError
 
+from rayraft.archive.restoring import RestorePoint
 from rayraft.errors import BadConfiguration, DirectoryInUse, LostDisk, NoQuorum, WrongDirectory
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
@@ -28,7 +29,7 @@ from rayraft.ray.operate.actors import (
     map_concurrently,
     terminate_actor,
 )
-from rayraft.ray.operate.deadlines import independent_deadline
+from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline
 from rayraft.ray.operate.group import initial_voters, running_replicas, status_with_newest_log
 from rayraft.ray.operate.installed import check_installed
 from rayraft.ray.operate.locations import record_members
@@ -37,6 +38,7 @@ from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
+from rayraft.ray.startup.archived import plan_with_archive
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
 from rayraft.ray.survey import DiskSurvey
@@ -66,6 +68,10 @@ def launch(
     """
     # Only the first shard waits for machines, because the other shards use the same ones.
     disks = disks or [survey_when_ready(groups[0]), *map_concurrently(survey_when_ready, groups[1:])]
+    if any(options.archive or options.restore_from for options in groups):
+        with deadline_extended():
+            planned = map_concurrently(lambda pair: plan_with_archive(*pair), zip(groups, disks, strict=True))
+        groups, disks = [options for options, _ in planned], [survey for _, survey in planned]
     # Started while this driver waited for machines.
     if not list_groups().keys().isdisjoint(options.name for options in groups):
         return {}
@@ -131,8 +137,9 @@ def finish_launch(launched: Launch) -> Cluster:
         if options.seed_disks is not None and used:
             raise directory_in_use_error(", ".join(used))
         is_new, lost = plan.needs_bootstrap and not any(map(_is_sealed, reports.values())), {}
+        restored = None
         if is_new:
-            _bootstrap(cluster, options, reports)
+            restored = _bootstrap(cluster, options, reports)
         else:
             lost = _resume(cluster, plan, reports)
         here = [cluster.actor(node) for node in reports]
@@ -144,11 +151,12 @@ def finish_launch(launched: Launch) -> Cluster:
         record_members(cluster, plan.node_locations)
     except BaseException:
         with contextlib.suppress(Exception):
-            cluster.shutdown()
+            cluster._terminate()
         raise
     places = {node: place for node, place in plan.node_locations.items() if node in cluster.nodes}
-    origin = Origin.NEW if is_new else Origin.RESUMED
-    cluster.found = Found(origin, places, lost, plan.unfinished_join_directories, options.data_dir, str(stuck or ""))
+    origin = Origin.RESTORED if restored else Origin.NEW if is_new else Origin.RESUMED
+    unfinished, until = plan.unfinished_join_directories, restored.time if restored else None
+    cluster.found = Found(origin, places, lost, unfinished, options.data_dir, str(stuck or ""), until)
     if not lost:  # otherwise a warning reports the same details
         announce(f"{options.name!r}: {cluster.found}")
     return cluster
@@ -158,20 +166,23 @@ def _is_sealed(report: NodeReport) -> bool:
     return report.identity is not None and report.identity.sealed
 
 
-def _bootstrap(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, NodeReport]) -> None:
-    """Bootstrap the group. No node starts Raft until all nodes have an identity and the same initial state."""
-    voters = tuple(range(1, options.nodes + 1))
-    witnesses = voters[options.nodes - options.witnesses :]
+def _bootstrap(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, NodeReport]) -> RestorePoint | None:
+    """Bootstrap the group. No node starts Raft until all nodes have an identity and the same initial state.
+
+    Return the point that it was restored to, if that state came from an archive.
+    """
+    voters, witnesses = options.initial_configuration.voters, options.initial_configuration.witnesses
     begun = (report.identity.cluster_id for report in reports.values() if report.identity is not None)
-    cluster_id = next(begun, None) or new_cluster_id()
+    cluster_id = next(begun, None) or options.cluster_id or new_cluster_id()
     formatted = _run_bootstrap_phase(
         cluster, voters, "format", cluster_id, voters, witnesses, options.seed_disks is not None
     )
     for report in formatted.values():
         if report.error is not None:
             raise report.error
+    restored = None
     if options.seed_disks is not None:
-        options.seed_disks(cluster)
+        restored = options.seed_disks(cluster)
     elif options.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
         raise BadConfiguration(
             f"{options.class_description.name}.__init__ is not deterministic: the nodes created different "
@@ -180,6 +191,7 @@ def _bootstrap(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId,
             "numbers and IDs in args or kwargs"
         )
     _run_bootstrap_phase(cluster, voters, "seal")
+    return restored
 
 
 def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeReport]) -> dict[NodeId, str]:
@@ -204,7 +216,14 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
     # left alone.
     unsealed = [node for node in formatted if (identity := reports[node].identity) and identity.voters]
     reports = {**reports, **_run_bootstrap_phase(cluster, unsealed, "seal")}
-    return _check_disks(cluster.name, plan.options.nodes, reports, plan.unavailable_nodes, plan.nonstandard_directories)
+    try:
+        return _check_disks(
+            cluster.name, plan.options.nodes, reports, plan.unavailable_nodes, plan.nonstandard_directories
+        )
+    except (LostDisk, NoQuorum) as error:
+        if plan.options.archive is None:
+            raise
+        raise type(error)(f"{error}, or pass takeover=True to restore the group from its archive") from None
 
 
 @independent_deadline()

@@ -7,19 +7,25 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
+from rayraft.archive.options import Archive, archive_settings
+from rayraft.archive.restoring import RestorePoint
+from rayraft.archive.urls import is_url
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S
 from rayraft.errors import BadConfiguration
+from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.unpicklable import is_picklable, unpicklable_member
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.raft.types import Configuration
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import describe_class
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, check_group_name, shard_name
+from rayraft.ray.operate.archive import archive_of_shard
 from rayraft.ray.placement import Placement
 from rayraft.ray.settings import MAX_NODES, Settings, invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
@@ -41,7 +47,15 @@ class StartOptions:
     start_timeout_s: float = 120.0
     upgrade: bool | None = None
     create: bool = True  # whether the group may be bootstrapped
-    seed_disks: Callable[[Cluster], None] | None = None  # seeds new nodes with their initial state (`restore`)
+    # Seeds new nodes with their initial state, and returns the point if that came from an archive.
+    seed_disks: Callable[[Cluster], RestorePoint | None] | None = None
+    archive: ArchiveSettings | None = None  # None keeps the group's archive, if it has one
+    stop_archiving: bool = False
+    takeover: bool = False
+    restore_from: str | None = None  # an archive to clone into a new group
+    restore_at: float | None = None
+    cluster_id: str = ""  # the ID for a restored group
+    stale_cluster_ids: frozenset[str] = frozenset()  # disks that turned out not to continue the archive
 
     @property
     def name(self) -> str:
@@ -51,13 +65,34 @@ class StartOptions:
     def data_dir(self) -> str:
         return self.spec_template.data_dir
 
+    @property
+    def initial_configuration(self) -> Configuration:
+        voters = tuple(range(1, self.nodes + 1))
+        return Configuration(voters=voters, witnesses=voters[self.nodes - self.witnesses :])
+
     def with_template(self, **changes: Any) -> StartOptions:
         return replace(self, spec_template=replace(self.spec_template, **changes))
 
     def for_shard(self, number: int) -> StartOptions:
         """Return the options for one shard of this object."""
-        data_dir = f"{self.data_dir}/{SHARD_DIRECTORY_PREFIX}{number}"
-        return self.with_template(group=shard_name(self.name, number), data_dir=data_dir)
+        suffix = f"/{SHARD_DIRECTORY_PREFIX}{number}"
+        return replace(
+            self.with_template(group=shard_name(self.name, number), data_dir=self.data_dir + suffix),
+            archive=self.archive and archive_of_shard(self.archive, number),
+            restore_from=self.restore_from and self.restore_from + suffix,
+        )
+
+    def with_archive(self, archive: str | Path | Archive | Literal[False] | None) -> StartOptions:
+        """Raises BadConfiguration."""
+        if archive is None or archive is False:
+            return replace(self, stop_archiving=archive is False)
+        settings = archive_settings(archive)
+        if not is_url(settings.url) and Path(settings.url).resolve().is_relative_to(self.data_dir):
+            raise BadConfiguration(
+                f"the archive {settings.url} is inside data_dir, so it would be lost with the disks. Use object "
+                "storage, or a directory on a shared file system"
+            )
+        return replace(self, archive=settings)
 
 
 def check_arguments(
@@ -112,8 +147,8 @@ def _resolve_data_dir(data_dir: object) -> Path:
     if not isinstance(data_dir, (str, Path)) or re.match(r"\w+:/", str(data_dir)):  # Path collapses "://" to ":/"
         raise BadConfiguration(
             f"data_dir must be a directory on the disks of the machines that run the nodes, not {data_dir!r}: pass a "
-            "path, such as data_dir='/var/lib/rayraft/kv'. Use other storage for the files written by "
-            "handle.cluster.backup(...)"
+            "path, such as data_dir='/var/lib/rayraft/kv'. To also keep the data in object storage, pass "
+            "the URL as archive="
         )
     return Path(data_dir).expanduser().resolve()
 

@@ -1,0 +1,87 @@
+"""The archive options that users pass to `start` and `restore`."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from datetime import datetime
+from numbers import Real
+from pathlib import Path
+
+from rayraft.archive.restoring import format_time
+from rayraft.archive.urls import normalize_url
+from rayraft.errors import BadConfiguration
+from rayraft.machine.archive_state import ArchiveSettings
+
+SECONDS_PER_DAY = 86_400
+MAX_RETENTION_DAYS = 36_500
+MIN_BACKLOG_BYTES = 1 << 10
+MIN_INTERVAL_SECONDS, MAX_INTERVAL_SECONDS = 0.05, 5.0
+MAX_CLOCK_SKEW_SECONDS = 60.0  # a restore time further in the future is a mistake, probably of the time zone
+
+
+@dataclass(frozen=True, slots=True)
+class Archive:
+    """Where and how a group archives its log. Pass it, or just the URL, as ``archive`` to `rayraft.start`.
+
+    Args:
+        url: An ``s3://``, ``gs://`` or ``az://`` URL, or a directory that is mounted on every machine.
+        retention_days: How far back a point-in-time restore can go. The latest state is kept regardless of its age.
+        max_backlog_bytes: How much log each node keeps for the archive during an outage. Beyond that, the archive
+            catches up with a snapshot, and the interval in between cannot be restored.
+        interval_s: The time between uploads under load, from 0.05 to 5 seconds.
+    """
+
+    url: str | Path
+    retention_days: float = 7.0
+    max_backlog_bytes: int = 1 << 30
+    interval_s: float = 1.0
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "url", normalize_url(self.url))
+        if not (isinstance(self.retention_days, Real) and 0 < self.retention_days <= MAX_RETENTION_DAYS):
+            raise BadConfiguration(
+                f"retention_days must be above 0 and at most {MAX_RETENTION_DAYS}, not {self.retention_days!r}"
+            )
+        if not (isinstance(self.max_backlog_bytes, Real) and MIN_BACKLOG_BYTES <= self.max_backlog_bytes < 1 << 62):
+            raise BadConfiguration(
+                f"max_backlog_bytes must be a number of at least {MIN_BACKLOG_BYTES}, not {self.max_backlog_bytes!r}"
+            )
+        if not (isinstance(self.interval_s, Real) and MIN_INTERVAL_SECONDS <= self.interval_s <= MAX_INTERVAL_SECONDS):
+            raise BadConfiguration(
+                f"interval_s must be from {MIN_INTERVAL_SECONDS:g} to {MAX_INTERVAL_SECONDS:g} seconds, not "
+                f"{self.interval_s!r}"
+            )
+
+
+def archive_settings(archive: str | Path | Archive) -> ArchiveSettings:
+    """Raises BadConfiguration."""
+    archive = archive if isinstance(archive, Archive) else Archive(archive)
+    retention = float(archive.retention_days) * SECONDS_PER_DAY
+    return ArchiveSettings(str(archive.url), retention, int(archive.max_backlog_bytes), float(archive.interval_s))
+
+
+def parse_restore_time(at: object) -> float:
+    """Return the Unix time for the ``at`` of a restore. A time without a zone is local. Raises BadConfiguration."""
+    try:
+        if isinstance(at, str):
+            text = at.strip().removesuffix("UTC").rstrip() + "Z" * at.strip().endswith("UTC")
+            seconds = datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp()
+        elif isinstance(at, datetime):
+            seconds = at.timestamp()
+        elif isinstance(at, Real) and not isinstance(at, bool):
+            seconds = float(at)
+        else:
+            raise ValueError(at)
+        shown = format_time(seconds)
+    except (ValueError, OverflowError, OSError):
+        raise BadConfiguration(
+            f'the restore time must be a datetime, a Unix time, or a string such as "2026-12-24 09:00" (local time) or '
+            f'"2026-12-24 09:00:30 UTC", not {at!r}'
+        ) from None
+    if seconds > time.time() + MAX_CLOCK_SKEW_SECONDS:
+        raise BadConfiguration(
+            f"the restore time {at!r} is {shown}, which is in the future. Check its time zone, or omit it to restore "
+            "the latest state"
+        )
+    return seconds

@@ -1,0 +1,235 @@
+"""Decides, before any node starts, whether a group resumes from its disks or is restored from its archive."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from dataclasses import replace
+from functools import partial
+
+from rayraft.archive.chain import Chain
+from rayraft.archive.ownership import Lineage, lineage_of, take_over
+from rayraft.archive.records import RecordHeader
+from rayraft.archive.restoring import RestorePoint, bootstrap_time_after, closing_entry, point_at, point_of
+from rayraft.archive.urls import open_bucket
+from rayraft.errors import (
+    ArchiveInUse,
+    ClassNotLoadable,
+    DamagedArchive,
+    NoQuorum,
+    WrongArchive,
+)
+from rayraft.machine.archive_state import Attachment
+from rayraft.machine.code.classes import is_python_compatible
+from rayraft.raft.quorum import majority
+from rayraft.raft.types import SnapshotMeta
+from rayraft.ray.cluster import Cluster
+from rayraft.ray.founding import substitute_initial_class
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, list_groups, shard_number_of
+from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
+from rayraft.ray.operate.archive import check_group_name, foreign_disks_error
+from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
+from rayraft.ray.operate.notices import announce
+from rayraft.ray.spec import ArchiveSeed
+from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.startup.plan import survey_disks
+from rayraft.ray.survey import Disk, DiskKind, DiskSurvey
+from rayraft.ray.survey_tasks import set_disk_aside_remotely
+from rayraft.storage.identity import new_cluster_id
+
+log = logging.getLogger("rayraft")
+WRITER_POLL_SECONDS = 1.0
+MAX_RESTORE_SECONDS = 6 * 3600.0  # a restore takes as long as its download, so the start timeout does not apply
+
+
+class ArchiveClaimLost(ArchiveInUse):
+    """Another writer extended the archive while this group was being launched, so the launch must be planned again."""
+
+
+def is_sharded_archive(url: str) -> bool | None:
+    """Return whether the archive at ``url`` belongs to a sharded object, or None if it is empty."""
+    if _has_records(url):
+        return False
+    if _has_records(f"{url}/{SHARD_DIRECTORY_PREFIX}0"):
+        return True
+    if _has_records(f"{url}/{SHARD_DIRECTORY_PREFIX}1"):
+        raise DamagedArchive(
+            f"{url} has shards, but {url}/{SHARD_DIRECTORY_PREFIX}0 is missing. Recover it, or use another archive"
+        )
+    return None
+
+
+def _has_records(url: str) -> bool:
+    return Chain(open_bucket(url)).newest_object() is not None
+
+
+def plan_with_archive(options: StartOptions, disks: DiskSurvey) -> tuple[StartOptions, DiskSurvey]:
+    """Return the options and the survey to launch with. Stale disks are moved aside, never deleted.
+
+    Raises an ArchiveError, BadConfiguration or ClassNotLoadable.
+    """
+    if options.restore_from is not None:
+        return _plan_clone(options, options.restore_from), disks
+    if options.archive is None:
+        return options, disks
+    chain = Chain(open_bucket(options.archive.url))
+    if (head := chain.head()) is None:
+        if (
+            not options.create
+            and is_shard(options.name)
+            and shard_number_of(options.name)
+            and not disks.preferred_disks
+        ):
+            raise DamagedArchive(
+                f"{options.name!r} has no local data, and its archive {chain.url} is missing. Recover it. If the "
+                "object's first start never finished, delete the whole archive instead"
+            )
+        chain.probe()  # before a group is bootstrapped for an unusable store
+        return options, disks
+    check_group_name(chain.url, head, options.name)
+    if options.seed_disks is not None:
+        raise _not_empty_error(chain.url)
+    own = [disk for disk in disks.disks if disk.identity is not None and disk.identity.group == options.name]
+    if _can_resume(options, chain.url, head, own):
+        stale = [disk for disk in own if disk.identity and disk.identity.cluster_id != head.cluster_id]
+        return options, _set_aside(options, stale, disks)
+    _check_class(options, chain.url, point_of(chain.url, head))
+    with deadline_extended():
+        head, age = _wait_for_writer(options, chain)
+    if options.name in list_groups():  # another driver has restored it
+        return options, disks
+    point, cluster_id = point_of(chain.url, head), new_cluster_id(bootstrap_time_after(head, time.time(), age))
+    restoring = _with_archived_class(options, chain, point)
+    seed = partial(_take_over_and_restore, restoring, chain, head, cluster_id)
+    return replace(restoring, seed_disks=seed, cluster_id=cluster_id), _set_aside(options, own, disks)
+
+
+def _not_empty_error(url: str) -> WrongArchive:
+    return WrongArchive(f"a restore creates a new group, which needs an empty archive, but {url} is in use")
+
+
+def _can_resume(options: StartOptions, url: str, head: RecordHeader, disks: list[Disk]) -> bool:
+    """Return whether the local disks are the newest state. Raises WrongArchive if they are unrelated to the archive."""
+    current = set()
+    for disk in disks:
+        identity = disk.identity
+        if identity is None or disk.kind is not DiskKind.MEMBER or identity.cluster_id in options.stale_cluster_ids:
+            continue
+        lineage = lineage_of(head, identity.cluster_id)
+        if lineage is Lineage.FOREIGN:
+            raise foreign_disks_error(url, options.name, is_recovered=bool(identity.recovered_from))
+        if lineage is Lineage.CURRENT:
+            current.add(disk.node)
+    # A minority may hold commands that the archive lacks, so give it up only if that is ruled out or accepted.
+    may_give_up = options.takeover or not head.lease
+    return len(current) >= (majority(options.nodes) if may_give_up else 1)
+
+
+def _check_class(options: StartOptions, url: str, point: RestorePoint) -> None:
+    name = options.class_description.name
+    if point.machine_name != name and not point.machine_version and not options.upgrade:
+        raise WrongArchive(
+            f"{url} is the archive of a {point.machine_name}, not of a {name}. Start it with {point.machine_name}, "
+            "pass upgrade=True to migrate it, or choose another archive"
+        )
+
+
+def _wait_for_writer(options: StartOptions, chain: Chain) -> tuple[RecordHeader, float]:
+    """Wait until the writer has stopped, and return the newest record and its age by the store's clock.
+
+    A wrong guess is safe: the takeover fences the writer.
+    """
+    store_time, probed_at, is_announced = chain.probe(), time.monotonic(), False
+    seen = (-1, 0.0)  # the newest record, and when this process first saw it
+    for _ in poll(pause=WRITER_POLL_SECONDS):
+        if (newest := chain.newest_object()) is None:
+            raise DamagedArchive(f"{chain.url} was deleted while {options.name!r} was starting. Start it again")
+        number, stored = newest
+        head, now = chain.header(number), time.monotonic()
+        seen = seen if seen[0] == number else (number, now)
+        age = max(now - seen[1], store_time + now - probed_at - stored.modified)
+        if options.takeover or not head.lease or age > head.lease or options.name in list_groups():
+            return head, age
+        if not is_announced:
+            is_announced = True
+            message = f"{options.name!r}: waiting until the previous writer of {chain.url} has stopped"
+            log.info(message)
+            announce(message)
+    raise ArchiveInUse(
+        f"{options.name!r} appears to be running in another cluster: it wrote to {chain.url} {age:.0f} s ago. Shut it "
+        "down there, wait longer with start_timeout_s, or pass takeover=True to fence it"
+    )
+
+
+def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> DiskSurvey:
+    moved = set()
+    for disk in stale:
+        assert disk.identity is not None
+        for directory in (*disk.also, disk.directory):
+            if path := set_disk_aside_remotely(disk.place, directory, disk.identity.disk_id, seconds_left()):
+                moved.add(f"{path} on {disk.place}")
+    if moved:
+        log.warning(
+            f"{options.name!r} continues from its archive, so its superseded data was moved to "
+            f"{', '.join(sorted(moved))}. It may contain commands that were never archived; delete it if you do not "
+            "need them"
+        )
+    return survey_disks(options) if stale else disks
+
+
+def _with_archived_class(options: StartOptions, chain: Chain, point: RestorePoint) -> StartOptions:
+    """Return options that start from the archived initial class. `start` then upgrades it as after a restart."""
+    initial_class = chain.content(point.base.class_name)
+    if not is_python_compatible(initial_class):
+        initial_class, reason = substitute_initial_class(initial_class, options.spec_template.machine)
+        if reason:
+            raise ClassNotLoadable(reason)
+    options = options.with_template(machine=initial_class, keep_class=point.machine_version > 0)
+    return replace(options, create=True)
+
+
+def _plan_clone(options: StartOptions, url: str) -> StartOptions:
+    """Plan a restore into a new group, which leaves the archive at ``url`` and its writer alone."""
+    if options.archive is not None and _has_records(options.archive.url):
+        raise _not_empty_error(options.archive.url)
+    chain = Chain(open_bucket(url))
+    if (head := chain.head()) is None:
+        raise DamagedArchive(f"{url} is missing, so {options.name!r} cannot be restored")
+    point = point_of(url, head) if options.restore_at is None else point_at(chain, head, options.restore_at)
+    options = _with_archived_class(options, chain, point)
+    seed = partial(_restore_nodes, options, ArchiveSeed(url, point, closing_entry(point, None)))
+    return replace(options, seed_disks=seed, cluster_id=new_cluster_id(bootstrap_time_after(head, time.time())))
+
+
+def _take_over_and_restore(
+    options: StartOptions, chain: Chain, head: RecordHeader, cluster_id: str, cluster: Cluster
+) -> RestorePoint:
+    """Fence the previous writer, and only then restore, so that nothing it has archived is missed."""
+    assert options.archive is not None
+    planned = point_of(chain.url, head)
+    for _ in poll(pause=0.0):
+        if (claim := take_over(chain, head, cluster_id, secrets.randbits(63))) is not None:
+            point = point_of(chain.url, claim)
+            closing = closing_entry(point, Attachment(options.archive, cluster_id, claim.epoch))
+            return _restore_nodes(options, ArchiveSeed(chain.url, point, closing), cluster)
+        newer = chain.head()
+        if not options.takeover or newer is None or newer.cluster_id != head.cluster_id:
+            break
+        if bool(newer.machine_version) != bool(planned.machine_version):
+            break
+        head = newer
+    raise ArchiveClaimLost(f"another cluster wrote to {chain.url} while {options.name!r} was starting. Start it again")
+
+
+def _restore_nodes(options: StartOptions, seed: ArchiveSeed, cluster: Cluster) -> RestorePoint:
+    """Make every node download the point from the store."""
+    meta = SnapshotMeta(configuration=options.initial_configuration)
+    with deadline_extended(), independent_deadline(MAX_RESTORE_SECONDS):
+        reports = gather({node: cluster.actor(node).planted.remote(meta, seed) for node in cluster.nodes})
+    if failed := errors_by_node(reports):
+        raise NoQuorum(f"{cluster.name!r} could not be restored ({format_node_reasons(failed)}). Start it again")
+    for node, report in reports.items():
+        if report.error is not None:
+            raise type(report.error)(f"node {node} on {report.home} cannot restore {cluster.name!r}: {report.error}")
+    return seed.point

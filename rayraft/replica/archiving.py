@@ -1,0 +1,258 @@
+"""A node's side of archiving: it feeds `rayraft.archive.writer`, and holds replies until they are archived."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
+
+from rayraft.archive.source import ArchiveStatus, LogPosition, UploadProgress
+from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration
+from rayraft.machine.archive_state import Attachment, Control, Fence, RecordProgress, encode_control
+from rayraft.machine.calls import encode_node_error
+from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.requests import Status, not_leader_reply, reply
+from rayraft.raft.raft import Raft
+from rayraft.raft.types import Entry, SnapshotMeta
+from rayraft.replica.admission import ReplyCallback
+from rayraft.replica.compaction import Compaction
+from rayraft.replica.health import StateHealth
+from rayraft.replica.logtime import LogTime
+from rayraft.storage.protocol import LogStore, SnapshotStore
+
+PROGRESS_ENTRIES, PROGRESS_BYTES = 1_000, 16 << 20  # progress is logged after this much, for the followers' compaction
+DRAIN_SECONDS = 30.0  # after a release, commands wait this long for the shutdown that should follow
+_RESULT_STATUSES = (Status.OK, Status.PIECE)
+NO_ARCHIVE_MESSAGE = (
+    'this group has no archive. Switch one on with rayraft.start(..., archive="s3://bucket/path"), or use '
+    'durability="quorum"'
+)
+RECOVERED_MESSAGE = (
+    "the group was recovered from a minority of its disks, so its log may not continue this archive. Start it with "
+    "another archive=, or move its data_dir away to restore it from this one"
+)
+
+
+class Archiving:
+    """The `LogSource` of a node. Everything runs on the node thread, and nothing here touches the store.
+
+    1. A held reply is sent only once the archive has every entry that was committed when the reply was produced.
+    2. Every held reply is eventually sent or replaced by a rejection.
+    3. Only a group with the ``cluster_id`` in its attachment uploads anything, and only until it is fenced.
+    """
+
+    def __init__(
+        self,
+        raft: Raft,
+        machine: ReplicatedMachine,
+        store: LogStore,
+        snapshots: SnapshotStore,
+        compaction: Compaction,
+        health: StateHealth,
+        log_time: LogTime,
+        clock: Callable[[], float],
+        wall_clock: Callable[[], float],
+        cluster_id: str,
+        submit: Callable[[bytes, ReplyCallback], None],
+    ) -> None:
+        self._raft, self._machine, self._store, self._snapshots = raft, machine, store, snapshots
+        self._compaction, self._health, self._log_time = compaction, health, log_time
+        self._clock, self._wall_clock, self._cluster_id, self._submit = clock, wall_clock, cluster_id, submit
+        self.attachment: Attachment | None = None  # as of the last `on_attachment_changed`
+        self.wake_writer: Callable[[], None] = lambda: None
+        self.store_requests = 0
+        self.is_draining = False  # no more commands are accepted, because the group is shutting down
+        self._drain_until = 0.0
+        self._release_callbacks: list[ReplyCallback] = []
+        self._held_replies: deque[tuple[int, ReplyCallback, bytes]] = deque()
+        self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
+        self._caught_up_at = inf  # the Unix time at which the archive was last known to have every entry
+        self._error = self._cleanup_error = ""
+
+    # --- notifications from the replica -------------------------------------------------------------------------------
+
+    def on_attachment_changed(self) -> None:
+        new = self.attachment = self._machine.archive.attachment
+        if new is None or new.settings.url != self._progress.url:
+            self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
+        self._error, self._caught_up_at = "", self._wall_clock()
+        if (refusal := self._refusal()) is not None:
+            self.reject_all(refusal)
+        self.wake_writer()
+
+    def on_role_change(self) -> None:
+        self.is_draining, self._caught_up_at = False, self._wall_clock()
+        self._compaction.pinned_snapshot = None
+        self.wake_writer()
+
+    def reject_all(self, data: bytes) -> None:
+        answers = [*(answer for _, answer, _ in self._held_replies), *self._release_callbacks]
+        self._held_replies, self._release_callbacks = deque(), []
+        for answer in answers:
+            answer(data)
+
+    def status(self) -> ArchiveStatus | None:
+        state, progress = self._machine.archive, self._progress
+        if (attachment := state.attachment) is None:
+            return None
+        settings, leads = attachment.settings, self._raft.is_leader and not attachment.fenced
+        is_behind = leads and self._last_archivable_index() > progress.last_index
+        return ArchiveStatus(
+            url=settings.url,
+            epoch=attachment.epoch,
+            retention=settings.retention,
+            max_backlog_bytes=settings.max_backlog_bytes,
+            interval=settings.interval,
+            archived_index=max(progress.last_index, state.archived_index),
+            archived_until=progress.time,
+            lag=max(0.0, self._wall_clock() - self._caught_up_at) if is_behind else 0.0,
+            backlog_bytes=max(0, state.log_bytes - max(progress.log_bytes, state.archived_bytes)) if is_behind else 0,
+            requests=self.store_requests,
+            error=RECOVERED_MESSAGE if self._is_recovered() else self._error or self._cleanup_error,
+            fenced=attachment.fenced,
+            gaps=progress.gaps,
+        )
+
+    # --- archived calls (`rayraft.machine.archived_calls`) ------------------------------------------------------------
+
+    def hold_reply(self, answer: ReplyCallback) -> ReplyCallback | None:
+        """Return the callback for a call whose reply must wait for the archive, or reject the call and return None."""
+        raft = self._raft
+        if not raft.is_leader:
+            raft.wake()
+            answer(not_leader_reply(raft.leader, raft.term))
+        elif not raft.serves:
+            answer(reply(Status.BUSY))
+        elif (refusal := self._refusal()) is not None:
+            answer(refusal)
+        else:
+            return partial(self._on_reply, answer)
+        return None
+
+    def _on_reply(self, answer: ReplyCallback, data: bytes) -> None:
+        raft = self._raft
+        if data[0] not in _RESULT_STATUSES or raft.log.commit <= self._progress.last_index:
+            answer(data)
+        elif not raft.is_leader:
+            answer(not_leader_reply(raft.leader, raft.term))
+        elif (refusal := self._refusal()) is not None:
+            answer(refusal)
+        else:
+            self._held_replies.append((raft.log.commit, answer, data))
+            self.wake_writer()
+
+    def release(self, answer: ReplyCallback) -> None:
+        """Stop accepting commands, and reply once the archive is complete and free for another cluster."""
+        if self.hold_reply(answer) is not None:
+            self.is_draining, self._drain_until = True, self._clock() + DRAIN_SECONDS
+            self._release_callbacks.append(answer)
+            self.wake_writer()
+
+    def fenced_reply(self) -> bytes:
+        return reply(Status.REFUSED, encode_node_error(ArchiveFenced(self._machine.archive.fenced)))
+
+    def _refusal(self) -> bytes | None:
+        attachment = self._machine.archive.attachment
+        if attachment is None or self._is_recovered():
+            message = NO_ARCHIVE_MESSAGE if attachment is None else RECOVERED_MESSAGE
+            return reply(Status.REFUSED, encode_node_error(BadConfiguration(message)))
+        return self.fenced_reply() if attachment.fenced else None
+
+    def _is_recovered(self) -> bool:
+        attachment = self._machine.archive.attachment
+        return self._raft.serves and attachment is not None and attachment.cluster_id != self._cluster_id
+
+    # --- `LogSource` --------------------------------------------------------------------------------------------------
+
+    def _last_archivable_index(self) -> int:
+        """A poison command is left out until it is repaired, so that a restored group does not get stuck on it."""
+        log, stuck = self._raft.log, self._health.stuck
+        if self._health.halted is not None:
+            return 0 if stuck is None else stuck.index - 1
+        last = log.applied
+        while (safe := log.repairs.safe_commit_index(last, last)) < last:
+            last = safe
+        return last
+
+    def position(self) -> LogPosition | None:
+        raft, state, machine = self._raft, self._machine.archive, self._machine.machine
+        self.is_draining = self.is_draining and self._clock() < self._drain_until
+        last, now = self._last_archivable_index(), self._wall_clock()
+        if not raft.serves or not last or self._refusal() is not None:
+            return None
+        assert state.attachment is not None
+        if last <= self._progress.last_index:
+            self._caught_up_at = now
+        snapshot = self._store.snapshot()
+        return LogPosition(
+            attachment=state.attachment,
+            term=raft.term,
+            time=now,
+            clock_offset=now - (self._log_time.read(self._clock()) or self._machine.time) / 1000,
+            first_index=raft.log.first_index(),
+            last_index=last,
+            commit=raft.log.commit,
+            log_bytes=state.log_bytes,
+            archived_bytes=state.archived_bytes,
+            snapshot=snapshot,
+            snapshot_bytes=self._snapshots.size(snapshot) if snapshot.index else 0,
+            machine_name=machine.cls.__name__,
+            machine_version=machine.version,
+            last_token=machine.services.last_token,
+            is_awaited=bool(self._held_replies),
+            is_final=self.is_draining and last == raft.log.last,
+        )
+
+    def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+        log = self._raft.log
+        return log.entries(low, max_bytes, min(high, log.commit) + 1) if low >= log.first_index() else []
+
+    def last_repair(self, index: int) -> int:
+        return self._raft.log.repairs.last_repair_up_to(index)
+
+    def request_snapshot(self) -> None:
+        self._compaction.request_snapshot()
+
+    def pin_snapshot(self, snapshot: SnapshotMeta | None) -> None:
+        self._compaction.pinned_snapshot = snapshot if self._raft.is_leader else None
+
+    def record_progress(self, progress: UploadProgress) -> None:
+        state = self._machine.archive
+        if state.attachment is None or state.attachment.settings.url != progress.url:
+            return
+        self._progress, self._error, self._caught_up_at = progress, "", progress.time
+        while self._held_replies and self._held_replies[0][0] <= progress.last_index:
+            _, answer, data = self._held_replies.popleft()
+            answer(data)
+        while progress.is_released and self._release_callbacks and progress.last_index == self._raft.log.last:
+            self._release_callbacks.pop()(reply(Status.OK))
+        enough_bytes = min(PROGRESS_BYTES, state.attachment.settings.max_backlog_bytes // 4)
+        is_due = progress.last_index - state.archived_index >= PROGRESS_ENTRIES
+        if (is_due or progress.log_bytes - state.archived_bytes >= enough_bytes) and not self.is_draining:
+            self._propose(RecordProgress(progress.url, progress.last_index, progress.log_bytes))
+
+    def record_error(self, error: str) -> None:
+        self._error = error
+        if error:
+            self.is_draining = False
+            self.reject_all(reply(Status.FAILED, encode_node_error(ArchiveUnavailable(error))))
+
+    def record_cleanup_error(self, error: str) -> None:
+        self._cleanup_error = error and f"expired objects cannot be deleted: {error}"
+
+    def fence(self, term: int, reason: str) -> None:
+        attachment = self._machine.archive.attachment
+        if self._raft.term == term and attachment is not None:
+            self.is_draining = False
+            self._propose(Fence(attachment.settings.url, reason))
+
+    def _propose(self, control: Control) -> None:
+        if self._raft.is_leader:
+            self._submit(encode_control(control, self._raft.log.last), lambda _: None)
+
+    def check(self) -> None:
+        assert self._raft.is_leader or not self._held_replies, "2: only a leader holds replies"
+        assert all(index > self._progress.last_index for index, _, _ in self._held_replies), (
+            "2: an archived reply is held"
+        )
