@@ -1,0 +1,214 @@
+"""The `Bucket` contract, for a directory and for a real S3 server."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import stat
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from rayraft.archive.bucket import Bucket
+from rayraft.archive.cloud_bucket import PART_BYTES, CloudBucket
+from rayraft.archive.urls import open_bucket
+from rayraft.errors import ArchiveUnavailable
+from rayraft.lab.s3_server import S3Server
+
+Open = Callable[[str], Bucket]
+OPERATIONS: dict[str, Callable[[Bucket], object]] = {
+    "list": lambda bucket: [*bucket.list("")],
+    "read": lambda bucket: bucket.read("a"),
+    "delete": lambda bucket: bucket.delete(["a"]),
+    "create": lambda bucket: bucket.create("a", b"data"),
+}
+
+
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.long)])
+def open_at(request: pytest.FixtureRequest, tmp_path: Path) -> Open:
+    root = request.getfixturevalue("s3").url(secrets.token_hex(4)) if request.param == "s3" else tmp_path
+    return lambda prefix: open_bucket(f"{root}/{prefix}")
+
+
+@pytest.fixture
+def bucket(open_at: Open) -> Bucket:
+    return open_at("jobs")
+
+
+def names(bucket: Bucket, directory: str = "") -> list[str]:
+    return [each.name for each in bucket.list(directory)]
+
+
+def test_an_object_is_written_once(bucket: Bucket) -> None:
+    assert (names(bucket), bucket.read("log/1")) == ([], None)
+    assert bucket.create("log/1", b"first")
+    assert not bucket.create("log/1", b"second")
+    assert bucket.read("log/1") == b"first"
+    (stored,) = bucket.list("log")
+    assert (stored.name, stored.size) == ("log/1", 5)
+    assert stored.modified > 1e9
+
+
+@pytest.mark.parametrize("data", [b"", b"hello"])
+def test_a_read_returns_at_most_the_given_length(bucket: Bucket, data: bytes) -> None:
+    bucket.create("a", data)
+    assert [bucket.read("a", length) for length in (0, 2, 5, 99)] == [data[:length] for length in (0, 2, 5, 99)]
+    assert bucket.read("missing", 2) is None
+
+
+def test_exactly_one_concurrent_create_succeeds(bucket: Bucket) -> None:
+    # SeaweedFS can delay each further contender by a second, so many of them would time out.
+    contents = [bytes([number]) * 10_000 for number in range(4)]
+    with ThreadPoolExecutor(len(contents)) as pool:
+        for name in (f"epochs/{number}/owner" for number in range(5)):
+            created = [*pool.map(partial(bucket.create, name), contents)]
+            assert created.count(True) == 1
+            assert bucket.read(name) == contents[created.index(True)]
+
+
+def test_a_listing_is_in_the_order_of_full_names(bucket: Bucket) -> None:
+    expected = ["B", "a-b", "a.b/c", "a/b", "a/c/d", "a0", "x.tmp", "é"]
+    for name in reversed(expected):
+        bucket.create(name, b"data")
+    assert names(bucket) == expected
+    assert names(bucket, "a") == names(bucket, "a/") == ["a/b", "a/c/d"]
+    assert names(bucket, "missing") == []
+
+
+@pytest.mark.long
+def test_listing_and_deleting_span_several_pages(bucket: Bucket) -> None:
+    expected = [f"log/{number // 700}/{number:05}" for number in range(2100)]
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(lambda name: bucket.create(name, b"data"), expected))
+    assert names(bucket) == names(bucket, "log") == expected
+    bucket.delete(["missing", *expected[:-1]])
+    assert names(bucket) == expected[-1:]
+
+
+@pytest.mark.parametrize("prefix", ["jobs", "my jöbs", "a%20b#c+d"])
+def test_a_prefix_is_literal_and_does_not_match_longer_ones(open_at: Open, prefix: str) -> None:
+    open_at(f"{prefix}2").create("other", b"data")
+    open_at(f"{prefix}/").create("ü x/é", b"data")
+    assert names(open_at(prefix)) == names(open_at(prefix), "ü x") == ["ü x/é"]
+    assert sorted(names(open_at(""))) == [f"{prefix}/ü x/é", f"{prefix}2/other"]
+
+
+def test_a_deleted_name_can_be_created_again(bucket: Bucket) -> None:
+    bucket.delete([])
+    bucket.create("a/b", b"old")
+    bucket.delete(["a/b", "a/missing", "missing/c"])
+    assert bucket.read("a/b") is None
+    assert bucket.create("a/b", b"new")
+
+
+# --- directories ------------------------------------------------------------------------------------------------------
+
+
+def test_files_are_private_and_empty_directories_are_pruned(tmp_path: Path) -> None:
+    bucket = open_bucket(str(tmp_path / "jobs"))
+    bucket.create("a/b/c", b"data")
+    assert [stat.S_IMODE(path.stat().st_mode) for path in sorted(tmp_path.rglob("*"))] == [0o700, 0o700, 0o700, 0o600]
+    bucket.delete(["a/b/c"])
+    assert [*tmp_path.rglob("*")] == [tmp_path / "jobs"]
+
+
+def test_pruning_does_not_fail_a_concurrent_create(tmp_path: Path) -> None:
+    bucket = open_bucket(str(tmp_path))
+
+    def churn(name: str) -> None:
+        for _ in range(100):
+            assert bucket.create(name, b"data")
+            assert name in names(bucket)
+            bucket.delete([name])
+
+    with ThreadPoolExecutor(3) as pool:
+        [*pool.map(churn, ["a/b/1", "a/b/2", "a/c/3"])]
+    assert not [*tmp_path.iterdir()]
+
+
+def test_a_crashed_writers_file_is_hidden_and_eventually_removed(tmp_path: Path) -> None:
+    bucket = open_bucket(str(tmp_path))
+    bucket.create("log/1", b"data")
+    recent, abandoned = (tmp_path / "log" / f".{digit * 32}.tmp" for digit in "01")
+    recent.touch()
+    abandoned.touch()
+    os.utime(abandoned, (0, 0))
+    assert names(bucket) == ["log/1"]
+    bucket.delete(["log/1"])
+    assert [*(tmp_path / "log").iterdir()] == [recent]
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("root", ["file", "file/jobs", "unmounted", "unmounted/jobs"])
+def test_an_unusable_directory_is_not_an_empty_one(tmp_path: Path, root: str, operation: str) -> None:
+    (tmp_path / "file").touch()
+    (tmp_path / "unmounted").symlink_to(tmp_path / "nowhere")
+    with pytest.raises(ArchiveUnavailable, match=root):
+        OPERATIONS[operation](open_bucket(str(tmp_path / root)))
+
+
+def test_an_unreadable_directory_is_not_an_empty_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def deny(path: Path) -> None:  # file modes do not restrict root
+        raise PermissionError(13, "Permission denied")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", deny)
+        with pytest.raises(ArchiveUnavailable, match="Permission denied"):
+            names(open_bucket(str(tmp_path)))
+
+
+def test_a_name_cannot_leave_the_directory(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="not an object name"):
+        open_bucket(str(tmp_path / "jobs")).create("../other", b"data")
+
+
+# --- S3 ---------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("variable", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"])
+def test_wrong_credentials_are_reported_without_their_values(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch, variable: str, operation: str
+) -> None:
+    monkeypatch.setenv(variable, "WRONGCREDENTIAL")
+    with pytest.raises(ArchiveUnavailable, match=r"403.*Check the credentials") as caught:
+        OPERATIONS[operation](open_bucket(s3.url("denied")))
+    for secret in ("WRONGCREDENTIAL", s3.env["AWS_ACCESS_KEY_ID"], s3.env["AWS_SECRET_ACCESS_KEY"], "\n"):
+        assert secret not in str(caught.value)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("operation", ["list", "read", "delete"])  # SeaweedFS creates a bucket on the first write
+def test_a_missing_bucket_is_not_an_empty_one(s3: S3Server, operation: str) -> None:
+    with pytest.raises(ArchiveUnavailable, match="the bucket does not exist"):
+        OPERATIONS[operation](open_bucket("s3://missing/jobs"))
+
+
+@pytest.mark.long
+def test_a_large_file_is_uploaded_in_parts_and_streamed_back(s3: S3Server, tmp_path: Path) -> None:
+    bucket, data = CloudBucket(s3.url("large")), os.urandom(2 * PART_BYTES + 1)
+    (tmp_path / "file").write_bytes(data)
+    bucket.upload("file", tmp_path / "file")
+    assert b"".join(bucket.stream("file") or ()) == data
+    assert bucket.stream("missing") is None
+
+
+@pytest.mark.long
+def test_a_client_fails_during_an_outage_and_recovers(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket = open_bucket(s3.url("outage"))
+    bucket.create("kept", b"data")
+    with monkeypatch.context() as patch, s3.paused():
+        patch.setattr("rayraft.archive.cloud_bucket.RESPONSE_TIMEOUT_SECONDS", 0.2)
+        with pytest.raises(ArchiveUnavailable, match="timed out"):
+            names(open_bucket(bucket.url))
+    s3.stop()
+    for operation in OPERATIONS.values():
+        with pytest.raises(ArchiveUnavailable, match="connection refused"):
+            operation(bucket)
+    s3.start()
+    assert bucket.read("kept") == b"data"
+    assert not bucket.create("kept", b"other")
