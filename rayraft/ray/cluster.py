@@ -151,13 +151,13 @@ class Cluster(GroupActors):
 
     @deadline_from_timeout_argument
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> BackupHeader:
-        """Back up the object to the local file ``path`` without downtime, and return the backup's header.
+        """Back up the object to the file ``path`` without downtime, and return the backup's header.
 
         The file contains every command that was acknowledged before this call. `rayraft.restore` starts a new group
-        from it.
+        from it. ``path`` is a local path, or an ``s3://``, ``gs://`` or ``az://`` URL.
 
-        Raises BadConfiguration if ``path`` is a directory, NoQuorum, or DiskFull or DiskFailed if the file cannot be
-        written. No partial file is left behind.
+        Raises BadConfiguration if ``path`` is a directory, NoQuorum, DiskFull or DiskFailed if the file cannot be
+        written, or ArchiveUnavailable if it cannot be uploaded. No partial file is left behind.
         """
         return take_backup(self, path, timeout_s=timeout_s)
 
