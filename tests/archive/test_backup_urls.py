@@ -31,7 +31,9 @@ def upload_set(url: str, scratch: Path, *groups: str) -> None:
 
 def groups_at(url: str) -> list[str]:
     with local_backup(url) as path:
-        return [header.group for header in verify_complete(path).values()]
+        groups = [header.group for header in verify_complete(path).values()]
+    assert not path.exists()
+    return groups
 
 
 def test_a_sharded_backup_replaces_the_previous_one(s3: S3Server, tmp_path: Path) -> None:
@@ -97,10 +99,8 @@ def test_a_backup_at_a_url_becomes_a_new_group(
     assert [each.exit_code for each in outputs] == [0, 0]
     assert outputs[0].stdout == outputs[1].stdout
     assert json.JSONDecoder().raw_decode(outputs[0].stdout)[0]["file"].startswith(url)
-    with local_backup(url) as path:
-        new = rayraft.restore(path, name=f"{name}-copy", nodes=1, data_dir=tmp_path / "copy", supervise=False)
+    new = rayraft.restore(url, name=f"{name}-copy", nodes=1, data_dir=tmp_path / "copy", supervise=False)
     try:
         assert [new.get(f"key-{number}") for number in range(10)] == [*range(10)]
     finally:
         new.cluster.shutdown()
-    assert not path.exists()

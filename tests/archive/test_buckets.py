@@ -60,10 +60,10 @@ def test_a_read_returns_at_most_the_given_length(bucket: Bucket, data: bytes) ->
 
 
 def test_exactly_one_concurrent_create_succeeds(bucket: Bucket) -> None:
-    # SeaweedFS can delay each further contender by a second, so many of them would time out.
-    contents = [bytes([number]) * 10_000 for number in range(4)]
+    # SeaweedFS can delay each further contender by seconds, so many of them would time out.
+    contents = [bytes([number]) * 10_000 for number in range(3)]
     with ThreadPoolExecutor(len(contents)) as pool:
-        for name in (f"epochs/{number}/owner" for number in range(5)):
+        for name in (f"epochs/{number}/owner" for number in range(3)):
             created = [*pool.map(partial(bucket.create, name), contents)]
             assert created.count(True) == 1
             assert bucket.read(name) == contents[created.index(True)]
