@@ -31,6 +31,7 @@ nav:
       - members.md
       - failures.md
       - monitoring.md
+      - archive.md
       - backups.md
       - memory.md
       - divergence.md

@@ -24,7 +24,7 @@ Everything here is available from the `rayraft` package, unless noted otherwise.
 `await obj.method.remote(...)`.
 """
 SECTIONS = {
-    "Groups": "start connect restore forget Cluster ShardedCluster BackupHeader",
+    "Groups": "start connect restore forget Cluster ShardedCluster BackupHeader Archive ArchiveStatus",
     "Calls": "Handle Batch Result Trace",
     "Replicated classes": "command query now after on_process_exit cancel emit new_token by_key renamed_from "
     "check_determinism Replicated",

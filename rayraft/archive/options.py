@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from dataclasses import dataclass
 from datetime import datetime
@@ -64,7 +65,9 @@ def archive_settings(archive: str | Path | Archive) -> ArchiveSettings:
 def parse_restore_time(at: object) -> float:
     """Return the Unix time for the ``at`` of a restore. A time without a zone is local. Raises BadConfiguration."""
     try:
-        if isinstance(at, str):
+        if isinstance(at, str) and re.fullmatch(r"\d{9,10}(\.\d+)?", at):
+            seconds = float(at)
+        elif isinstance(at, str):
             text = at.strip().removesuffix("UTC").rstrip() + "Z" * at.strip().endswith("UTC")
             seconds = datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp()
         elif isinstance(at, datetime):

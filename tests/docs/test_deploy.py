@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -85,7 +88,10 @@ def test_manifest_has_three_labelled_workers_with_declared_claims(kind: str) -> 
         assert group["labels"]["pool"] == "raft"
         assert "labels" not in group.get("rayStartParams", {}), "the operator refuses it"
         (volume,) = group["template"]["spec"]["volumes"]
-        mounted += [volume["persistentVolumeClaim"]["claimName"]] * group["maxReplicas"]
+        if "emptyDir" in volume:
+            assert "s3://" in manifest["spec"]["entrypoint"], "scratch disks need an archive"
+        else:
+            mounted += [volume["persistentVolumeClaim"]["claimName"]] * group["maxReplicas"]
     for name in mounted:
         assert claims[name]["accessModes"] == ["ReadWriteMany" if mounted.count(name) > 1 else "ReadWriteOnce"]
 
@@ -123,36 +129,48 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def run_programs(ray_tmpdir: str, home: Path) -> None:
+@contextlib.contextmanager
+def labelled_cluster(*, dashboard: bool) -> Iterator[None]:
+    """Run a head and the RayCluster's workers, and kill them all on exit."""
     from ray.cluster_utils import Cluster
 
+    cluster = Cluster()
+    try:
+        ports = {name: free_port() for name in ("gcs_server_port", "dashboard_port", "dashboard_agent_listen_port")}
+        patiently(partial(cluster.add_node, num_cpus=2, include_dashboard=dashboard, **ports))
+        for index, group in enumerate(documents("RayCluster")[0]["spec"]["workerGroupSpecs"]):
+            labels = {**group["labels"], MACHINE_LABEL: f"m{index}"}  # they share one address here
+            patiently(partial(cluster.add_node, num_cpus=0, labels=labels, dashboard_agent_listen_port=free_port()))
+        os.environ["RAY_ADDRESS"] = cluster.address
+        yield
+    finally:
+        os.environ.pop("RAY_ADDRESS", None)
+        cluster.shutdown()
+
+
+def use_own_environment(ray_tmpdir: str, home: Path) -> None:
+    os.environ.update(RAY_TMPDIR=ray_tmpdir, HOME=str(home), RAY_AUTH_MODE="disabled", RAY_USAGE_STATS_ENABLED="0")
+    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+
+
+def run_programs(ray_tmpdir: str, home: Path) -> None:
     code, data = home / "code", str(home / "data")
     code.mkdir()
     for name in ("main.py", "tuning.py", "app.py"):
         (code / name).write_text(FILES[name])
-    os.environ.update(RAY_TMPDIR=ray_tmpdir, HOME=str(home), RAY_AUTH_MODE="disabled", RAY_USAGE_STATS_ENABLED="0")
-    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    use_own_environment(ray_tmpdir, home)
 
     def run(*command: str) -> str:
         done = subprocess.run(command, cwd=code, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         assert done.returncode == 0, done.stdout
         return done.stdout
 
-    cluster = Cluster()
-    try:
-        ports = {name: free_port() for name in ("gcs_server_port", "dashboard_port", "dashboard_agent_listen_port")}
-        patiently(partial(cluster.add_node, num_cpus=2, include_dashboard=True, **ports))
-        for index, group in enumerate(documents("RayCluster")[0]["spec"]["workerGroupSpecs"]):
-            labels = {**group["labels"], MACHINE_LABEL: f"m{index}"}  # they share one address here
-            patiently(partial(cluster.add_node, num_cpus=0, labels=labels, dashboard_agent_listen_port=free_port()))
-        os.environ["RAY_ADDRESS"] = cluster.address
+    with labelled_cluster(dashboard=True):
         assert "visits [1, 2, 3]" in run("python", "-c", CALL_SERVE, data)
         run("python", "-m", "rayraft.cli", "shutdown", "kv")
         assert "run 1" in run("ray", "job", "submit", "--working-dir", ".", "--", "python", "main.py", data)
         assert "run 2" in run("python", "main.py", data)
         assert "scores 4 9" in run("python", "tuning.py", data)
-    finally:
-        cluster.shutdown()
 
 
 @pytest.mark.long
@@ -161,3 +179,32 @@ def run_programs(ray_tmpdir: str, home: Path) -> None:
 def test_programs_run_from_serve_a_job_and_tune(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:  # socket paths must be short
         alone(partial(run_programs, short), tmp_path)
+
+
+def resume_pipeline(ray_tmpdir: str, home: Path) -> None:
+    use_own_environment(ray_tmpdir, home)
+    (home / "pipeline.py").write_text(FILES["pipeline.py"])
+    command = ["python", "pipeline.py", str(home / "data"), str(home / "archive")]
+    with (
+        labelled_cluster(dashboard=False),
+        subprocess.Popen(command, cwd=home, text=True, stdout=subprocess.PIPE) as job,
+    ):
+        assert job.stdout is not None
+        assert "processing 10\n" in job.stdout
+        job.kill()
+        first = ["processing 10", *(line for line in job.stdout.read().splitlines() if line.startswith("processing"))]
+    shutil.rmtree(home / "data")
+    with labelled_cluster(dashboard=False):
+        output = subprocess.check_output(command, cwd=home, text=True)
+    assert f"total {sum(part * part for part in range(100))}" in output
+    second = [line for line in output.splitlines() if line.startswith("processing")]
+    assert second[-1] == "processing 99"
+    assert int(second[0].split()[1]) - int(first[-1].split()[1]) in (0, 1), "only the step in flight may run again"
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+@pytest.mark.timeout(600)
+def test_the_rayjob_resumes_its_workflow_on_a_new_cluster(tmp_path: Path) -> None:
+    with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:
+        alone(partial(resume_pipeline, short), tmp_path)

@@ -1,0 +1,270 @@
+"""`start` and `restore` with an archive, on real nodes. The simulator covers the writer's crashes and races."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.archive.chain import Chain
+from rayraft.archive.ownership import take_over
+from rayraft.archive.records import RecordKind, record_name
+from rayraft.archive.urls import open_bucket
+from rayraft.ray.cluster import Origin
+from rayraft.ray.names import list_groups
+from rayraft.storage.identity import new_cluster_id
+from tests.ray.support import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+Start = Callable[..., Any]
+
+
+class Jobs:
+    def __init__(self, first: int = 0) -> None:
+        self.done = [first]
+
+    @rayraft.command
+    def finish(self, job: Any) -> int:
+        if job == "poison":
+            os._exit(139)
+        self.done.append(job)
+        return rayraft.new_token()
+
+    @rayraft.query
+    def finished(self) -> list[Any]:
+        return self.done
+
+
+class CountedJobs(Jobs):
+    @rayraft.query
+    def count(self) -> int:
+        return len(self.done)
+
+
+@pytest.fixture
+def archive(tmp_path: Path) -> Path:
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def start(start_group: Start, archive: Path) -> Start:
+    def start(cls: type = Jobs, **options: Any) -> Any:
+        return start_group(cls, "jobs", **{"archive": archive, "nodes": 1, **options})
+
+    return start
+
+
+def chain_of(archive: Path) -> Chain:
+    return Chain(open_bucket(str(archive)))
+
+
+def destroy(handle: Any, data_dir: Path) -> None:
+    """End the nodes without a final upload, and delete their disks."""
+    handle.cluster._terminate()
+    shutil.rmtree(data_dir)
+
+
+def test_a_group_continues_without_its_disks(start: Start, tmp_path: Path) -> None:
+    jobs = start(nodes=3, args=(7,))
+    jobs.finish("a")
+    assert not jobs.cluster.take_snapshot()
+    jobs.cluster.upgrade(CountedJobs)
+    token = jobs.finish("b")
+    jobs.cluster.shutdown()
+    shutil.rmtree(tmp_path / "jobs")
+
+    jobs = start(CountedJobs, nodes=3, witnesses=1, create=False)
+    assert jobs.cluster.found.origin is Origin.RESTORED
+    assert "restored from its archive as of 20" in str(jobs.cluster.found)
+    assert (jobs.finished(), jobs.count()) == ([7, "a", "b"], 3)
+    assert jobs.finish("c") > token
+    assert jobs.cluster.archive_status().epoch == 2
+    jobs.cluster.shutdown()
+
+    jobs = start(CountedJobs, nodes=3, archive=None)
+    assert jobs.cluster.found.origin is Origin.RESUMED
+    assert jobs.cluster.archive_status().epoch == 2, "the archive stays on"
+    assert jobs.count() == 4
+
+
+def test_a_live_writer_is_awaited_refused_or_taken_over(start: Start, tmp_path: Path) -> None:
+    jobs = start()
+    jobs.options(durability="archive").finish("a")
+    destroy(jobs, tmp_path / "jobs")
+    with pytest.raises(rayraft.ArchiveInUse, match="takeover=True"):
+        start(start_timeout_s=1)
+    assert start(takeover=True).finished() == [0, "a"]
+
+
+def test_a_fenced_group_says_why_and_its_disks_are_set_aside(start: Start, archive: Path, tmp_path: Path) -> None:
+    jobs = start()
+    jobs.options(durability="archive").finish("archived")
+    chain = chain_of(archive)
+    wait_until(lambda: take_over(chain, chain.head(), new_cluster_id(), 1))
+    with pytest.raises(rayraft.ArchiveFenced, match="another cluster has taken over"):
+        jobs.options(durability="archive").finish("lost")
+    for call in (lambda: jobs.finish("rejected"), jobs.finished, jobs.cluster.flush_archive, start):
+        with pytest.raises(rayraft.ArchiveFenced):
+            call()
+    jobs.cluster.backup(tmp_path / "stale.backup")
+    jobs.cluster.shutdown()
+    with pytest.raises(rayraft.ArchiveFenced):
+        start(archive=None)
+    assert "jobs" not in list_groups()
+
+    assert start(takeover=True).finished() == [0, "archived"]
+    (stale,) = (tmp_path / "jobs").glob("stale-*")
+    rescued = rayraft.restore(tmp_path / "stale.backup", name="rescued", data_dir=tmp_path / "rescued", nodes=1)
+    try:
+        assert rescued.finished() == [0, "archived", "lost"]
+        assert rescued.cluster.archive_status() is None
+    finally:
+        rescued.cluster.shutdown()
+    rayraft.connect("jobs").cluster.shutdown()
+    assert start(data_dir=stale, archive=False).finished() == [0, "archived", "lost"]
+
+
+def test_an_old_copy_of_the_disks_is_never_served(start: Start, tmp_path: Path) -> None:
+    jobs = start()
+    jobs.finish("a")
+    jobs.cluster.shutdown()
+    shutil.copytree(tmp_path / "jobs", tmp_path / "copy")
+    jobs = start()
+    jobs.finish("b")
+    jobs.cluster.shutdown()
+    jobs = start(data_dir=tmp_path / "copy")
+    assert jobs.cluster.found.origin is Origin.RESTORED
+    assert jobs.finished() == [0, "a", "b"]
+    assert list((tmp_path / "copy").glob("stale-*/node-1/identity"))
+
+
+def test_an_outage_stops_nothing_and_local_disks_that_are_ahead_win(
+    start: Start, archive: Path, tmp_path: Path
+) -> None:
+    limited = rayraft.Archive(archive, max_backlog_bytes=2_000)
+    jobs = start(archive=limited, settings=rayraft.Settings(snapshot_trailing=0))
+    jobs.options(durability="archive").finish("a")
+    archive.rename(tmp_path / "unmounted")
+    archive.write_text("")  # no directory can be created here
+    jobs.finish("x" * 5_000)
+    during = time.time()
+    with pytest.raises(rayraft.CommandTimeout) as timeout:
+        jobs.options(durability="archive", timeout_s=3).finish("waits")
+    assert isinstance(timeout.value.__cause__, rayraft.ArchiveUnavailable)
+    status = jobs.cluster.archive_status()
+    assert status.error
+    assert status.lag > 0
+    assert status.backlog_bytes > 5_000
+    assert start(archive=limited).finished()[-1] == "waits", "clients can still attach"
+    assert not jobs.cluster.take_snapshot()
+    with pytest.raises(rayraft.ArchiveUnavailable, match="has shut down, but"):
+        jobs.cluster.shutdown(timeout_s=2)
+    with pytest.raises(rayraft.ArchiveUnavailable):
+        start(data_dir=tmp_path / "empty")
+
+    archive.unlink()
+    (tmp_path / "unmounted").rename(archive)
+    jobs = start(archive=limited)
+    assert jobs.cluster.found.origin is Origin.RESUMED
+    ((first, last),) = jobs.cluster.archive_status().gaps
+    assert first < during < last
+    with pytest.raises(rayraft.WrongArchive, match="was not kept"):
+        rayraft.restore(archive, at=during, name="clone", data_dir=tmp_path / "clone", nodes=1)
+    destroy(jobs, tmp_path / "jobs")
+    assert start(takeover=True).finished() == [0, "a", "x" * 5_000, "waits"]
+
+
+def test_an_existing_group_is_archived_and_restored_to_a_point_in_time(
+    start: Start, start_group: Any, archive: Path, tmp_path: Path
+) -> None:
+    jobs = start(archive=None, settings=rayraft.Settings(snapshot_trailing=0))
+    jobs.finish("before")
+    assert not jobs.cluster.take_snapshot()
+    with pytest.raises(rayraft.BadConfiguration, match="has no archive"):
+        jobs.cluster.flush_archive()
+    too_early = time.time() - 1
+    start()
+    jobs.options(durability="archive").finish("good")
+    moment = jobs.cluster.archive_status().archived_until
+    jobs.cluster.upgrade(CountedJobs)
+    jobs.finish("bad")
+    jobs.cluster.flush_archive()
+
+    start_group.names += ["clone", "latest"]
+    with pytest.raises(rayraft.WrongArchive, match="its history starts at"):
+        rayraft.restore(archive, at=too_early, name="clone", data_dir=tmp_path / "clone", nodes=1)
+    with pytest.raises(rayraft.WrongArchive, match="needs an empty archive"):
+        rayraft.restore(archive, name="clone", data_dir=tmp_path / "clone", nodes=1, archive=archive)
+    clone = rayraft.restore(archive, at=moment, name="clone", data_dir=tmp_path / "clone", nodes=1)
+    assert clone.finished() == [0, "before", "good"]
+    assert clone.cluster.archive_status() is None
+    latest = rayraft.restore(archive, name="latest", data_dir=tmp_path / "latest", nodes=1, archive=tmp_path / "second")
+    assert latest.count() == 4
+    assert chain_of(tmp_path / "second").head().group == "latest"
+    jobs.options(durability="archive").finish("the original is not fenced")
+
+
+def test_other_groups_archives_and_damage_are_refused(
+    start: Start, start_group: Start, archive: Path, tmp_path: Path
+) -> None:
+    jobs = start()
+    jobs.options(durability="archive").finish("a")
+    jobs.cluster.shutdown()
+    start(archive=None, data_dir=tmp_path / "unrelated").cluster.shutdown()
+    with pytest.raises(rayraft.WrongArchive, match="archive of 'jobs', not of 'other'"):
+        start_group(Jobs, "other", archive=archive, nodes=1)
+    with pytest.raises(rayraft.WrongArchive, match="another group named 'jobs'"):
+        start(data_dir=tmp_path / "unrelated")
+    with pytest.raises(rayraft.WrongArchive, match="archive of a Jobs, not of a KeyValue"):
+        start(rayraft.KeyValue, data_dir=tmp_path / "new")
+    with pytest.raises(rayraft.WrongArchive, match="without shards"):
+        start(rayraft.KeyValue, data_dir=tmp_path / "new", shards=2)
+
+    chain = chain_of(archive)
+    segment = archive / record_name(chain.head().last_segment)
+    assert chain.header(chain.head().last_segment).kind is RecordKind.SEGMENT
+    segment.rename(tmp_path / "segment")
+    with pytest.raises(rayraft.DamagedArchive, match=f"{segment} is missing"):
+        start(data_dir=tmp_path / "new")
+    (tmp_path / "segment").rename(segment)
+    assert start(data_dir=tmp_path / "new", takeover=True).finished() == [0, "a"], "a failed restore can be retried"
+
+
+def test_a_skipped_command_stays_skipped(start: Start, tmp_path: Path) -> None:
+    jobs = start(timeout_s=60)
+    jobs.finish("a")
+    jobs.finish.remote("poison")
+    wait_until(lambda: any(getattr(getattr(r, "replica", None), "stuck", None) for r in jobs.cluster.status().values()))
+    jobs.cluster.skip_command()
+    jobs.finish("b")
+    jobs.cluster.shutdown()
+    shutil.rmtree(tmp_path / "jobs")
+    assert start().finished() == [0, "a", "b"]
+
+
+def test_a_sharded_object_is_restored_after_resharding(start: Start, archive: Path, tmp_path: Path) -> None:
+    items = {f"key {number}": number for number in range(300)}
+    kv = start(rayraft.KeyValue, shards=2)
+    kv.options(in_parts=True).put_many(items)
+    kv.cluster.reshard(3)
+    kv.put("last", 1)
+    kv.cluster.shutdown()
+    shutil.rmtree(tmp_path / "jobs")
+    kv = start(rayraft.KeyValue)
+    try:
+        assert dict(kv.scan()) == items | {"last": 1}
+        assert [found.origin for found in kv.cluster.found.values()] == [Origin.RESTORED] * 3
+        clone = rayraft.restore(archive, name="clone", data_dir=tmp_path / "clone", nodes=1, allow_colocated=True)
+        assert clone.count() == 301
+        clone.cluster.shutdown()
+    finally:
+        kv.cluster.shutdown()
+    shutil.rmtree(archive / "shard-2")
+    with pytest.raises(rayraft.DamagedArchive, match="shard-2 is missing"):
+        start(rayraft.KeyValue, data_dir=tmp_path / "new")
