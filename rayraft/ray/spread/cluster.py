@@ -13,7 +13,7 @@ import cloudpickle
 from rayraft.archive.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
+from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.routes import MAX_SHARDS, Route
@@ -367,8 +367,23 @@ class ShardedCluster:
         return _fetch_routing_table(self.name, self._parts[1], DEFAULT_TIMEOUT_S)
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
-        """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it."""
+        """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it.
+
+        Raises ArchiveUnavailable, after all shards have stopped, if any shard's archive may be incomplete.
+        """
         stop_supervisor(self.name)
         groups = list_groups()
         names = [shard_name(self.name, number) for number in shard_numbers_in(groups, self.name)]
-        map_concurrently(lambda name: Cluster(name, find_nodes(name, groups)).shutdown(timeout_s), names)
+
+        def stop_shard(name: str) -> str:
+            try:
+                Cluster(name, find_nodes(name, groups)).shutdown(timeout_s)
+            except ArchiveUnavailable as error:  # raising would cancel the shards that are still queued
+                return str(error)
+            return ""
+
+        errors = {name: error for name, error in zip(names, map_concurrently(stop_shard, names), strict=True) if error}
+        if errors:
+            first, *others = errors
+            also = f". The same applies to {', '.join(map(repr, others))}" if others else ""
+            raise ArchiveUnavailable(f"{errors[first]}{also}")
