@@ -84,3 +84,7 @@ idle:
 idle-shards:
   table: "Overheads: 32 idle shards"
   command: rayraft bench --machines 3 --only idle --shards 32
+
+archive:
+  table: "Archive"
+  command: rayraft bench --only archive --seconds 6

@@ -54,6 +54,7 @@ from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import initial_shard_for_key
 from rayraft.machine.steps import FOLLOWER_SPANS
 from rayraft.ray.settings import Settings
+from tests.bench.test_archive import example_results
 from tests.bench.test_sections import text
 
 SURROUNDINGS = {
@@ -157,6 +158,7 @@ def everything(speed: float) -> dict[str, Results]:
         "workflows": workflow_results(
             500, {"rayraft": [0.001], "DBOS": [0.002]}, {"rayraft": [400], "DBOS": [100]}, "DBOS 3"
         ),
+        "archive": example_results(speed),
     }
 
 

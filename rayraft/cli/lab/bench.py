@@ -24,6 +24,7 @@ from rayraft.cli.common import (
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.console import make_console
 from rayraft.lab.bench.aliases import section_label
+from rayraft.lab.bench.archive_store import with_archive_store
 from rayraft.lab.bench.compare import compare, min_repeats
 from rayraft.lab.bench.emulated import check_placement, emulated_machines, run_on_first_machine
 from rayraft.lab.bench.outputs import Outputs
@@ -38,7 +39,15 @@ from rayraft.lab.bench.targets import QUICK_SECTIONS, quick_plan, targets_table
 HELP_PANEL_GROUP_AND_LOAD: Final = "Group and load"
 HELP_PANEL_SECTION_OPTIONS: Final = "Section options"
 HELP_PANEL_PLACEMENT: Final = "Placement"
-METAVARS: Final = {"seconds": "SECONDS", "warmup": "SECONDS", "nodes": "LIST", "delay_ms": "MS", "jitter_ms": "MS"}
+METAVARS: Final = {
+    "seconds": "SECONDS",
+    "warmup": "SECONDS",
+    "nodes": "LIST",
+    "delay_ms": "MS",
+    "jitter_ms": "MS",
+    "archive": "URL",
+    "archive_gb": "GB",
+}
 
 
 def _bench_help_text() -> str:
@@ -225,7 +234,7 @@ def measure(
         )
     report = Report.of(plan)
     try:
-        with bench_session(address) as console:
+        with with_archive_store(plan, names, address) as plan, bench_session(address) as console:
             run_sections(plan, names, console, repeats, report)
     except BaseException:
         try:

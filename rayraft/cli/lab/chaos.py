@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import sys
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, Final
@@ -11,6 +12,9 @@ import typer
 
 from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, check_node_count, command, fail, flag
 from rayraft.console import make_console
+from rayraft.lab.chaos.archive.report import format_round, report_archive_chaos
+from rayraft.lab.chaos.archive.run import DEFAULT_UPLOAD_SECONDS, run_archive_chaos
+from rayraft.lab.chaos.archive.schedule import Disaster, rounds
 from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
@@ -19,6 +23,8 @@ from rayraft.lab.chaos.schedule import SHARDED_FAULTS, UNSHARDED_FAULTS, FaultKi
 
 HELP_PANEL_GROUP_OPTIONS: Final = "Group options"
 HELP_PANEL_NETWORK_OPTIONS: Final = "Network options"
+HELP_PANEL_ARCHIVE_OPTIONS: Final = "Archive options"
+ARCHIVE_PARAMETERS: Final = ("archive", "upload_seconds", "minutes", "seed", "faults", "out_dir", "plan_only")
 
 
 @command(
@@ -26,6 +32,7 @@ HELP_PANEL_NETWORK_OPTIONS: Final = "Network options"
     exit_codes="0 if all responses and recoveries were correct, 1 if not or if the run failed, 2 on a usage error.",
 )
 def chaos(
+    context: typer.Context,
     minutes: Annotated[
         float,
         typer.Option(metavar="MINUTES", help="How long to inject faults. The last fault runs to completion.", min=0.1),
@@ -119,8 +126,27 @@ def chaos(
             rich_help_panel=HELP_PANEL_NETWORK_OPTIONS,
         ),
     ] = 0.0,
+    archive: Annotated[
+        bool,
+        flag(
+            "--archive",
+            help="Test the archive instead: repeatedly destroy a local cluster and all its disks under load, and "
+            "restore it. Uses SeaweedFS if it is installed, or else a directory. Does not require root.",
+            panel=HELP_PANEL_ARCHIVE_OPTIONS,
+        ),
+    ] = False,
+    upload_seconds: Annotated[
+        float,
+        typer.Option(
+            metavar="SECONDS",
+            help="With --archive: how long an upload may take. The loss window must not exceed the upload interval "
+            "plus this time.",
+            min=0.0,
+            rich_help_panel=HELP_PANEL_ARCHIVE_OPTIONS,
+        ),
+    ] = DEFAULT_UPLOAD_SECONDS,
     out_dir: Annotated[
-        Path, typer.Option("--out", metavar="DIR", help="Directory for timeline.png and chaos.json.")
+        Path, typer.Option("--out", metavar="DIR", help="Directory for the results and the plot.")
     ] = Path("chaos-out"),
     plan_only: Annotated[bool, flag("--plan", help="Print the first faults in the schedule and exit.")] = False,
 ) -> None:
@@ -132,6 +158,10 @@ def chaos(
     twice or returned a wrong result.
     """
     seed = secrets.randbelow(1 << 32) if seed is None else seed
+    _check_options_apply(context, archive)
+    if archive:
+        _archive_chaos(minutes, seed, faults, upload_seconds, out_dir, plan_only)
+        return
     kinds = _select_fault_kinds(faults, sharded=shards is not None)
     delay = Delay.parse(delay_ms, jitter_ms)
     delay.check(machines)
@@ -155,9 +185,45 @@ def chaos(
         raise typer.Exit(1)
 
 
+def _check_options_apply(context: typer.Context, archive: bool) -> None:
+    for parameter in context.command.params:
+        name, option = parameter.name or "", parameter.opts[0]
+        if getattr(context.get_parameter_source(name), "name", "DEFAULT") == "DEFAULT":
+            continue
+        if archive and name not in ARCHIVE_PARAMETERS:
+            raise typer.BadParameter(f"{option} does not apply to --archive: remove one of them")
+        if not archive and name == "upload_seconds":
+            raise typer.BadParameter(f"{option} applies only to --archive: add --archive, or remove {option}")
+
+
+def _archive_chaos(minutes: float, seed: int, faults: str, upload_seconds: float, out: Path, plan_only: bool) -> None:
+    prefixes = _parse_prefixes(faults)
+    if not (disasters := [each for each in Disaster if not prefixes or each.value.startswith(prefixes)]):
+        names = ", ".join(each.value for each in Disaster)
+        raise typer.BadParameter(f"no fault kind of --archive starts with {faults!r}; choose from: {names}")
+    if plan_only:
+        for each in islice(rounds(seed, disasters), 2 * len(disasters)):
+            typer.echo(each)
+        return
+    if sys.platform != "linux":
+        fail(f"--archive requires Linux, not {sys.platform}")
+    console = make_console()
+    console.print(f"[bold]rayraft chaos --archive[/], seed {seed}: reproduce with --seed {seed}", highlight=False)
+    outcome = run_archive_chaos(
+        rounds(seed, disasters), 60 * minutes, upload_seconds, lambda result: typer.echo(format_round(result))
+    )
+    report_archive_chaos(outcome, seed, out, console)
+    if not outcome.passed:
+        raise typer.Exit(1)
+
+
+def _parse_prefixes(selection: str) -> tuple[str, ...]:
+    return tuple(each.strip() for each in selection.split(",") if each.strip())
+
+
 def _select_fault_kinds(selection: str, sharded: bool) -> tuple[FaultKind, ...]:
     possible = tuple(FaultKind) if sharded else UNSHARDED_FAULTS
-    prefixes = tuple(each.strip() for each in selection.split(",") if each.strip())
+    prefixes = _parse_prefixes(selection)
     if kinds := tuple(kind for kind in possible if not prefixes or kind.value.startswith(prefixes)):
         return kinds
     names = ", ".join(kind.value for kind in possible)

@@ -32,6 +32,7 @@ QUANTILES: Final = (0, 1, 5, *range(10, 100, 10), 95, 98, 99, 99.5, 99.9, 99.99,
 
 class Unit(str, enum.Enum):
     PER_SECOND = "1/s"
+    PER_MINUTE = "1/min"
     SECONDS = "s"
     BYTES = "B"
     RATIO = "x"
@@ -44,6 +45,7 @@ class Unit(str, enum.Enum):
 
 UNIT_FORMATTERS: Final[dict[Unit, Callable[[float], str]]] = {
     Unit.PER_SECOND: format_rate,
+    Unit.PER_MINUTE: "{:.2f}/min".format,
     Unit.SECONDS: format_duration,
     Unit.BYTES: format_size,
     Unit.RATIO: "{:.2f} x".format,

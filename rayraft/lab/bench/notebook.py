@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.text import Text
 
 from rayraft.errors import BadConfiguration, RayraftError
+from rayraft.lab.bench.archive_store import with_archive_store
 from rayraft.lab.bench.emulated import check_placement, emulated_machines, run_on_first_machine
 from rayraft.lab.bench.html_report import render_fragment
 from rayraft.lab.bench.outputs import Outputs
@@ -90,7 +91,7 @@ def _run_here(plan: Plan, chosen: Mapping[str, SectionFunction], repeats: int, a
         NotebookReport.of(plan),
         NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True)),
     )
-    with bench_session(address, stage):
+    with with_archive_store(plan, chosen, address) as plan, bench_session(address, stage):
         try:
             run_sections(plan, chosen, Console(quiet=True), repeats, report, stage)
         except KeyboardInterrupt:

@@ -11,6 +11,7 @@ from dataclasses import Field, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final
 
+from rayraft.archive.urls import normalize_url
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
@@ -25,6 +26,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
 
 DEFAULT_PUT_VALUE_BYTES: Final = 256
+NO_AUTO_SNAPSHOT_SETTINGS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}
 MAX_STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
 
 
@@ -162,6 +164,17 @@ class Plan:
     kills: int = option(10, "number of times to kill the leader.", least=1, section="kills")
     memory_commands: int = option(1_000_000, "total number of commands.", least=8, section="memory")
     runs: int = option(500, "number of runs started per round.", least=1, section="workflows")
+    archive: str | None = option(
+        None,
+        "the store, as a URL or a directory. A temporary prefix below it is used and then deleted. Default: SeaweedFS "
+        "on loopback if it is installed, or else a temporary directory.",
+        section="archive",
+    )
+    archive_gb: float = option(1, "size of the state to restore, in gigabytes.", least=0.001, section="archive")
+    archive_records: int = option(
+        1_000_000, "number of records in the long history. Each one is a file.", least=1, section="archive"
+    )
+    archive_label: str = ""  # describes `archive` if the benchmark has started its server
     node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
     group_pipes: bool = True  # whether the `nodes` section also measures the pipe baseline
     read_kinds: tuple[str, ...] = ("linearizable", "lease", "follower", "stale")
@@ -285,6 +298,8 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     """Validate and convert an option's value. A list may be a comma-separated string, as in the CLI."""
     if name == "nodes":
         return _parse_group_sizes(given)
+    if name == "archive":
+        return None if given is None else normalize_url(given)
     if name == "delay_ms":  # `Delay.parse` validates it
         return None if given is None else ",".join(map(str, given)) if isinstance(given, (list, tuple)) else str(given)
     if not isinstance(option.default, tuple):

@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results
+from rayraft.lab.bench.sections.archive import archive
 from rayraft.lab.bench.sections.breakdown import anatomy
 from rayraft.lab.bench.sections.coordination import coordination
 from rayraft.lab.bench.sections.curve import curve
@@ -32,7 +33,7 @@ SECTIONS: Final[dict[str, SectionFunction]] = {
     for measure in (
         sequential, anatomy, links, packed, single, callers, coroutines, offered, curve, processes, sizes, nodes,
         shards, reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers,
-        network, coordination, workflows,
+        network, coordination, workflows, archive,
     )
 }  # fmt: skip
 

@@ -14,7 +14,7 @@ from rayraft.errors import NoQuorum
 from rayraft.lab.bench.faults import kill_leader, wait_until_caught_up
 from rayraft.lab.bench.load import ClientStyle
 from rayraft.lab.bench.metrics import duration_metric, latency_ratio, median_metric, rate_metric
-from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_with_action
@@ -25,10 +25,6 @@ from rayraft.ray.spec import NodeReport
 
 DOWNTIME_WINDOW_SECONDS: Final = 3.0  # downtime is measured within this window after a kill
 TIMELINE_BUCKET_SECONDS: Final = 0.02  # bucket width in the timeline plot
-NO_AUTO_SNAPSHOT_SETTINGS: Final = {
-    "snapshot_entries": 1 << 62,
-    "snapshot_bytes": 1 << 62,
-}  # disables automatic snapshots
 WAIT_TIMEOUT_SECONDS: Final = 600.0  # timeout for a snapshot or a node's recovery
 POLL_INTERVAL_SECONDS: Final = 0.01
 LOAD_THREADS: Final = 8  # threads that generate load during snapshots

@@ -1,0 +1,112 @@
+"""`rayraft chaos --archive`: the checker, the schedule, and short runs."""
+
+from __future__ import annotations
+
+import json
+import sys
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from rayraft.archive.records import RecordKind, record_name
+from rayraft.cli import app
+from rayraft.lab.chaos.archive import run
+from rayraft.lab.chaos.archive.check import Destruction, check_restore
+from rayraft.lab.chaos.archive.journal import LedgerLine, RestoredState, WriteReply, read_replies
+from rayraft.lab.chaos.archive.schedule import Disaster, Round, rounds
+
+# One write per second, of which the third is durable. The cluster is destroyed at 5.5 s.
+LINES = [LedgerLine("w", number, 100 + number) for number in range(6)]
+REPLIES = [WriteReply("w", number, number == 2, float(number), number, 100 + number) for number in range(6)]
+OLD = Destruction(RestoredState([], 99, 0.0), REPLIES, 5.5, max_window=2.0)
+FENCED = WriteReply("w", 6, False, 9.0, error="ArchiveFenced")
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="finds its processes in /proc")
+
+
+def restored(lines: list[LedgerLine], first_token: int = 200) -> RestoredState:
+    return RestoredState(lines, first_token, 0.0)
+
+
+def test_a_short_lost_suffix_is_allowed() -> None:
+    verdict = check_restore(OLD, restored(LINES[:4]))
+    assert (verdict.violations, verdict.lost, verdict.window) == ([], 2, 1.5)
+    assert not check_restore(replace(OLD, outage_at=4.0), restored(LINES[:3])).violations
+    taken_over = replace(OLD, replies=[*REPLIES, FENCED], destroyed_at=20.0, was_taken_over=True)
+    assert not check_restore(taken_over, restored(LINES[:4])).violations
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        (replace(OLD, max_window=9.0), restored(LINES[:2]), 'durability="archive" are lost'),
+        (OLD, restored(LINES[:3]), "not archived after 2.50 s"),
+        (replace(OLD, outage_at=4.0, max_window=0.5), restored(LINES[:3]), "not archived after 1.00 s"),
+        (replace(OLD, outage_at=5.2), restored(LINES), "stopped acknowledging"),
+        (OLD, restored([LINES[0], *LINES[2:]]), "not a prefix"),
+        (OLD, restored([*LINES, LedgerLine("w", 5, 106)]), "more than once"),
+        (OLD, restored([*LINES, LedgerLine("w", 6, 105)]), "do not increase"),
+        (OLD, restored(LINES[:4], first_token=105), "issued after token 105"),
+        (replace(OLD, initial=restored(LINES), replies=[]), restored(LINES[:5], 300), "previous restore"),
+        (replace(OLD, was_taken_over=True), restored(LINES), "did not raise ArchiveFenced"),
+    ],
+)
+def test_each_violation_is_found(old: Destruction, new: RestoredState, expected: str) -> None:
+    (violation,) = check_restore(old, new).violations
+    assert expected in violation
+
+
+def test_a_torn_journal_line_is_ignored(tmp_path: Path) -> None:
+    (tmp_path / "w.journal").write_text('{"writer":"w","sequence":0,"durable":false,"time":1}\n{"writer":')
+    assert [reply.sequence for reply in read_replies(tmp_path)] == [0]
+
+
+def test_each_cycle_has_every_disaster() -> None:
+    planned = list(islice(rounds(3, [*Disaster]), 60))
+    assert planned == list(islice(rounds(3, [*Disaster]), 60))
+    assert {each.disaster for each in planned[:6]} == {*Disaster}
+    assert {each.takeover for each in planned} == {True, False}
+    assert all(each.takeover for each in planned if each.disaster is Disaster.TAKEOVER)
+
+
+@pytest.mark.parametrize(
+    "arguments", [["--archive", "--shards", "2"], ["--archive", "--faults", "bridge"], ["--upload-seconds", "2"]]
+)
+def test_options_of_the_other_mode_are_rejected(arguments: list[str]) -> None:
+    assert CliRunner().invoke(app, ["chaos", "--plan", *arguments]).exit_code == 2
+    assert CliRunner().invoke(app, ["chaos", "--plan", "--archive"]).exit_code == 0
+
+
+@needs_linux
+@pytest.mark.long
+@pytest.mark.cluster
+def test_a_short_run_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run, "can_run_s3_server", lambda: False)  # it takes 17 s to start
+    planned = [Round(disaster, 1.0, 0.0, True) for disaster in (Disaster.STORE_OUTAGE, Disaster.TAKEOVER)]
+    outcome = run.run_archive_chaos(planned, upload_seconds=60.0)
+    assert (outcome.failure, outcome.violations) == ("", [])
+    assert [each.verdict.durable > 0 for each in outcome.rounds] == [True, True]
+    assert outcome.rounds[0].verdict.lost > 0
+
+
+@needs_linux
+@pytest.mark.long
+@pytest.mark.cluster
+def test_a_truncated_archive_fails_the_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    restore = run.ArchiveRun._restore
+
+    def truncate_and_restore(self: run.ArchiveRun, takeover: bool) -> RestoredState:
+        headers = [self._chain.header(number) for number in range(self._head().number + 1)]
+        segments = [header.number for header in headers if header.kind is RecordKind.SEGMENT]
+        self._chain.bucket.delete([record_name(header.number) for header in headers[segments[0] + 1 :]])
+        return restore(self, takeover=True)
+
+    monkeypatch.setattr(run, "can_run_s3_server", lambda: False)
+    monkeypatch.setattr(run.ArchiveRun, "_restore", truncate_and_restore)
+    arguments = ["--minutes", "0.1", "--faults", "under load", "--seed", "1", "--out", str(tmp_path)]
+    result = CliRunner().invoke(app, ["chaos", "--archive", *arguments])
+    assert result.exit_code == 1
+    assert 'durability="archive" are lost' in result.output
+    assert not json.loads((tmp_path / "archive-chaos.json").read_text())["passed"]
