@@ -220,7 +220,7 @@ class FakeCluster:
 
 @pytest.fixture
 def ledger(no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli.operations, "shut_down", FakeCluster)
+    monkeypatch.setattr(cli.operations, "shut_down", lambda name, timeout_s: FakeCluster(name))
     monkeypatch.setattr(cli.status, "list_groups", lambda: {"ledger": [1, 2, 3]})
     for module in (cli.status, cli.operations):
         monkeypatch.setattr(module, "find_cluster", FakeCluster)

@@ -8,7 +8,7 @@ from typer.core import TyperGroup
 
 # The import order determines the order of the commands in --help.
 from rayraft.cli import status, top, ui, events, data, coordination, jobs, flows, operations  # noqa: F401
-from rayraft.cli import backup, repair, monitoring, common  # noqa: F401
+from rayraft.cli import backup, archive, repair, monitoring, common  # noqa: F401
 from rayraft.cli.common import app
 
 __all__ = ["all_commands", "app"]

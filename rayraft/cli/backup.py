@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import datetime
+import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 from rich.markup import escape
 
+from rayraft.archive.options import Archive, parse_restore_time
+from rayraft.archive.restoring import format_time
 from rayraft.archive.urls import url_or_path
 from rayraft.cli.common import (
     HELP_PANEL_BACKUP,
@@ -25,7 +29,7 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.console import format_size
-from rayraft.ray.cluster import find_cluster
+from rayraft.ray.cluster import Found, find_cluster
 from rayraft.ray.operate.backup import local_backup, take_backup
 from rayraft.ray.restore import restore as restore_group
 from rayraft.ray.session import ray_session
@@ -83,7 +87,12 @@ def backup_info(file: BackupFileArgument, as_json: JsonFlag = False) -> None:
 
 @command(HELP_PANEL_BACKUP)
 def restore(
-    file: BackupFileArgument,
+    file: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE", help="A backup or an archive: a path on this machine, or an s3://, gs:// or az:// URL."
+        ),
+    ],
     name: Annotated[str, typer.Option(metavar="NAME", help="Name of the new group.")],
     data_dir: Annotated[
         Path,
@@ -121,22 +130,75 @@ def restore(
         ),
     ] = False,
     address: RayAddressOption = None,
+    at: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help='Restore an archive to this time, such as "2026-12-24 09:00" (local time), "2026-12-24 09:00:30 UTC" '
+            "or a Unix time. Default: the latest state.",
+        ),
+    ] = None,
+    archive: Annotated[
+        str | None, typer.Option(metavar="URL", help="Archive the new group to this location, which must be unused.")
+    ] = None,
+    retention_days: Annotated[
+        float | None, typer.Option(metavar="DAYS", help="How much history the new archive keeps. Default: 7.")
+    ] = None,
 ) -> None:
-    """Start a new group from a backup.
+    """Start a new group from a backup or an archive.
 
-    Only restore files that you trust: the backup contains the class, and loading it runs code. The current directory is
-    added to the module search path. The group keeps running in the Ray cluster after this command exits.
+    Only restore data that you trust: it contains the class, and loading it runs code. The current directory is added to
+    the module search path. The group keeps running in the Ray cluster after this command exits.
+
+    Restoring an archive does not affect the archive or the group that writes to it. `rayraft archive info` shows which
+    times can be restored.
     """
+    restore_at, new_archive = _parse_time(at), _new_archive(archive, retention_days)
     add_cwd_to_path()
     with ray_session(address, local=False):
         cls = None if machine is None else find_class(machine)
         handle = restore_group(
-            file, cls, name=name, shards=shards, nodes=nodes, data_dir=data_dir, allow_colocated=allow_colocated
+            file,
+            cls,
+            name=name,
+            shards=shards,
+            nodes=nodes,
+            data_dir=data_dir,
+            allow_colocated=allow_colocated,
+            at=restore_at,
+            archive=new_archive,
         )
         groups = len(handle.cluster.numbers) if isinstance(handle, ShardedHandle) else 1
+        found = handle.cluster.found
         handle.close()
     size = plural(nodes, "node") if groups == 1 else f"{groups} shards of {plural(nodes, 'node')} each"
-    typer.echo(f"{name} is running with {size}, restored from {file}")
+    typer.echo(f"{name} is running with {size}, restored from {file}{_restored_until(found)}")
+    if new_archive is not None:
+        typer.echo(f"{name} archives to {new_archive.url}")
+
+
+def _parse_time(at: str | None) -> float | None:
+    if at is None:
+        return None
+    is_unix_time = re.fullmatch(r"\d{9,}(\.\d+)?", at, re.ASCII)  # eight digits are a date
+    return parse_restore_time(float(at) if is_unix_time else at)
+
+
+def _new_archive(url: str | None, retention_days: float | None) -> Archive | None:
+    if url is None:
+        if retention_days is not None:
+            raise typer.BadParameter("--retention-days applies to the new group's archive, so it requires --archive")
+        return None
+    return Archive(url) if retention_days is None else Archive(url, retention_days)
+
+
+def _restored_until(found: Found | Mapping[int, Found] | None) -> str:
+    """Describe the time that an archive was restored to, or return "" for a backup."""
+    groups = found.values() if isinstance(found, Mapping) else [found]
+    times = sorted({format_time(each.restored_until) for each in groups if each and each.restored_until is not None})
+    if len(times) > 1:
+        return f" as of {times[0]} to {times[-1]}, depending on the shard"
+    return f" as of {times[0]}" if times else ""
 
 
 def _join(directory: str | Path, name: str) -> str:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from math import nan
+from math import ceil, nan
 from typing import Any, NamedTuple, TypeAlias
 
 from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
-from rayraft.console import format_size
+from rayraft.archive.inspection import gaps_after
+from rayraft.archive.restoring import format_time
+from rayraft.console import format_duration, format_size
 from rayraft.errors import StateDiverged
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import Configuration
@@ -83,6 +87,52 @@ class GroupStatus:
         newest, places = status_with_newest_log(self._reports), node_locations(self._reports.values())
         return {node: places.get(node, UNKNOWN_LOCATION) for node in newest.configuration.voters} if newest else {}
 
+    @property
+    def archive(self) -> dict[str, Any] | None:
+        """The archive's fields by JSON key, or None without an archive. The progress is None without a leader."""
+        replicas = self._replica_reports
+        newest = self.leader or max(replicas, key=lambda node: replicas[node].applied, default=None)
+        if newest is None or (status := replicas[newest].archive) is None:
+            return None
+        progress = {
+            "archived_index": status.archived_index,
+            "archived_until": status.archived_until or None,
+            "lag_s": status.lag,
+            "backlog_bytes": status.backlog_bytes,
+        }
+        errors = {node: each.archive.error for node, each in replicas.items() if each.archive and each.archive.error}
+        state = "fenced" if status.fenced else "failing" if errors else "ok" if self.leader else "no leader"
+        return {
+            "url": status.url,
+            "state": state,
+            "epoch": status.epoch,
+            "retention_s": status.retention,
+            **(progress if self.leader and not status.fenced else dict.fromkeys(progress)),
+            "errors": errors,
+            "fenced": status.fenced or None,
+            "gaps": gaps_after(status.gaps, time.time() - status.retention),
+        }
+
+    def archive_summary(self) -> list[tuple[str, str]]:
+        """Return plain-text lines about the archive, each with its level: "", "warn" or "bad"."""
+        if (archive := self.archive) is None:
+            return []
+        parts = [] if archive["state"] == "ok" else [archive["state"]]
+        if archive["errors"] and not archive["fenced"]:
+            parts = [f"failing on node{'s' * (len(archive['errors']) > 1)} {', '.join(map(str, archive['errors']))}"]
+        if archive["lag_s"]:
+            parts.append(f"lag {format_duration(archive['lag_s'])}, backlog {format_size(archive['backlog_bytes'])}")
+        elif archive["lag_s"] is not None:
+            parts.append("up to date")
+        level = {"ok": "", "no leader": "warn"}.get(archive["state"], "bad")
+        return [
+            (f"archive {archive['url']}: {', '.join(parts)}", level),
+            *(
+                (f"archive gap: {format_time(start)} to {format_time(ceil(end))} cannot be restored", "warn")
+                for start, end in archive["gaps"]
+            ),
+        ]
+
     def total_size(self, field: str) -> str:
         """Return the formatted sum of ``memory`` or ``disk`` over all nodes."""
         return format_size(sum(row[field] or 0 for row in self.rows_by_node.values()))
@@ -139,9 +189,15 @@ class GroupStatus:
             for nodes, problem in self.problems()
         ]
 
+    def archive_lines(self, prefix: str = "") -> list[Text]:
+        styles = {"": "", "warn": "yellow", "bad": "red"}
+        return [Text(f"{prefix}{text}", styles[level]) for text, level in self.archive_summary()]
+
     def add_summary_row(self, table: Table, group: str, *cells: object) -> None:
         """Add a row for this group, colored by health: name, running nodes, leader, then ``cells``."""
-        style = "red" if self.leader is None else "yellow" if len(self.running_nodes) < len(self.rows_by_node) else ""
+        archive_state = archive["state"] if (archive := self.archive) else None
+        is_degraded = len(self.running_nodes) < len(self.rows_by_node) or archive_state == "failing"
+        style = "red" if self.leader is None or archive_state == "fenced" else "yellow" if is_degraded else ""
         cells = group, f"{len(self.running_nodes)} of {len(self.rows_by_node)}", self.leader or "none", *cells
         table.add_row(*(escape(str(cell)) for cell in cells), style=style)
 
@@ -235,11 +291,20 @@ def _node_error_message(report: NodeReport) -> str | None:
     if report.replica is None:
         return None
     divergence = report.replica.divergence
-    return report.replica.snapshot_error or (str(divergence) if divergence is not None else None)
+    return _background_problems(report.replica) or (str(divergence) if divergence is not None else None)
+
+
+def _background_problems(replica: ReplicaStatus) -> str:
+    """Describe a running node's problems with snapshots and the archive."""
+    archive = replica.archive
+    if archive is not None and archive.fenced:
+        return f"fenced: {archive.fenced}"
+    archive_error = f"archive error: {archive.error}" if archive is not None and archive.error else ""
+    return "; ".join(filter(None, (replica.snapshot_error, archive_error)))
 
 
 def _is_divergence_only_problem(report: NodeReport | None) -> bool:
     """Return whether the node's only problem is that its replica's state differs from the others."""
     if report is None or report.replica is None or report.replica.divergence is None:
         return False
-    return isinstance(report.error, StateDiverged) or not (report.error or report.replica.snapshot_error)
+    return isinstance(report.error, StateDiverged) or not (report.error or _background_problems(report.replica))

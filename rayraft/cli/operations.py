@@ -203,17 +203,30 @@ def snapshot(name: GroupNameArgument, address: RayAddressOption = None) -> None:
         raise typer.Exit(1)
 
 
-@command(HELP_PANEL_OPERATIONS)
-def shutdown(name: GroupNameArgument, address: RayAddressOption = None) -> None:
+@command(
+    HELP_PANEL_OPERATIONS,
+    exit_codes="0 on success, 1 on failure or if the archive may be incomplete, 2 on a usage error.",
+)
+def shutdown(
+    name: GroupNameArgument,
+    address: RayAddressOption = None,
+    timeout: Annotated[
+        float,
+        typer.Option(metavar="SECONDS", help="How long to wait for the last upload, and then for the nodes.", min=1.0),
+    ] = 30.0,
+) -> None:
     """Stop a group and keep its data on disk.
 
     To start the group again with all its data, call rayraft.start with the same name and data_dir.
+
+    A group with an archive first uploads its last commands. If that fails, the group still stops, and the command
+    reports the error. Keep the data directories in that case, because only they contain those commands.
     """
     with ray_session(address, local=False):
         if groups_of(name) == [name]:
-            shut_down(name)
+            shut_down(name, timeout)
         else:
-            ShardedCluster(name).shutdown()
+            ShardedCluster(name).shutdown(timeout)
     typer.echo(f"{name} is shut down; its data directories are kept")
 
 

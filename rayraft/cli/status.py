@@ -50,8 +50,8 @@ def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
 def status(name: GroupNameArgument, address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
     """Show the state of each node in a group, and any problems.
 
-    Prints tables for membership, the log and the processes, then one line per problem. Lines that start with
-    "supervisor" come from the actor that replaces lost nodes, and show what it is doing.
+    Prints tables for membership, the log and the processes, then the state of the archive, if any, and one line per
+    problem. Lines that start with "supervisor" come from the actor that replaces lost nodes, and show what it is doing.
 
       state   running; no answer (unreachable); stuck (see `rayraft skip`);
               diverged (being rebuilt); failed (see the error below the tables)
@@ -102,6 +102,7 @@ def _show_group(
             {
                 "group": name,
                 "nodes": [*group.rows_by_node.values()],
+                "archive": group.archive,
                 "supervisor": msgspec.to_builtins(supervisor),
                 "warnings": warnings,
             }
@@ -112,7 +113,7 @@ def _show_group(
         for row in group.rows_by_node.values():
             add_node_row(output, columns, row)
         make_console().print(output)
-    for line in group.problem_lines():
+    for line in (*group.archive_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
     for line in _supervisor_activity_lines(supervision, group.running_nodes):
@@ -128,6 +129,7 @@ def _show_sharded_object(
             {
                 "object": name,
                 "groups": {part: [*group.rows_by_node.values()] for part, group in groups.items()},
+                "archives": {part: group.archive for part, group in groups.items()},
                 "warnings": warnings,
             }
         )
@@ -138,7 +140,7 @@ def _show_sharded_object(
         group.add_summary_row(output, part, leader["machine"], leader["applied"], group.total_size("disk"))
     make_console().print(output)
     for part, group in groups.items():
-        for line in group.problem_lines(f"{part}: "):
+        for line in (*group.archive_lines(f"{part}: "), *group.problem_lines(f"{part}: ")):
             stdout_console.print(line)
     _print_warnings(warnings)
     for part in groups:

@@ -95,7 +95,8 @@ def main(home: Path) -> None:
             for number in range(50):
                 kv.put("key", number)
                 kv.get("key")
-            return [panel.title for panel in PANELS if not prometheus.answers(panel.query)]
+            panels = [panel for panel in PANELS if "rayraft_archive_" not in panel.query]  # this group has no archive
+            return [panel.title for panel in panels if not prometheus.answers(panel.query)]
 
         until(lambda: not empty())
         seen["panels without data"] = empty()

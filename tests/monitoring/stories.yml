@@ -99,3 +99,52 @@ tests:
           - exp_labels: {severity: warning, group: kv}
             exp_annotations:
               summary: "The p99 commit latency of group kv is 470ms"
+
+  - name: the archive is unreachable for ten minutes
+    interval: 30s
+    input_series:
+      - series: 'ray_rayraft_archive_lag_seconds{group="kv", node="1"}'
+        values: "0.8x9 30+30x19 0.8x20"
+      - series: 'ray_rayraft_archive_lag_seconds{group="kv", node="2"}'
+        values: "0x50"
+      - series: 'ray_rayraft_archive_failing{group="kv", node="1"}'
+        values: "0x9 1x19 0x20"
+      - series: 'ray_rayraft_archive_fenced{group="kv", node="1"}'
+        values: "0x50"
+    alert_rule_test:
+      - {eval_time: 6m30s, alertname: RayraftArchiveBehind}
+      - {eval_time: 8m, alertname: RayraftArchiveFailing}
+      - eval_time: 12m
+        alertname: RayraftArchiveBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, group: kv}
+            exp_annotations:
+              summary: "The archive of group kv is 7m 30s behind"
+              description: "Losing the cluster now would lose the commands from that period. For details, run: rayraft status kv"
+      - eval_time: 12m
+        alertname: RayraftArchiveFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, group: kv, node: "1"}
+            exp_annotations:
+              summary: "Node 1 of kv has had archive errors for five minutes"
+              description: "To see the error, run: rayraft status kv"
+      - {eval_time: 12m, alertname: RayraftArchiveFenced}
+      - {eval_time: 16m, alertname: RayraftArchiveBehind}
+      - {eval_time: 16m, alertname: RayraftArchiveFailing}
+
+  - name: another cluster takes over the archive
+    interval: 30s
+    input_series:
+      - series: 'ray_rayraft_archive_fenced{group="kv", node="1"}'
+        values: "0x9 1x9"
+      - series: 'ray_rayraft_archive_fenced{group="kv", node="2"}'
+        values: "0x9 1x9"
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RayraftArchiveFenced}
+      - eval_time: 5m
+        alertname: RayraftArchiveFenced
+        exp_alerts:
+          - exp_labels: {severity: critical, group: kv}
+            exp_annotations:
+              summary: "Group kv is fenced and rejects all calls: its archive has another writer"
+              description: "Move its clients to the other cluster. For details, run: rayraft status kv"

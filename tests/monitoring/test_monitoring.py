@@ -14,13 +14,14 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
-from rayraft.ray.process.metrics import COUNTERS, DURATION_HISTOGRAMS, FOLLOWER_LAG_METRIC, GAUGES
+from rayraft.ray.process.metrics import ARCHIVE_GAUGES, COUNTERS, DURATION_HISTOGRAMS, FOLLOWER_LAG_METRIC, GAUGES
 
 STORIES = Path(__file__).with_name("stories.yml")
 MANUAL = Path(__file__).parents[2] / "docs" / "monitoring.md"
 PROMTOOL = shutil.which("promtool")
 REPORTED = {
     *GAUGES,
+    *ARCHIVE_GAUGES,
     FOLLOWER_LAG_METRIC,
     *(f"{name}_total" for name in COUNTERS),
     *(f"{name}_{part}_total" for name in DURATION_HISTOGRAMS for part in ("bucket", "sum")),
@@ -55,6 +56,9 @@ def test_the_alerts_fire_and_end(tmp_path: Path) -> None:
         ("room_bytes == 0", "room_bytes == 1"),
         ("4 * 3600) < 0", "3600) < 0"),
         ("> 0.25", "> 25"),
+        ("lag_seconds) > 60", "lag_seconds) > 0.5"),
+        ("archive_failing == 1", "archive_failing == 0"),
+        ("archive_fenced) == 1", "archive_fenced) == 2"),
         ("for: 1m", "for: 1s"),
     ],
 )
@@ -76,6 +80,9 @@ def test_each_panel_shows_a_known_load(tmp_path: Path) -> None:
         "open_requests": ["2x60", "0x60", "0x60"],
         "memory_bytes": ["5x60"] * 3,
         "disk_room_bytes": ["7x60"] * 3,
+        "archive_lag_seconds": ["2x60", "0x60", "0x60"],
+        "archive_backlog_bytes": ["9x60", "0x60", "0x60"],
+        "archive_requests_total": ["0+60x60", "1x60", "1x60"],
     }
     series = [
         {"series": f'ray_rayraft_{name}{{group="kv", node="{node}"}}', "values": values}
@@ -102,6 +109,9 @@ def test_each_panel_shows_a_known_load(tmp_path: Path) -> None:
         "Replication lag (log entries)": [8],
         "Memory": [5] * 3,
         "Free disk space": [7] * 3,
+        "Archive lag": [2],
+        "Archive backlog": [9],
+        "Archive requests": [1],
     }
     assert [*expected] == [panel.title for panel in PANELS]
     wrong = {}
@@ -141,7 +151,7 @@ def test_edited_files_are_kept(tmp_path: Path) -> None:
 def test_the_manual_names_all_metrics_and_alerts() -> None:
     page = MANUAL.read_text()
     rows = dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", page, re.MULTILINE))
-    texts = {f"ray_{name}": text for name, text in GAUGES.items()}
+    texts = {f"ray_{name}": text for name, text in (GAUGES | ARCHIVE_GAUGES).items()}
     texts |= {f"ray_{name}_total": text for name, text in COUNTERS.items()}
     texts |= {f"ray_{name}_bucket_total": text for name, text in DURATION_HISTOGRAMS.items()}
     assert texts.items() <= rows.items()

@@ -131,3 +131,11 @@ def test_runs_are_shown_with_their_step(body: Callable[..., str]) -> None:
     page = body(group(runs=[run, {**run, "state": "resting", "until": 5000.0}]))
     for text in ("&lt;i&gt;", "working", "60.0 s", "fetch('a')", "m/17/x", "until 01/01/1970"):
         assert text in page
+
+
+def test_a_fenced_shard_and_its_archive_are_shown_as_text(body: Callable[..., str]) -> None:
+    lines = [{"text": "archive /mnt/<b>: fenced", "level": "bad"}]
+    page = body(group("kv#0", archive=lines, fenced=True), group("kv#1"))
+    assert '<p class="bad">kv#0: archive /mnt/&lt;b&gt;: fenced</p>' in page
+    assert '<span class="bad">fenced</span>' in page
+    assert "A shard is fenced" in page

@@ -78,3 +78,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The p99 commit latency of group {{ $labels.group }} is {{ $value | humanizeDuration }}"
+
+      - alert: RayraftArchiveFenced
+        expr: max by (group) (ray_rayraft_archive_fenced) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} is fenced and rejects all calls: its archive has another writer"
+          description: "Move its clients to the other cluster. For details, run: rayraft status {{ $labels.group }}"
+
+      - alert: RayraftArchiveBehind
+        expr: max by (group) (ray_rayraft_archive_lag_seconds) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of group {{ $labels.group }} is {{ $value | humanizeDuration }} behind"
+          description: "Losing the cluster now would lose the commands from that period. For details, run: rayraft status {{ $labels.group }}"
+
+      - alert: RayraftArchiveFailing
+        expr: ray_rayraft_archive_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} of {{ $labels.group }} has had archive errors for five minutes"
+          description: "To see the error, run: rayraft status {{ $labels.group }}"

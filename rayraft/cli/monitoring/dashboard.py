@@ -49,6 +49,9 @@ PANELS: Final = (
     Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _metric_selector("lag_entries")),
     Panel("Memory", "bytes", "{{group}}: node {{node}}", _metric_selector("memory_bytes")),
     Panel("Free disk space", "bytes", "{{group}}: node {{node}}", _metric_selector("disk_room_bytes")),
+    Panel("Archive lag", "s", "{{group}}", f"max by (group) ({_metric_selector('archive_lag_seconds')})"),
+    Panel("Archive backlog", "bytes", "{{group}}", f"max by (group) ({_metric_selector('archive_backlog_bytes')})"),
+    Panel("Archive requests", "reqps", "{{group}}", _rate_query("archive_requests", "sum")),
 )
 
 

@@ -39,6 +39,10 @@ def _aggregate_shards(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, A
             for part in parts
             for trouble in part["troubles"]
         ],
+        "archive": [
+            line | {"text": f"{part['name']}: {line['text']}"} for part in parts for line in part.get("archive", ())
+        ],
+        "fenced": any(part.get("fenced") for part in parts),
         "points": [_combine_chart_points(points) for points in zip_longest(*(part["points"][::-1] for part in parts))][
             ::-1
         ],

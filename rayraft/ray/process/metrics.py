@@ -44,12 +44,19 @@ GAUGES: Final = {
     "rayraft_diverged": "1 if the replica has diverged and is being rebuilt",
     "rayraft_stuck": "1 if the node is stuck on a poison command",
 }
+ARCHIVE_GAUGES: Final = {  # exported only while the group has an archive
+    "rayraft_archive_lag_seconds": "time for which committed entries have waited for their upload; 0 on a follower",
+    "rayraft_archive_backlog_bytes": "size of the committed commands that are not archived yet; 0 on a follower",
+    "rayraft_archive_failing": "1 if the node cannot upload to, clean up or reach the archive",
+    "rayraft_archive_fenced": "1 if the archive has another writer, so the group rejects all calls",
+}
 COUNTERS: Final = {
     "rayraft_leader_changes": "leader changes seen by the node",
     "rayraft_commands": "requests applied; a request may contain many commands",
     "rayraft_reads": "query batches served, excluding those from `rayraft ui`",
     "rayraft_snapshots": "snapshots written",
     "rayraft_handed_over": "leadership transfers caused by a slow disk or machine",
+    "rayraft_archive_requests": "requests sent to the archive's store",
 }
 DURATION_HISTOGRAMS: Final = {
     "rayraft_commit_seconds": "time on the leader from receiving a request to applying it",
@@ -74,7 +81,7 @@ class Metrics:
         Gauge, Counter = runtime.gauge, runtime.counter
         self._directory = spec.directory
         self._tags = {"group": spec.group, "node": str(spec.node_id)}
-        self._gauges = {name: Gauge(name, text, TAGS) for name, text in GAUGES.items()}
+        self._gauges = {name: Gauge(name, text, TAGS) for name, text in (GAUGES | ARCHIVE_GAUGES).items()}
         self._follower_lag_gauge = Gauge(
             FOLLOWER_LAG_METRIC, "number of log entries by which the peer trails the leader", (*TAGS, "peer")
         )
@@ -116,10 +123,10 @@ class Metrics:
             self._export_histogram(name, durations)
         self._flush()
 
-    def _read(self, replica: Replica) -> tuple[dict[str, int], dict[str, int], dict[NodeId, int]]:
+    def _read(self, replica: Replica) -> tuple[dict[str, float], dict[str, int], dict[NodeId, int]]:
         """Return the gauges, the counters and each follower's lag. Runs on the node thread."""
         raft, status = replica.raft, replica.status()
-        gauges = {
+        gauges: dict[str, float] = {
             HAS_LEADER_METRIC: status.leader != NO_NODE,
             "rayraft_is_leader": raft.is_leader,
             "rayraft_members": len(status.configuration.members()),
@@ -139,6 +146,12 @@ class Metrics:
             "rayraft_snapshots": status.counters.snapshots,
             "rayraft_handed_over": status.counters.handed_over,
         }
+        if (archive := status.archive) is not None:
+            gauges["rayraft_archive_lag_seconds"] = archive.lag
+            gauges["rayraft_archive_backlog_bytes"] = archive.backlog_bytes
+            gauges["rayraft_archive_failing"] = bool(archive.error) and not archive.fenced
+            gauges["rayraft_archive_fenced"] = bool(archive.fenced)
+            counters["rayraft_archive_requests"] = archive.requests
         return gauges, counters, {node: status.last_index - match for node, match in status.match.items()}
 
     def _export_histogram(self, name: str, durations: LatencyHistogram) -> None:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable
 
+from rayraft.archive.inspection import gaps_after
+from rayraft.archive.restoring import format_time
+from rayraft.archive.source import ArchiveStatus
 from rayraft.errors import RayraftError
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import Vitals
@@ -70,8 +74,11 @@ class Observer:
             self._low_memory_pause_recorded = True
             self._event_log.record(LOW_MEMORY_PAUSE_MESSAGE)
         if self._previous_status is not None:
-            for what, of_group in describe_changes(*self._previous_status, *now):
-                self._event_log.record(what, of_group=of_group)
+            changes = describe_changes(*self._previous_status, *now)
+        else:  # a new group may get its archive before the first poll
+            changes = describe_archive_changes(None, now[0].archive)
+        for what, of_group in changes:
+            self._event_log.record(what, of_group=of_group)
         self._previous_status = now
         warning = str(self._warning() or "")
         if warning != self._last_warning and warning:
@@ -87,6 +94,7 @@ def _read_status(replica: Replica) -> tuple[ReplicaStatus, int]:
 
 
 def vitals_of(status: ReplicaStatus, *, well: bool) -> Vitals:
+    """The archive is left out, because the supervisor cannot fix it by restarting or replacing a node."""
     members = status.configuration.members()
     has_problem = status.diverged or status.stuck or (status.divergence is not None and not status.divergence.over)
     leads_all = status.role != "leader" or (status.serves and {*status.answering, status.leader} >= {*members})
@@ -113,4 +121,24 @@ def describe_changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, v
         events.append((f"has diverged: {new.divergence}" if new.diverged else recovered, False))
     if new.stuck is not None and old.stuck is None:
         events.append((str(new.stuck), False))
+    return events + describe_archive_changes(old.archive, new.archive)
+
+
+def describe_archive_changes(old: ArchiveStatus | None, new: ArchiveStatus | None) -> list[tuple[str, bool]]:
+    """Like `describe_changes`. An outage is one event, even if its error message changes with each retry."""
+    if new is None:
+        return [] if old is None else [(f"stopped archiving to {old.url}", True)]
+    events: list[tuple[str, bool]] = []
+    if old is None or (old.url, old.epoch) != (new.url, new.epoch):
+        old = ArchiveStatus(new.url, new.epoch, new.retention, new.max_backlog_bytes, new.interval)
+        if not new.fenced:
+            events.append((f"archiving to {new.url} in epoch {new.epoch}", True))
+    if new.fenced:
+        return [] if old.fenced else [(f"the group was fenced: {new.fenced}", True)]
+    if bool(new.error) != bool(old.error):
+        events.append((f"has an archive error: {new.error}" if new.error else "can use the archive again", False))
+    for start, end in gaps_after(new.gaps, new.archived_until - new.retention):
+        if (start, end) not in old.gaps:
+            interval = f"{format_time(start)} to {format_time(math.ceil(end))}"
+            events.append((f"the archive has a gap: {interval} cannot be restored", True))
     return events

@@ -1,0 +1,106 @@
+"""Describe an archive from the outside. Nothing here writes to the store or unpickles anything."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from itertools import count
+
+import msgspec
+
+from rayraft.archive.chain import Chain
+from rayraft.archive.records import RecordHeader
+from rayraft.archive.restoring import earliest_time
+from rayraft.archive.urls import open_bucket
+from rayraft.errors import DamagedArchive, WrongArchive
+
+SHARD_LOOKAHEAD = 8  # the search for shards ends after this many missing ones in a row
+
+
+class WriterState(enum.Enum):
+    LIVE = "live"  # its newest record is within its lease
+    RELEASED = "released"  # it has shut down, and everything is archived
+    EXPIRED = "expired"  # it has crashed, or it cannot reach the store
+
+
+class ArchiveInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A summary of one group's archive. The field names are the keys of `rayraft archive info --json`."""
+
+    url: str
+    group: str
+    class_name: str
+    class_version: int
+    epoch: int
+    restorable_from: float | None  # Unix times; None until the first snapshot of an existing group is complete
+    restorable_until: float | None
+    gaps: tuple[tuple[float, float], ...]
+    last_index: int
+    snapshot_index: int | None  # 0 for the initial object
+    snapshot_bytes: int
+    records_since_snapshot: int  # the segments that a restore replays, and the heartbeats between them
+    retention_s: float  # 0 until a leader has written a record
+    writer: WriterState
+    last_write: float  # Unix time, by the store's clock
+
+
+def find_chains(url: str) -> list[Chain]:
+    """Return the chain at ``url``, or one per shard. A shard that is missing before the last one has an empty chain.
+
+    Raises WrongArchive if there is none, ArchiveUnavailable or BadConfiguration.
+    """
+    root = Chain(open_bucket(url))
+    if root.newest_object() is not None:
+        return [root]
+    shards, shard_count = [], 0
+    for number in count():
+        shards.append(Chain(open_bucket(f"{root.url}/shard-{number}")))
+        if shards[-1].newest_object() is not None:
+            shard_count = len(shards)
+        elif len(shards) >= shard_count + SHARD_LOOKAHEAD:
+            break
+    if not shard_count:
+        raise WrongArchive(f"{root.url} contains no archive. Use the location that was passed to rayraft.start")
+    return shards[:shard_count]
+
+
+def gaps_after(gaps: Iterable[tuple[float, float]], time: float) -> tuple[tuple[float, float], ...]:
+    """Return the gaps that end after ``time``. A header also lists gaps that retention has made irrelevant."""
+    return tuple(gap for gap in gaps if gap[1] > time)
+
+
+def describe_archive(chain: Chain, now: float) -> ArchiveInfo:
+    """Summarize an archive from its newest and oldest headers. Raises DamagedArchive or ArchiveUnavailable."""
+    head, last_write, earliest = _read_ends(chain)
+    is_live = now - last_write <= head.lease
+    return ArchiveInfo(
+        url=chain.url,
+        group=head.group,
+        class_name=head.machine_name,
+        class_version=head.machine_version,
+        epoch=head.epoch,
+        restorable_from=earliest,
+        restorable_until=None if earliest is None else head.time,
+        gaps=gaps_after(head.gaps, earliest or 0.0),
+        last_index=head.last_index,
+        snapshot_index=head.base.index if head.base else None,
+        snapshot_bytes=head.base.size if head.base else 0,
+        records_since_snapshot=head.last_segment - head.first_segment + 1 if head.first_segment else 0,
+        retention_s=head.retention,
+        writer=WriterState.RELEASED if not head.lease else WriterState.LIVE if is_live else WriterState.EXPIRED,
+        last_write=last_write,
+    )
+
+
+def _read_ends(chain: Chain) -> tuple[RecordHeader, float, float | None]:
+    """Return the newest header, the time of its upload, and the earliest time that can be restored."""
+    failed_oldest = None
+    while True:
+        if (newest := chain.newest_object()) is None:
+            raise DamagedArchive(f"{chain.url} is missing. Recover it from the store's versioning or a copy")
+        head = chain.header(newest[0])
+        try:
+            return head, newest[1].modified, earliest_time(chain, head) if head.base else None
+        except DamagedArchive:
+            if head.oldest == failed_oldest:
+                raise
+            failed_oldest = head.oldest  # retention may have deleted it since the head was read

@@ -1,0 +1,305 @@
+"""`rayraft archive info` and `rayraft archive verify`, on archives that the tests write record by record."""
+
+from __future__ import annotations
+
+import io
+import json
+import secrets
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner, Result
+
+from rayraft.archive.chain import Chain
+from rayraft.archive.directory_bucket import DirectoryBucket
+from rayraft.archive.inspection import WriterState, describe_archive
+from rayraft.archive.ownership import create_archive
+from rayraft.archive.records import ArchivedSnapshot, RecordKind, add_checksum, encode_record, record_name
+from rayraft.archive.restoring import archived_entries, point_of
+from rayraft.archive.retention import Cleanup
+from rayraft.archive.urls import open_bucket
+from rayraft.archive.verification import verify_archive
+from rayraft.cli import app
+from rayraft.errors import ArchiveUnavailable, DamagedArchive
+from rayraft.raft.types import Entry, EntryKind, SnapshotMeta
+from rayraft.storage.snapshot_format import write_snapshot
+from tests.s3 import S3Server
+
+START = 1_700_000_000.0  # 2023-11-14 22:13:20 UTC
+NOT_A_PICKLE = b"loading this would fail"
+
+
+class History:
+    """Writes an archive with one record per second."""
+
+    def __init__(self, root: Path, group: str = "kv", *, is_new: bool = True) -> None:
+        self.root, self.chain = root, Chain(DirectoryBucket(str(root)))
+        head = create_archive(self.chain, group, "id", START, "KeyValue", NOT_A_PICKLE if is_new else None, 7)
+        assert head is not None
+        self.head = head
+
+    def append(self, kind: RecordKind = RecordKind.NOTE, entries: Any = (), **changes: Any) -> None:
+        self.head = self.head.successor(kind, **{"time": self.head.time + 1, "retention": 86_400.0, **changes})
+        assert self.chain.append(self.head.number, encode_record(self.head, entries))
+
+    def segments(self, count: int, skip: int = 0) -> None:
+        for _ in range(count):
+            first, number = self.head.last_index + 1 + skip, self.head.number + 1
+            entries = [Entry(index, 1, EntryKind.COMMAND, NOT_A_PICKLE) for index in (first, first + 1)]
+            span = {"first_segment": self.head.first_segment or number, "last_segment": number}
+            self.append(RecordKind.SEGMENT, entries, last_index=first + 1, **span)
+
+    def snapshot(self, skip: int = 0, **changes: Any) -> ArchivedSnapshot:
+        file, index = io.BytesIO(), self.head.last_index + skip
+        size = write_snapshot(file, SnapshotMeta(index, 1), lambda content: content.writelines([bytes(200)]))
+        base = ArchivedSnapshot(index, 1, self.head.claim, size, 100)
+        for number, name in enumerate(base.part_names):
+            self.chain.store(name, file.getvalue()[number * 100 : number * 100 + 100])
+        self.chain.store(base.class_name, NOT_A_PICKLE)
+        self.append(base=base, first_segment=0, last_index=index, **changes)
+        return base
+
+    def expire(self, before_record: int) -> None:
+        cleanup = Cleanup(self.chain, self.head, START + before_record + self.head.retention)
+        self.append(**cleanup.changes)
+        while not cleanup.step(self.head):
+            pass
+        self.append(**cleanup.changes)
+
+    def corrupt(self, name: str, offset: int = -6) -> None:
+        data = bytearray((self.root / name).read_bytes())
+        data[offset] ^= 1
+        (self.root / name).write_bytes(data)
+
+    def damage(self) -> dict[str, str]:
+        return {each.name: each.problem for each in verify_archive(self.chain).damage}
+
+
+class ObservedBucket(DirectoryBucket):
+    def __init__(self, root: Path, before_read: Callable[[str], object]) -> None:
+        super().__init__(str(root))
+        self._before_read = before_read
+
+    def read(self, name: str, length: int | None = None) -> bytes | None:
+        self._before_read(name)
+        return super().read(name, length)
+
+
+def interrupted(history: History, name: str, action: Callable[[], object]) -> Chain:
+    """Return a chain that runs ``action`` just before it first reads ``name``."""
+    pending = {name: action}
+    return Chain(ObservedBucket(history.root, lambda read: pending.pop(read, lambda: None)()))
+
+
+@pytest.fixture
+def history(tmp_path: Path) -> History:
+    """Records 0, 1 and 6 are claims, 5 and 10 publish snapshots, and the others up to 13 are segments."""
+    history = History(tmp_path / "archive")
+    for _ in range(2):
+        history.append(RecordKind.CLAIM, lease=15.0)
+        history.segments(3)
+        history.snapshot()
+    history.segments(3)
+    return history
+
+
+def run(*arguments: object) -> Result:
+    return CliRunner().invoke(app, ["archive", *map(str, arguments)])
+
+
+def test_info_describes_the_archive(history: History) -> None:
+    history.snapshot(skip=1000, time=START + 100, gaps=((START - 9, START - 5), (START + 13, START + 100)))
+    history.segments(2)
+    history.append(lease=0.0)
+    lines = [" ".join(line.split()) for line in run("info", history.root).stdout.splitlines()]
+    assert lines[1:-1] == [
+        "group kv",
+        "class KeyValue (version 0)",
+        "epoch 1",
+        "restorable 2023-11-14 22:13:20 UTC to 2023-11-14 22:15:03 UTC",
+        "except 2023-11-14 22:13:33 UTC to 2023-11-14 22:15:00 UTC",
+        "snapshot at index 1,018, 240 B",
+        "log up to index 1,022; a restore replays 2 records",
+        "retention 1 day",
+        "writer shut down and released the archive",
+    ]
+    [info] = json.loads(run("info", history.root, "--json").stdout)["archives"]
+    assert (info["writer"], info["gaps"]) == ("released", [[START + 13, START + 100]])
+    assert history.damage() == {}
+
+
+def test_a_writer_is_live_within_its_lease(history: History) -> None:
+    written = describe_archive(history.chain, time.time()).last_write
+    states = [describe_archive(history.chain, written + age).writer for age in (14, 16)]
+    assert states == [WriterState.LIVE, WriterState.EXPIRED]
+
+
+def test_info_reads_two_headers(history: History) -> None:
+    reads: list[str] = []
+    describe_archive(Chain(ObservedBucket(history.root, reads.append)), 0.0)
+    assert reads == [record_name(13), record_name(0)]
+
+
+def test_info_tolerates_retention(history: History) -> None:
+    history.expire(3)
+    info = describe_archive(interrupted(history, record_name(3), lambda: history.expire(11)), 0.0)
+    assert info.restorable_from == START + 11
+
+
+def test_an_intact_archive(history: History) -> None:
+    result = run("verify", history.root)
+    assert result.exit_code == 0
+    assert "checked 14 records and 3 snapshots" in result.stdout
+    assert "as of 2023-11-14 22:13:33 UTC, can be restored" in result.stdout
+
+
+@pytest.mark.parametrize("expire_before", [0, 8])
+@pytest.mark.parametrize("fault", ["delete", "truncate", "start", "end"])
+def test_damage_to_any_object_is_found(history: History, fault: str, expire_before: int) -> None:
+    history.expire(expire_before)
+    assert history.damage() == {}
+    for name in [stored.name for stored in history.chain.bucket.list("")]:
+        path = history.root / name
+        intact = path.read_bytes()
+        if fault == "delete" and name == record_name(history.head.number):
+            continue  # the rest is a valid archive
+        if fault == "delete":
+            path.unlink()
+        elif fault == "truncate":
+            path.write_bytes(b"")
+        else:
+            history.corrupt(name, 0 if fault == "start" else -1)
+        verdict = verify_archive(history.chain)
+        assert [each.name for each in verdict.damage] == [name]
+        assert verdict.latest_restorable == can_read_latest_state(history.chain), name
+        path.write_bytes(intact)
+
+
+def can_read_latest_state(chain: Chain) -> bool:
+    try:
+        head = chain.head()
+        assert head is not None
+        point = point_of(chain.url, head)
+        chain.content(point.base.class_name)
+        list(chain.snapshot_parts(point.base))
+        list(archived_entries(chain, point))
+    except DamagedArchive:
+        return False
+    return True
+
+
+def test_all_damage_is_listed(history: History) -> None:
+    assert history.head.base is not None
+    first, _, last = history.head.base.part_names
+    for name in (record_name(2), first, last):
+        history.corrupt(name)
+    (history.root / record_name(8)).unlink()
+    result = run("verify", history.root)
+    assert result.exit_code == 1
+    assert result.stdout.splitlines()[1:] == [
+        f"  {record_name(2)} fails its checksum",
+        f"  {record_name(8)} is missing",
+        f"  {first} fails its checksum (needed for the latest state)",
+        f"  {last} fails its checksum (needed for the latest state)",
+        "  The latest state cannot be restored.",
+    ]
+    result = run("verify", history.root, "--json")
+    report = json.loads(result.stdout)
+    assert (result.exit_code, report["intact"], report["latest_restorable"]) == (1, False, False)
+
+
+def test_a_snapshot_must_pass_its_own_checksum(history: History) -> None:
+    assert history.head.base is not None
+    first, second, _ = history.head.base.part_names
+    (history.root / second).write_bytes(add_checksum(second, b"x" * 100))
+    assert history.damage() == {first: "starts an invalid snapshot: the snapshot at index 12 fails its checksum"}
+
+
+def test_a_hole_in_the_log_is_found(history: History) -> None:
+    history.segments(1, skip=1)
+    history.segments(1)
+    assert history.damage() == {record_name(14): "does not continue the log at entry 19"}
+    assert not verify_archive(history.chain).latest_restorable
+
+
+def test_a_header_must_refer_to_the_whole_log(history: History) -> None:
+    history.append(first_segment=12)
+    assert history.damage() == {record_name(14): "refers to a log that ends at entry 12 instead of 18"}
+
+
+@pytest.mark.parametrize("at_record", [0, 2, 7, 13])
+@pytest.mark.parametrize("expire_before", [8, 17])
+def test_verify_tolerates_a_writer_and_retention(history: History, at_record: int, expire_before: int) -> None:
+    def write_and_expire() -> None:
+        history.segments(1)
+        history.snapshot()
+        history.segments(3)
+        history.expire(expire_before)
+
+    verdict = verify_archive(interrupted(history, record_name(at_record), write_and_expire))
+    assert history.head.deleted_below
+    assert (verdict.damage, verdict.latest_restorable) == ([], True)
+
+
+def test_retention_does_not_excuse_a_missing_claim(history: History) -> None:
+    (history.root / record_name(1)).unlink()
+    changes = {"oldest": 11, "deleted_below": 11}
+    verdict = verify_archive(interrupted(history, record_name(2), lambda: history.append(**changes)))
+    assert [each.name for each in verdict.damage] == [record_name(1)]
+
+
+def test_an_outage_is_not_damage(history: History) -> None:
+    def fail() -> None:
+        raise ArchiveUnavailable("connection refused")
+
+    with pytest.raises(ArchiveUnavailable, match="connection refused"):
+        verify_archive(interrupted(history, record_name(7), fail))
+
+
+def test_an_archive_without_its_first_snapshot(tmp_path: Path) -> None:
+    History(tmp_path, is_new=False)
+    assert "nothing: the first snapshot has not been uploaded" in run("info", tmp_path).stdout
+    result = run("verify", tmp_path)
+    assert (result.exit_code, "Nothing can be restored" in result.stdout) == (1, True)
+
+
+def test_shards_are_listed_and_a_missing_one_is_damage(tmp_path: Path) -> None:
+    for number in range(3):
+        History(tmp_path / f"shard-{number}", f"kv#{number}").segments(1)
+    infos = json.loads(run("info", tmp_path, "--json").stdout)["archives"]
+    assert [info["group"] for info in infos] == ["kv#0", "kv#1", "kv#2"]
+    assert run("verify", tmp_path).exit_code == 0
+    shutil.rmtree(tmp_path / "shard-1")
+    verdicts = json.loads(run("verify", tmp_path, "--json").stdout)["archives"]
+    assert [verdict["latest_restorable"] for verdict in verdicts] == [True, False, True]
+    assert "shard-1 is missing" in run("info", tmp_path).stderr
+
+
+@pytest.mark.parametrize("command", ["info", "verify"])
+def test_bad_locations(command: str, tmp_path: Path) -> None:
+    result = run(command, tmp_path / "typo")
+    assert (result.exit_code, "contains no archive" in result.stderr) == (1, True)
+    assert not (tmp_path / "typo").exists()
+    assert run(command, "ftp://host/path").exit_code == 2
+
+
+@pytest.mark.parametrize("command", ["info", "verify"])
+def test_names_are_not_markup(command: str, tmp_path: Path) -> None:
+    history = History(tmp_path / "[bold]:smile:")
+    assert str(history.root) in run(command, history.root).stdout
+
+
+@pytest.mark.long
+def test_a_sharded_archive_on_s3(history: History, s3: S3Server) -> None:
+    url = s3.url(secrets.token_hex(4))
+    shard = open_bucket(f"{url}/shard-0")
+    for stored in history.chain.bucket.list(""):
+        shard.create(stored.name, (history.root / stored.name).read_bytes())
+    assert "up to index 18" in run("info", url).stdout
+    assert run("verify", url).exit_code == 0
+    shard.delete([record_name(12)])
+    assert f"{record_name(12)} is missing (needed for the latest state)" in run("verify", url).stdout

@@ -1,0 +1,208 @@
+"""How the commands, the metrics and the events present a running group's archive."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.archive.source import ArchiveStatus
+from rayraft.cli.groups import GroupStatus
+from rayraft.cli.top import render_group, render_shards
+from rayraft.console import make_console
+from rayraft.ray.names import list_groups
+from rayraft.ray.process.metrics import ARCHIVE_GAUGES
+from rayraft.ray.process.observer import describe_archive_changes, vitals_of
+from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.replica.divergence import Divergence
+from tests.ray.process.test_metrics import Heard, heard, reporter
+from tests.ray.support import wait_until
+from tests.replica.support import Group
+from tests.test_cli import FakeCluster, invoke, ledger, no_ray, replica, report
+
+__all__ = ["heard", "ledger", "no_ray"]  # fixtures
+Reports = dict[int, NodeReport | Exception]
+URL = "s3://bucket/[red]kv"
+IDLE = ArchiveStatus(URL, 1, 86_400.0, 1 << 30, 1.0)
+FENCED = replace(IDLE, fenced="another cluster has taken over")
+
+
+def reports(leader: ArchiveStatus | None, *followers: ArchiveStatus | None) -> Reports:
+    return {
+        node: report(node, NodeState.RUNNING, None, replace(replica(role, 9, 9), serves=node == 1, archive=archive))
+        for node, role, archive in zip((1, 2, 3), ("leader", "follower", "follower"), (leader, *followers), strict=True)
+    }
+
+
+@pytest.fixture
+def status(ledger: None, monkeypatch: pytest.MonkeyPatch) -> Callable[[Reports], tuple[list[str], Any]]:
+    """Return a function that returns the lines about the archive and the nodes, and the JSON output."""
+
+    def show(reports: Reports) -> tuple[list[str], Any]:
+        monkeypatch.setattr(FakeCluster, "status", lambda self: reports)
+        lines = invoke("status", "ledger").output.splitlines()
+        relevant = [line for line in lines if line.startswith(("archive", "node ", "nodes "))]
+        return relevant, json.loads(invoke("status", "ledger", "--json").output)
+
+    return show
+
+
+def test_status_without_an_archive(status: Any) -> None:
+    lines, data = status(reports(None, None, None))
+    assert (lines, data["archive"]) == ([], None)
+
+
+def test_status_shows_the_lag_and_retained_gaps(status: Any) -> None:
+    recent = (time.time() - 60, time.time() - 30)
+    lines, data = status(reports(replace(IDLE, lag=1.5, backlog_bytes=2048, gaps=((1.0, 2.0), recent)), IDLE, IDLE))
+    summary, gap = lines
+    assert summary == f"archive {URL}: lag 1.50 s, backlog 2.00 KiB"
+    assert gap.startswith("archive gap: ")
+    assert data["archive"] | {"state": "ok", "lag_s": 1.5, "gaps": [[*recent]]} == data["archive"]
+
+
+def test_a_follower_that_cannot_reach_the_store_is_unhealthy(status: Any) -> None:
+    lines, data = status(reports(IDLE, IDLE, replace(IDLE, error="[/denied]")))
+    assert lines == [f"archive {URL}: failing on node 3, up to date", "node 3: archive error: [/denied]"]
+    assert (data["archive"]["state"], data["archive"]["errors"]) == ("failing", {"3": "[/denied]"})
+    assert [node["error"] for node in data["nodes"]] == [None, None, "archive error: [/denied]"]
+
+
+def test_a_fenced_group_is_unhealthy(status: Any) -> None:
+    lines, data = status(reports(FENCED, FENCED, FENCED))
+    assert lines == [f"archive {URL}: fenced", "nodes 1, 2, 3: fenced: another cluster has taken over"]
+    assert (data["archive"]["state"], data["archive"]["lag_s"]) == ("fenced", None)
+
+
+def test_the_lag_is_unknown_without_a_leader(status: Any) -> None:
+    lines, data = status({**reports(IDLE, IDLE, IDLE), 1: TimeoutError()})
+    assert (lines[0], data["archive"]["lag_s"]) == (f"archive {URL}: no leader", None)
+
+
+def test_an_old_divergence_does_not_hide_an_archive_error() -> None:
+    failing = replace(
+        replica("leader", 9, 9), archive=replace(IDLE, error="denied"), divergence=Divergence(5, (2,), True)
+    )
+    assert GroupStatus({1: report(1, NodeState.RUNNING, None, failing)}).error(1) == "archive error: denied"
+
+
+def test_top_shows_the_archive() -> None:
+    before, now = GroupStatus({}), GroupStatus(reports(FENCED, FENCED, FENCED), 1.0)
+    console = make_console()
+    with console.capture() as captured:
+        console.print(render_group("kv", before, now), render_shards("kv", {}, {"kv#0": now}))
+    lines = [line.strip() for line in captured.get().splitlines()]
+    assert {f"archive {URL}: fenced", f"kv#0: archive {URL}: fenced"} <= {*lines}
+
+
+@pytest.mark.parametrize(
+    ("archive", "values"),
+    [(replace(IDLE, lag=2.5, backlog_bytes=9, error="denied"), [2.5, 9, 1, 0]), (FENCED, [0, 0, 0, 1])],
+)
+def test_metrics(
+    heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, archive: ArchiveStatus, values: list[float]
+) -> None:
+    leader = Group().elect()
+    metrics = reporter(leader, tmp_path)
+    metrics.report()
+    assert not [name for name, _ in heard.values if "archive" in name]
+    monkeypatch.setattr(leader.archiving, "status", lambda: replace(archive, requests=4))
+    metrics.report()
+    assert [heard.key_set(name) for name in (*ARCHIVE_GAUGES, "rayraft_archive_requests")] == [*values, 4]
+
+
+def test_events() -> None:
+    failing, with_gap = replace(IDLE, error="timed out"), replace(IDLE, gaps=((0.0, 59.5),))
+    states = [None, IDLE, IDLE, failing, replace(IDLE, error="refused"), with_gap, with_gap, FENCED, FENCED, None]
+    assert [event for old, new in pairwise(states) for event in describe_archive_changes(old, new)] == [
+        (f"archiving to {URL} in epoch 1", True),
+        ("has an archive error: timed out", False),
+        ("can use the archive again", False),
+        ("the archive has a gap: 1970-01-01 00:00:00 UTC to 1970-01-01 00:01:00 UTC cannot be restored", True),
+        ("the group was fenced: another cluster has taken over", True),
+        (f"stopped archiving to {URL}", True),
+    ]
+
+
+@pytest.mark.parametrize("archive", [FENCED, replace(IDLE, error="denied", lag=1e6)])
+def test_the_archive_does_not_alarm_the_supervisor(archive: ArchiveStatus) -> None:
+    assert vitals_of(replace(replica("follower", 9, 9), archive=archive), well=True).well
+
+
+@pytest.mark.usefixtures("no_ray")
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        (["--at", "yesterday"], "restore time must be"),
+        (["--at", "2999-01-01"], "in the future"),
+        (["--retention-days", "3"], "--archive"),
+        (["--archive", "new", "--retention-days", "0"], "must be above 0"),
+    ],
+)
+def test_restore_checks_its_options_first(options: list[str], problem: str) -> None:
+    result = invoke("restore", "old", "--name", "kv", "--data-dir", "data", *options)
+    assert (result.exit_code, problem in result.output) == (2, True)
+
+
+def succeed(*arguments: object) -> str:
+    result = invoke(*map(str, arguments))
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_flush_verify_and_restore(start_group: Any, tmp_path: Path) -> None:
+    url, new_url = tmp_path / "archive", tmp_path / "new-archive"
+    kv = start_group(rayraft.KeyValue, "source", nodes=1, archive=url)
+    kv.put("key", "kept")
+    assert "has archived every command" in succeed("archive", "flush", "source")
+    [info] = json.loads(succeed("archive", "info", url, "--json"))["archives"]
+    assert (info["group"], info["writer"]) == ("source", "live")
+    kv.delete("key")
+    succeed("shutdown", "source")
+    assert "released the archive" in succeed("archive", "info", url)
+    assert "intact" in succeed("archive", "verify", url)
+    start_group.names.append("clone")
+    options = ["--name", "clone", "--data-dir", tmp_path / "clone", "--nodes", 1, "--archive", new_url]
+    output = succeed("restore", url, "--at", info["restorable_until"], "--retention-days", 2, *options)
+    assert f"restored from {url} as of 20" in output
+    assert succeed("get", "clone", "key") == "kept\n"
+    assert json.loads(succeed("status", "clone", "--json"))["archive"]["retention_s"] == 2 * 86_400
+    assert "intact" in succeed("archive", "verify", new_url)
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_an_outage_of_a_sharded_archive(start_group: Any, tmp_path: Path) -> None:
+    url = tmp_path / "archive"
+    kv = start_group(rayraft.KeyValue, "parts", nodes=1, shards=2, archive=url, supervise=True)
+
+    def processes() -> list[int]:
+        groups = json.loads(succeed("status", "parts", "--json"))["groups"]
+        return [node["pid"] for nodes in groups.values() for node in nodes]
+
+    before = processes()
+    succeed("archive", "flush", "parts")
+    assert succeed("archive", "verify", url).count("can be restored") == 2
+    url.rename(tmp_path / "unmounted")
+    url.write_text("")
+    for key in range(20):
+        kv.put(str(key), key)
+    wait_until(lambda: succeed("status", "parts").count("failing on node 1") == 2)
+    wait_until(lambda: "has an archive error" in succeed("events", "parts"))
+    assert "archiving to" in succeed("events", "parts")
+    assert invoke("archive", "flush", "parts", "--timeout", "1").exit_code == 1
+    assert processes() == before
+    result = invoke("shutdown", "parts", "--timeout", "3")
+    assert result.exit_code == 1
+    assert "'parts#0' has shut down, but its archive may be incomplete" in result.stderr
+    assert "The same applies to 'parts#1'" in result.stderr
+    assert not [group for group in list_groups() if group.startswith("parts")]
