@@ -51,7 +51,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[type]:
 
     def start(options: StartOptions, _: int | None) -> Any:
         classes.append(options.cls)
-        return SimpleNamespace(close=lambda: None)
+        return SimpleNamespace(close=lambda: None, cluster=SimpleNamespace(found=None))
 
     # The classes here have no methods.
     monkeypatch.setattr(restore, "check_arguments", lambda cls, *_: StartOptions(None, cls, None, 3, 0))
