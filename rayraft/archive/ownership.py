@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 
 from rayraft.archive.chain import Chain
 from rayraft.archive.records import MAX_ANCESTORS, ArchivedSnapshot, RecordHeader, RecordKind
+from rayraft.raft.quorum import majority
+from rayraft.raft.types import NodeId
 
 # How long `start` holds a claim before a leader makes its own. A slower restore may be taken over, which is safe.
 START_LEASE_SECONDS = 45.0
@@ -23,6 +26,14 @@ def lineage_of(head: RecordHeader, cluster_id: str) -> Lineage:
     if cluster_id == head.cluster_id:
         return Lineage.CURRENT
     return Lineage.STALE if cluster_id in head.ancestors else Lineage.FOREIGN
+
+
+def can_resume(head: RecordHeader, cluster_ids: Mapping[NodeId, str], nodes: int, *, takeover: bool) -> bool:
+    """Return whether a group of ``nodes`` starts from the disks with these cluster IDs rather than from its archive."""
+    current = sum(lineage_of(head, cluster_id) is Lineage.CURRENT for cluster_id in cluster_ids.values())
+    # A minority may hold commands that the archive lacks, so give it up only if that is ruled out or accepted.
+    may_give_up = takeover or not head.lease
+    return current >= (majority(nodes) if may_give_up else 1)
 
 
 def create_archive(

@@ -89,6 +89,7 @@ class RecordHeader(msgspec.Struct, frozen=True, kw_only=True):
     last_index: int = 0
     last_term: int = 0
     last_command: tuple[int, int] = (0, 0)  # its index and CRC-32, which identify the history
+    branch: tuple[int, int] | None = None  # see `branch_at`; it does so even after that command has been compacted
     base: ArchivedSnapshot | None = None  # None until the first snapshot of an existing group is complete
     first_segment: int = 0  # 0 if there is no entry after ``base``
     last_segment: int = 0

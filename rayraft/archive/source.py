@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from rayraft.machine.archive_state import Attachment
+from rayraft.machine.archive_state import Attachment, BranchPoint
 from rayraft.machine.requests import decode_batch
 from rayraft.raft.types import Entry, EntryKind, SnapshotMeta
 from rayraft.versions import between_versions
@@ -23,6 +23,7 @@ class LogPosition(NamedTuple):
     commit: int
     log_bytes: int  # see `ArchiveState`
     archived_bytes: int
+    branch_points: tuple[BranchPoint, ...]
     snapshot: SnapshotMeta
     snapshot_bytes: int
     machine_name: str
@@ -44,7 +45,7 @@ class UploadProgress(NamedTuple):
 @between_versions
 @dataclass(frozen=True, slots=True)
 class ArchiveStatus:
-    """A node's view of its group's archive. Only the leader knows the progress."""
+    """The state of a group's archive, as one node sees it. Only the leader reports the progress of uploads."""
 
     url: str
     epoch: int

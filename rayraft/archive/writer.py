@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
@@ -23,35 +22,14 @@ from rayraft.archive.records import (
     last_command_of,
 )
 from rayraft.archive.retention import Cleanup
-from rayraft.archive.snapshot_upload import ReadSnapshot, SnapshotUpload
+from rayraft.archive.snapshot_upload import ReadSnapshot, SnapshotPolicy, SnapshotUpload
 from rayraft.archive.source import LogPosition, LogSource, UploadProgress, entry_time
+from rayraft.archive.tuning import WriterTuning
 from rayraft.errors import ArchiveError, BadConfiguration, DamagedArchive
-from rayraft.raft.repairs import decode_repair
+from rayraft.machine.archive_state import branch_at
 from rayraft.raft.types import Entry, EntryKind, total_entry_size
 
 STANDBY_POLL_SECONDS = 0.2  # while a new leader is not serving yet
-
-
-@dataclass(frozen=True, slots=True)
-class WriterTuning:
-    """Sizes are in bytes and times in seconds. The simulator scales them down."""
-
-    segment_bytes: int = 64 << 20
-    part_bytes: int = 32 << 20
-    read_bytes: int = 2 << 20  # read from the log at once, which blocks the node's event loop
-    # A heartbeat follows soon after the last segment, so a busy writer that dies is detected quickly.
-    busy_heartbeat: float = 5.0
-    busy_lease: float = 15.0
-    idle_heartbeat: float = 35.0
-    idle_lease: float = 50.0
-    # A snapshot is uploaded once replaying the segments after the last one costs a noticeable part of a restore.
-    snapshot_records: int = 600
-    snapshot_bytes_per_record: int = 512 << 10  # downloading one more record costs as much as this much of a snapshot
-    min_replay_bytes: int = 16 << 20
-    replay_fraction: float = 0.25
-    cleanups_per_retention: int = 24
-    min_backoff: float = 0.5
-    max_backoff: float = 5.0
 
 
 class PendingRecord(NamedTuple):
@@ -76,13 +54,18 @@ class ArchiveWriter:
         tuning: WriterTuning | None = None,
     ) -> None:
         self.source, self.read_snapshot, self.initial_class = source, read_snapshot, initial_class
-        self.clock, self.rng, self.tuning = clock, rng, tuning or WriterTuning()
+        self.clock, self.tuning = clock, tuning or WriterTuning()
+        # A term can have several sessions, and each must recognize the others' claims. Keep one writer per process.
+        self.nonce = rng.getrandbits(63)
         self._open_bucket = open_bucket
         self._session: WriterSession | None = None
         self._backoff, self._retry_at = 0.0, -inf
 
     def step(self) -> float:
-        """Do the most urgent piece of work, and return the seconds until the next step. An earlier step is harmless."""
+        """Do the most urgent piece of work, and return the seconds until the next step. An earlier step is harmless.
+
+        The writer remains usable after any exception.
+        """
         if (wait := self._retry_at - self.clock()) > 0:
             return wait
         position = self.source.position()
@@ -102,6 +85,10 @@ class ArchiveWriter:
             self._backoff = min(self.tuning.max_backoff, max(self.tuning.min_backoff, 2 * self._backoff))
             self._retry_at = self.clock() + self._backoff
             return self._backoff
+        except Exception:
+            self._session = None
+            self.source.pin_snapshot(None)
+            raise
         self._backoff = 0.0
         return wait
 
@@ -118,21 +105,19 @@ class WriterSession:
     def __init__(self, writer: ArchiveWriter, chain: Chain, position: LogPosition) -> None:
         self._writer, self._source, self._tuning, self._chain = writer, writer.source, writer.tuning, chain
         self._key = _session_key(position)
-        self._nonce = writer.rng.getrandbits(63)
+        self._nonce = writer.nonce
         self._claim: RecordHeader | None = None  # to be created in the next step
         self._head: RecordHeader | None = None  # None until the claim has succeeded
         self._pending: PendingRecord | None = None
         self._changes: dict[str, Any] = {}  # for the next record
         self._archived_bytes = position.archived_bytes
-        self._last_record_at = self._last_snapshot_at = self._first_segment_at = -inf
-        self._segments: list[tuple[int, int]] = []  # the last index and number of this session's recent segments
-        self._first_usable_snapshot_index = 0  # older snapshots do not line up with ``_segments``
-        self._replay_bytes = 0  # in the segments since the last snapshot upload began
-        self._required_snapshot_index = 0  # the archive must continue from a snapshot at this index or later
+        self._last_record_at = -inf
+        self._is_catching_up = False  # the last record left out entries that were ready
+        self._snapshots = SnapshotPolicy(writer.source, writer.tuning, writer.clock)
         self._upload: SnapshotUpload | None = None
-        self._has_requested_snapshot = False
         self._cleanup: Cleanup | None = None
         self._next_cleanup_at = -inf
+        self._last_cleanup_record: int | None = None  # the head when the last pass began
         self._background_is_next = False  # segments must not starve snapshots and retention
 
     def is_for(self, position: LogPosition) -> bool:
@@ -145,10 +130,10 @@ class WriterSession:
         if head is None:
             return self._advance_claim(position)
         is_behind = position.last_index > head.last_index
-        is_blocked = self._needs_snapshot_to_continue(head, position)
+        is_blocked = self._snapshots.is_blocking(head, position)
         interval = position.attachment.settings.interval
         is_large = position.log_bytes - self._archived_bytes >= self._tuning.segment_bytes
-        is_urgent = position.is_awaited or position.is_final or is_large
+        is_urgent = position.is_awaited or position.is_final or is_large or self._is_catching_up
         segment_at = inf if is_blocked or not is_behind else now if is_urgent else self._last_record_at + interval
         note_at = self._last_record_at + (interval if self._changes else self._heartbeat_interval(head))
         if position.is_final and not is_behind and not is_blocked:
@@ -175,8 +160,7 @@ class WriterSession:
         if claim is not None:
             if self._chain.claim(claim):
                 self._head, self._last_record_at = claim, -inf
-                self._segments, self._first_usable_snapshot_index = [], claim.last_index
-                self._first_segment_at = self._writer.clock()
+                self._snapshots.on_claim(claim, position)
                 self._changes, self._upload, self._cleanup = {}, None, None
                 self._report(claim, 0.0)
             return 0.0
@@ -188,6 +172,8 @@ class WriterSession:
             )
         if reason := self._conflict(head, position):
             self._source.fence(position.term, reason)
+            return position.attachment.settings.interval
+        if head.last_index > position.last_index:  # a halted leader cannot tell yet whether the archive has its history
             return position.attachment.settings.interval
         self._claim = head.successor(
             RecordKind.CLAIM, term=position.term, nonce=self._nonce, lease=self._tuning.busy_lease
@@ -214,14 +200,14 @@ class WriterSession:
     def _is_in_log(self, head: RecordHeader, position: LogPosition) -> bool:
         if head.last_index > position.commit:
             return False
+        branch = branch_at(position.branch_points, head.last_index)
+        if head.last_index <= position.last_index and branch not in (None, head.branch):
+            return False
         index, _ = head.last_command
         entries = self._source.entries(index, index, 0) if index else []
         return not entries or command_identity(entries[0]) == head.last_command
 
     # --- records ------------------------------------------------------------------------------------------------------
-
-    def _needs_snapshot_to_continue(self, head: RecordHeader, position: LogPosition) -> bool:
-        return head.base is None or head.last_index + 1 < max(position.first_index, self._required_snapshot_index + 1)
 
     def _read_segment(self, head: RecordHeader, position: LogPosition) -> list[Entry]:
         entries: list[Entry] = []
@@ -239,29 +225,23 @@ class WriterSession:
         entries = self._read_segment(head, position)
         base = self._changes.get("base", head.base)
         assert base is not None
-        for entry in entries:
-            # That snapshot has applied the command that this repair skips.
-            if entry.kind is EntryKind.REPAIR and decode_repair(entry.data).index <= base.index:
-                self._required_snapshot_index = entry.index
-        if not entries or self._required_snapshot_index > head.last_index:
+        if not entries or not self._snapshots.can_append(entries, base):
             return 0.0
-        last, size, number = entries[-1], total_entry_size(entries), head.number + 1
+        last, number = entries[-1], head.number + 1
         if last.index == position.last_index:
             time, log_bytes = position.time, position.log_bytes
         else:
             time = self._time_of_entry_after(last.index, position)
             log_bytes = self._archived_bytes + sum(len(each.data) for each in entries if each.kind is EntryKind.COMMAND)
         first_segment = self._changes.get("first_segment", head.first_segment)
-        if not first_segment:
-            self._first_segment_at = self._writer.clock()
-        self._replay_bytes += size
-        self._segments.append((last.index, number))
+        self._snapshots.on_segment(number, entries, is_first=not first_segment)
         changes = {
             "time": max(head.time, time),
             "lease": self._tuning.busy_lease,
             "last_index": last.index,
             "last_term": last.term,
             "last_command": last_command_of(entries) or head.last_command,
+            "branch": branch_at(position.branch_points, last.index),
             "first_segment": first_segment or number,
             "last_segment": number,
         }
@@ -298,6 +278,7 @@ class WriterSession:
             **(self._changes | changes),
         )
         self._changes, self._last_record_at = {}, self._writer.clock()
+        self._is_catching_up = head.last_index < header.last_index < position.last_index
         self._pending = PendingRecord(header, encode_record(header, entries or ()), log_bytes)
         return self._send_pending()
 
@@ -323,10 +304,10 @@ class WriterSession:
     def _advance_snapshot(self, head: RecordHeader, position: LogPosition, is_blocked: bool) -> bool:
         """Start, continue or publish a snapshot upload. Return whether there was anything to do."""
         upload = self._upload
-        if upload is not None and is_blocked and not self._can_continue_from(upload, position):
+        if upload is not None and is_blocked and not self._snapshots.can_continue_from(upload, position):
             upload = None
-        if upload is None:
-            upload = self._start_upload(head, position, is_blocked)
+        if upload is None and (is_blocked or "base" not in self._changes):
+            upload = self._snapshots.next_upload(head, position)
         if upload is not self._upload or upload is not None:
             self._source.pin_snapshot(None if upload is None else upload.meta)
         self._upload = upload
@@ -339,50 +320,13 @@ class WriterSession:
                 self._upload = None
                 self._source.pin_snapshot(None)
             return True
-        self._upload, self._has_requested_snapshot, self._last_snapshot_at = None, False, self._writer.clock()
+        self._upload, first_segment = None, self._snapshots.on_uploaded(upload)
         if upload.skips_log:
             self._continue_from_snapshot(upload, head, position)
         else:
-            self._segments = [(index, number) for index, number in self._segments if index > upload.meta.index]
-            first_segment = self._segments[0][1] if self._segments else 0
             self._changes |= {"base": upload.snapshot, "first_segment": first_segment}
-            self._first_segment_at = self._writer.clock()
         self._source.pin_snapshot(None)
         return True
-
-    def _can_continue_from(self, upload: SnapshotUpload, position: LogPosition) -> bool:
-        return upload.skips_log and upload.meta.index >= max(position.first_index - 1, self._required_snapshot_index)
-
-    def _start_upload(self, head: RecordHeader, position: LogPosition, is_blocked: bool) -> SnapshotUpload | None:
-        index, tuning = position.snapshot.index, self._tuning
-        if is_blocked:
-            is_due = is_overdue = True
-            is_usable = index >= self._required_snapshot_index
-        else:
-            if "base" in self._changes or not head.first_segment or head.base is None:
-                return None
-            is_overdue = self._is_snapshot_overdue(head, position)
-            replay_limit = max(tuning.min_replay_bytes, tuning.replay_fraction * position.snapshot_bytes)
-            # Snapshots get at most half as many requests as segments.
-            pause = 2 * (1 + -(-position.snapshot_bytes // tuning.part_bytes)) * position.attachment.settings.interval
-            is_due = self._replay_bytes >= replay_limit and self._writer.clock() >= self._last_snapshot_at + pause
-            if index > head.last_index:
-                return None
-            is_usable = index > head.base.index and index >= self._first_usable_snapshot_index
-        if is_usable and (is_due or is_overdue):
-            self._replay_bytes, self._has_requested_snapshot = 0, False
-            return SnapshotUpload(position, head.claim, tuning.part_bytes, skips_log=is_blocked)
-        if is_overdue and not self._has_requested_snapshot:
-            self._has_requested_snapshot = True
-            self._source.request_snapshot()
-        return None
-
-    def _is_snapshot_overdue(self, head: RecordHeader, position: LogPosition) -> bool:
-        """Return whether a restore would need too many records, or old segments would keep retention from working."""
-        tuning = self._tuning
-        limit = max(tuning.snapshot_records, position.snapshot_bytes // tuning.snapshot_bytes_per_record)
-        age = self._writer.clock() - self._first_segment_at
-        return head.last_segment - head.first_segment >= limit or age >= position.attachment.settings.retention / 2
 
     def _continue_from_snapshot(self, upload: SnapshotUpload, head: RecordHeader, position: LogPosition) -> None:
         """Skip the entries that are no longer in the log, and record the interval that they covered."""
@@ -393,11 +337,11 @@ class WriterSession:
             "last_index": upload.meta.index,
             "last_term": upload.meta.term,
             "last_command": (0, 0),
+            "branch": branch_at(position.branch_points, upload.meta.index),
             "time": time,
             "lease": self._tuning.busy_lease,
             "gaps": head.gaps if head.base is None else (*head.gaps, (head.time, time))[-MAX_GAPS:],
         }
-        self._segments, self._first_usable_snapshot_index = [], upload.meta.index
         self._append(head, position, changes, upload.log_bytes)
 
     # --- retention ----------------------------------------------------------------------------------------------------
@@ -406,8 +350,9 @@ class WriterSession:
         """Start or continue a pass of retention. Return whether there was anything to do."""
         cleanup, now = self._cleanup, self._writer.clock()
         if cleanup is None:
-            if now < self._next_cleanup_at or not head.retention:
+            if now < self._next_cleanup_at or not head.retention or self._is_too_idle_for_cleanup(head):
                 return False
+            self._last_cleanup_record = head.number
             self._next_cleanup_at = now + head.retention / self._tuning.cleanups_per_retention
         elif head.oldest < cleanup.changes["oldest"]:
             return False  # until the next record has announced it
@@ -424,6 +369,10 @@ class WriterSession:
             self._source.record_cleanup_error("")
         self._changes |= {name: value for name, value in cleanup.changes.items() if value != getattr(head, name)}
         return True
+
+    def _is_too_idle_for_cleanup(self, head: RecordHeader) -> bool:
+        last = self._last_cleanup_record
+        return last is not None and head.last_segment <= last and head.number - last < self._tuning.idle_cleanup_records
 
 
 def _session_key(position: LogPosition) -> tuple[str, int, int]:

@@ -5,13 +5,21 @@ It is stored with the sessions and not with the object, so a backup never carrie
 
 from __future__ import annotations
 
+import zlib
+from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 import msgspec
 
 from rayraft.machine.requests import ARCHIVE_SESSION, encode_request, request_commands
+from rayraft.raft.repairs import decode_repair
+from rayraft.raft.types import Entry, EntryKind
 
 CONTROL_METHOD: Final = "__rayraft_archive__"  # lets tools that list an entry's calls display a control request
+MAX_BRANCH_POINTS: Final = 100
+
+# The index of a term's first entry or first command, and a checksum of that entry and all earlier branch points.
+BranchPoint: TypeAlias = tuple[int, int]
 
 
 class ArchiveSettings(msgspec.Struct, frozen=True):
@@ -65,6 +73,14 @@ def decode_control(request: bytes) -> Control:
     return _control_decoder.decode(text)
 
 
+def branch_at(points: Sequence[BranchPoint], index: int) -> BranchPoint | None:
+    """Identify the history up to ``index``, or return None if that is older than all ``points``.
+
+    Two copies of a group's disks elect their own leaders, so their logs can only diverge at the start of a term.
+    """
+    return next((point for point in reversed(points) if point[0] <= index), None)
+
+
 class ArchiveState(msgspec.Struct):
     """1. ``archived_index`` is never ahead of the archive. It may lag, because only some uploads are logged.
     2. Only attaching to another archive, detaching or a restore lifts a fence.
@@ -74,10 +90,31 @@ class ArchiveState(msgspec.Struct):
     log_bytes: int = 0  # the size of the commands applied since attaching
     archived_index: int = 0
     archived_bytes: int = 0  # ``log_bytes`` at ``archived_index``, or less
+    branch_points: tuple[BranchPoint, ...] = ()  # the most recent ones since attaching
+    term: int = 0  # of the last entry
+    command_term: int = 0  # of the last command
+    # The index and the target of each repair that may not be archived. The log tracks only those after its snapshot.
+    repairs: tuple[tuple[int, int], ...] = ()
 
     @property
     def fenced(self) -> str:
         return "" if self.attachment is None else self.attachment.fenced
+
+    def record_raft_entry(self, entry: Entry) -> None:
+        """Record an entry that is not a command."""
+        self.record_branch_point(entry)
+        if self.attachment is not None and entry.kind is EntryKind.REPAIR and entry.data:
+            self.repairs = (*self.repairs, (entry.index, decode_repair(entry.data).index))
+
+    def record_branch_point(self, entry: Entry) -> None:
+        """Record ``entry`` if it is the first entry or the first command of its term."""
+        is_command = entry.kind is EntryKind.COMMAND
+        if self.attachment is None or entry.term == (self.command_term if is_command else self.term):
+            return
+        previous = self.branch_points[-1][1] if self.branch_points else 0
+        checksum = zlib.crc32(entry.data, zlib.crc32(b"%d %d" % (entry.index, entry.term), previous))
+        self.branch_points = (*self.branch_points, (entry.index, checksum))[-MAX_BRANCH_POINTS:]
+        self.term, self.command_term = entry.term, entry.term if is_command else self.command_term
 
     def apply(self, control: Control) -> None:
         current = self.attachment
@@ -86,6 +123,7 @@ class ArchiveState(msgspec.Struct):
             new = control.attachment
             if new is None or control.restored or new.settings.url != url:
                 self.attachment, self.log_bytes, self.archived_index, self.archived_bytes = new, 0, 0, 0
+                self.branch_points, self.term, self.command_term, self.repairs = (), 0, 0, ()
             else:
                 self.attachment = msgspec.structs.replace(new, fenced=self.fenced)
         elif current is None or control.url != url:
@@ -94,6 +132,7 @@ class ArchiveState(msgspec.Struct):
             self.attachment = msgspec.structs.replace(current, fenced=current.fenced or control.reason)
         elif control.index > self.archived_index:
             self.archived_index, self.archived_bytes = control.index, min(control.log_bytes, self.log_bytes)
+            self.repairs = tuple(repair for repair in self.repairs if repair[0] > control.index)
 
     def dump(self) -> bytes:
         return b"" if self.attachment is None else msgspec.msgpack.encode(self)

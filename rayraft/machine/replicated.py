@@ -60,6 +60,7 @@ class ReplicatedMachine:
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         """Apply one entry, and return the reply to each request in it."""
         if entry.kind is not _COMMAND_ENTRY_KIND or not entry.data:  # a witness gets entries without their data
+            self.archive.record_raft_entry(entry)
             return []
         batch = decode_batch(entry.data)
         self.sessions.advance_time(batch.time)
@@ -70,6 +71,8 @@ class ReplicatedMachine:
         )
         if self.archive.attachment is not None:
             self.archive.log_bytes += len(entry.data)
+            if entry.term != self.archive.command_term:
+                self.archive.record_branch_point(entry)
         set_recursion_headroom()
         return list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
 

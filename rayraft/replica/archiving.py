@@ -22,6 +22,7 @@ from rayraft.replica.logtime import LogTime
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 PROGRESS_ENTRIES, PROGRESS_BYTES = 1_000, 16 << 20  # progress is logged after this much, for the followers' compaction
+PROGRESS_OVERHEAD_BYTES = 128  # an upper bound for the numbers in a progress entry and for its batch header
 DRAIN_SECONDS = 30.0  # after a release, commands wait this long for the shutdown that should follow
 _RESULT_STATUSES = (Status.OK, Status.PIECE)
 NO_ARCHIVE_MESSAGE = (
@@ -168,9 +169,7 @@ class Archiving:
     def _last_archivable_index(self) -> int:
         """A poison command is left out until it is repaired, so that a restored group does not get stuck on it."""
         log, stuck = self._raft.log, self._health.stuck
-        if self._health.halted is not None:
-            return 0 if stuck is None else stuck.index - 1
-        last = log.applied
+        last = log.applied if self._health.halted is None else 0 if stuck is None else stuck.index - 1
         while (safe := log.repairs.safe_commit_index(last, last)) < last:
             last = safe
         return last
@@ -195,6 +194,7 @@ class Archiving:
             commit=raft.log.commit,
             log_bytes=state.log_bytes,
             archived_bytes=state.archived_bytes,
+            branch_points=state.branch_points,
             snapshot=snapshot,
             snapshot_bytes=self._snapshots.size(snapshot) if snapshot.index else 0,
             machine_name=machine.cls.__name__,
@@ -209,10 +209,12 @@ class Archiving:
         return log.entries(low, max_bytes, min(high, log.commit) + 1) if low >= log.first_index() else []
 
     def last_repair(self, index: int) -> int:
-        return self._raft.log.repairs.last_repair_up_to(index)
+        applied = [repair for repair, target in self._machine.archive.repairs if target <= index]
+        return max([self._raft.log.repairs.last_repair_up_to(index), *applied])
 
     def request_snapshot(self) -> None:
-        self._compaction.request_snapshot()
+        if not (self._compaction.is_saving_snapshot or self._compaction.unverified_snapshot_index):
+            self._compaction.request_snapshot()
 
     def pin_snapshot(self, snapshot: SnapshotMeta | None) -> None:
         self._compaction.pinned_snapshot = snapshot if self._raft.is_leader else None
@@ -227,7 +229,9 @@ class Archiving:
             answer(data)
         while progress.is_released and self._release_callbacks and progress.last_index == self._raft.log.last:
             self._release_callbacks.pop()(reply(Status.OK))
-        enough_bytes = min(PROGRESS_BYTES, state.attachment.settings.max_backlog_bytes // 4)
+        # The entry that records the progress must not make the next one due.
+        own_bytes = len(encode_control(RecordProgress(progress.url, 0, 0), 0)) + PROGRESS_OVERHEAD_BYTES
+        enough_bytes = max(own_bytes, min(PROGRESS_BYTES, state.attachment.settings.max_backlog_bytes // 4))
         is_due = progress.last_index - state.archived_index >= PROGRESS_ENTRIES
         if (is_due or progress.log_bytes - state.archived_bytes >= enough_bytes) and not self.is_draining:
             self._propose(RecordProgress(progress.url, progress.last_index, progress.log_bytes))

@@ -53,6 +53,9 @@ def simulate(
     spread: Annotated[
         bool, flag("--sharded", "--spread", help="Simulate an object with four shards, with keys moving between them.")
     ] = False,
+    archive: Annotated[
+        bool, flag("--archive", help="Simulate a group with an archive, a failing store and clusters that are lost.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(metavar="N", help="Number of processes. Default: one per core.", min=1)
     ] = None,
@@ -66,7 +69,9 @@ def simulate(
 
     if spread and (workers or nodes or story):
         raise typer.BadParameter("cannot be combined with --workers, --nodes or --trace", param_hint="--sharded")
-    setting = campaign.Setting(nodes, seconds, workers, spread)
+    if archive and (workers or spread):
+        raise typer.BadParameter("cannot be combined with --workers or --sharded", param_hint="--archive")
+    setting = campaign.Setting(nodes, seconds, workers, spread, archive)
     if story:
         if seed is None:
             raise typer.BadParameter("requires --seed to select the run to trace", param_hint="--trace")

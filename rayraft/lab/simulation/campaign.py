@@ -17,6 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.table import Table
 
+from rayraft.lab.simulation.archive import ArchiveSimulation
 from rayraft.lab.simulation.plan import display_name, random_plan, with_workers
 from rayraft.lab.simulation.run import Report, Run, Simulation, SimulationFailed
 from rayraft.lab.simulation.sharded import ShardedSimulation
@@ -42,17 +43,20 @@ class Setting:
     seconds: float = 20.0
     workers: bool = False
     spread: bool = False  # simulate a sharded object that is resharded during the run
+    archive: bool = False  # simulate a group with an archive, whose clusters are destroyed
 
     def create_run(self, seed: int) -> Run:
         if self.spread:
             return ShardedSimulation(random_plan(seed, 3, self.seconds))
         plan = random_plan(seed, self.nodes, self.seconds)
+        if self.archive:
+            return ArchiveSimulation(plan)
         return Simulation(with_workers(plan) if self.workers else plan)
 
     def replay_command(self, seed: int) -> str:
         """Return the command line that replays one seed."""
         nodes = f" --nodes {self.nodes}" if self.nodes is not None else ""
-        kind = " --workers" if self.workers else " --sharded" if self.spread else ""
+        kind = " --workers" if self.workers else " --sharded" if self.spread else " --archive" * self.archive
         trace_flag = "" if self.spread else " --trace"
         return f"rayraft simulate --seed {seed}{nodes} --seconds {self.seconds:g}{kind}{trace_flag}"
 

@@ -107,6 +107,8 @@ class Node:
     next iteration receives them all.
     """
 
+    cluster_id = ""  # only a group with an archive needs one
+
     def __init__(self, world: World, node: NodeId, initial_configuration: Configuration, *, witness: bool) -> None:
         """Create a node with an empty disk. ``initial_configuration`` is empty if the node joins a running group."""
         plan = world.plan
@@ -200,6 +202,7 @@ class Node:
                 wall_clock=lambda: WALL_CLOCK_START + world.now + self.wall_clock_skew,
                 clock=lambda: self.clock.read(world.scheduler.now + self.effects.iteration_seconds),
                 deaths=CrashMarker(self.poison_command_record) if world.plan.detects_poison_commands else None,
+                cluster_id=self.cluster_id,
             )
         except Crash:
             self._terminate("crash in a turn", "crashes during startup")

@@ -93,7 +93,7 @@ class Archiver:
             except Exception as error:  # without this thread, the archive would fall behind unnoticed
                 text = str(error) if isinstance(error, RayraftError) else traceback.format_exception_only(error)[-1]
                 self._loop.post(lambda replica, text=text: replica.archiving.record_error(text))  # type: ignore[misc]
-                writer, wait = self._new_writer(), UNEXPECTED_ERROR_RETRY_SECONDS
+                wait = UNEXPECTED_ERROR_RETRY_SECONDS
             self._wakeup.wait(wait)
 
     def _step(self, writer: ArchiveWriter) -> float:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from rayraft.archive.chain import Chain
-from rayraft.archive.ownership import Lineage, lineage_of, take_over
+from rayraft.archive.ownership import Lineage, can_resume, lineage_of, take_over
 from rayraft.archive.records import RecordHeader
 from rayraft.archive.restoring import RestorePoint, bootstrap_time_after, closing_entry, point_at, point_of
 from rayraft.archive.urls import open_bucket
@@ -22,7 +22,6 @@ from rayraft.errors import (
 )
 from rayraft.machine.archive_state import Attachment
 from rayraft.machine.code.classes import is_python_compatible
-from rayraft.raft.quorum import majority
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import substitute_initial_class
@@ -111,19 +110,16 @@ def _not_empty_error(url: str) -> WrongArchive:
 
 def _can_resume(options: StartOptions, url: str, head: RecordHeader, disks: list[Disk]) -> bool:
     """Return whether the local disks are the newest state. Raises WrongArchive if they are unrelated to the archive."""
-    current = set()
+    cluster_ids: dict[int, str] = {}
     for disk in disks:
         identity = disk.identity
         if identity is None or disk.kind is not DiskKind.MEMBER or identity.cluster_id in options.stale_cluster_ids:
             continue
-        lineage = lineage_of(head, identity.cluster_id)
-        if lineage is Lineage.FOREIGN:
+        if lineage_of(head, identity.cluster_id) is Lineage.FOREIGN:
             raise foreign_disks_error(url, options.name, is_recovered=bool(identity.recovered_from))
-        if lineage is Lineage.CURRENT:
-            current.add(disk.node)
-    # A minority may hold commands that the archive lacks, so give it up only if that is ruled out or accepted.
-    may_give_up = options.takeover or not head.lease
-    return len(current) >= (majority(options.nodes) if may_give_up else 1)
+        if cluster_ids.get(disk.node) != head.cluster_id:
+            cluster_ids[disk.node] = identity.cluster_id
+    return can_resume(head, cluster_ids, options.nodes, takeover=options.takeover)
 
 
 def _check_class(options: StartOptions, url: str, point: RestorePoint) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from rayraft.archive.writer import WriterTuning
+from rayraft.archive.tuning import WriterTuning
 from rayraft.client.handle import Handle
 from rayraft.errors import ArchiveUnavailable
 from rayraft.lab.bench.archive_history import count_restore_requests, lengthen_history

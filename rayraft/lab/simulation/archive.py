@@ -1,0 +1,427 @@
+"""Simulation of a group that outlives its clusters through an archive.
+
+Besides the usual faults, the store fails, and whole clusters are destroyed, taken over, cloned, or restarted from old
+disks. `rayraft.lab.simulation.archive_invariants` lists the invariants.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+from rayraft.archive.chain import Chain
+from rayraft.archive.ownership import Lineage, can_resume, create_archive, lineage_of, take_over
+from rayraft.archive.records import RecordHeader
+from rayraft.archive.restoring import bootstrap_time_after, closing_entry, point_of, restore_to_disk
+from rayraft.archive.tuning import WriterTuning
+from rayraft.errors import ArchiveUnavailable, DamagedArchive
+from rayraft.lab.simulation.archive_group import (
+    INITIAL_CLASS,
+    ArchivedGroup,
+    DiskImage,
+    GroupImage,
+    History,
+    group_plan,
+)
+from rayraft.lab.simulation.archive_invariants import (
+    LOSS_WINDOW,
+    NEWEST_TRUTH,
+    ONE_WRITER,
+    OUTAGE,
+    PREFIX,
+    ArchiveInvariants,
+    is_prefix,
+)
+from rayraft.lab.simulation.archive_sharded import InconsistentShards, ReshardingWithRestores
+from rayraft.lab.simulation.archive_store import ARCHIVE_URL, MAX_REQUEST_SECONDS, SimulatedStore, StoreConnection
+from rayraft.lab.simulation.invariants import InvariantViolated
+from rayraft.lab.simulation.node import GROUP_NAME, WALL_CLOCK_START, RequestKind
+from rayraft.lab.simulation.plan import Plan, random_plan, random_stream
+from rayraft.lab.simulation.quorums import is_quorum
+from rayraft.lab.simulation.record import EventTrace
+from rayraft.lab.simulation.run import RECOVERY_POLL_SECONDS, Report, Run
+from rayraft.machine.archive_state import ArchiveSettings, Attach, Attachment, encode_control
+from rayraft.machine.archived_calls import ArchivedCall, envelop
+from rayraft.machine.requests import encode_queries, pack_calls
+from rayraft.raft.types import Configuration
+from rayraft.storage.identity import new_cluster_id
+from rayraft.storage.memory import MemoryLogStore
+
+START_RETRY_SECONDS = 0.3
+START_TIMEOUT_SECONDS = 3.0  # then the user passes ``takeover=True``
+RECOVERY_SECONDS = 120.0  # for each phase of the recovery; every poison command takes several restarts
+_FLUSH = envelop(ArchivedCall.QUERY, encode_queries(pack_calls([])))
+
+
+class Disaster(enum.Enum):
+    """What happens to a whole cluster. Each is implemented by the `ArchiveSimulation` method of the same name."""
+
+    DESTROY = "cluster destroyed"
+    RESTART = "cluster restarted"
+    SHUT_DOWN = "cluster shut down"
+    TAKE_OVER = "live cluster taken over"
+    OLD_DISKS = "old disks come back"
+    CLONE = "disks of a live cluster copied"
+    MINORITY = "a minority of the disks survives"
+    FOREIGN_DISKS = "another group's disks"
+    STORE_OUTAGE = "store outage"
+
+
+class ArchiveSimulation(Run):
+    """A run in which a user keeps starting one group with ``archive=``, whatever happens to its clusters."""
+
+    def __init__(self, plan: Plan) -> None:
+        rng = self._rng = random_stream(plan.seed, "archive")
+        plan = replace(
+            plan,
+            session_ttl_ms=0,
+            with_timers=False,
+            detects_poison_commands=rng.random() < 0.3,
+            snapshot_chunk_bytes=max(plan.snapshot_chunk_bytes, 400),
+        )
+        super().__init__(plan)
+        self.settings = ArchiveSettings(
+            ARCHIVE_URL,
+            retention=rng.choice((1.0, 3.0, 8.0)),
+            max_backlog_bytes=rng.choice((1_024, 3_000, 1 << 20)),
+            interval=rng.choice((0.1, 0.3)),
+        )
+        self.tuning = WriterTuning(
+            segment_bytes=rng.choice((150, 1_000, 1 << 20)),
+            part_bytes=rng.choice((300, 1 << 20)),
+            read_bytes=rng.choice((0, 300)),
+            busy_heartbeat=0.5,
+            busy_lease=1.5,
+            idle_heartbeat=1.0,
+            idle_lease=2.0,
+            snapshot_records=rng.choice((3, 10, 30)),
+            min_replay_bytes=rng.choice((500, 1 << 20)),
+            cleanups_per_retention=3,
+            idle_cleanup_records=3,
+            min_backoff=0.05,
+            max_backoff=0.4,
+        )
+        self.trace = EventTrace(self.scheduler)
+        self.store = SimulatedStore(
+            self.scheduler, self.trace, random_stream(plan.seed, "store"), max_pause=self.settings.retention + 5.0
+        )
+        self.rules = ArchiveInvariants(self.store, self.settings, self._fail)
+        self._disasters = [disaster for disaster in Disaster if rng.random() < 0.5] or [Disaster.DESTROY]
+        self._archived_share = rng.choice((0.0, 0.1, 0.5))
+        self._copies, self._old_images = count(1), list[GroupImage]()
+        self._groups: list[ArchivedGroup] = []
+        self.worlds, self.clients = self._groups, []
+        self._current: ArchivedGroup | None = None  # None while `start` has not launched a group
+        self._is_serving = self._is_healed = False
+        self._bootstrap()
+
+    def _fail(self, name: str, message: str) -> InvariantViolated:
+        return self._groups[0].fail(name, message)
+
+    # --- `start` ------------------------------------------------------------------------------------------------------
+
+    def _new_image(self, bootstrap_time: int, copy: int) -> GroupImage:
+        """Return empty disks. The random part of their cluster ID is replaced, so that the run is reproducible."""
+        template, time = new_cluster_id(bootstrap_time), f"{bootstrap_time:x}"
+        prefix = template[: template.index(time) + len(time)]
+        peers = tuple(range(1, self.plan.nodes + 1))
+        configuration = Configuration(peers, witnesses=peers[self.plan.nodes - self.plan.witnesses :])
+        disks = [DiskImage(peer in configuration.witnesses, MemoryLogStore(configuration)) for peer in peers]
+        return GroupImage(f"{prefix}{copy:0{len(template) - len(prefix)}x}", copy, disks, configuration, History())
+
+    def _launch(self, image: GroupImage, clock_skew: float) -> ArchivedGroup:
+        for old in [group for group in self._groups if not group.is_stopped][:-1]:  # at most two run at once
+            old.stop()
+        group = self._current = ArchivedGroup(self, group_plan(self.plan, len(self._groups)), image, clock_skew)
+        self._groups.append(group)
+        if self._is_healed:
+            group.heal()
+        return group
+
+    def _bootstrap(self) -> None:
+        """Start the first group, and attach the archive to it either at once or after it has been in use."""
+        group = self._launch(self._new_image(int(WALL_CLOCK_START), next(self._copies)), 0.0)
+        is_new = self._rng.random() < 0.7
+        if not is_new:
+            group.add_client(0.0)
+
+        def attach() -> None:
+            now, initial_class = WALL_CLOCK_START + group.now - 1.0, INITIAL_CLASS if is_new else None
+            head = create_archive(self.rules.chain, GROUP_NAME, group.cluster_id, now, "Tally", initial_class, 1)
+            assert head is not None
+            self.rules.on_created(group.copy, None, next(self.store.bucket.list("log")).name)
+            request = encode_control(Attach(Attachment(self.settings, group.cluster_id, head.epoch)), 1)
+            group.call(RequestKind.COMMAND, request, partial(group.call, RequestKind.READ, _FLUSH, on_archived))
+
+        def on_archived() -> None:
+            self._on_started(group, History())
+            self._schedule_disaster()
+            self._supervise()
+
+        self.scheduler.after(0.0 if is_new else self._rng.uniform(1.0, 5.0), attach)
+
+    def _start(self, disks: GroupImage | None, *, takeover: bool = False) -> None:
+        """Call `start` on a new cluster, whose clock may be far behind, until it launches a group."""
+        self._current, self._is_serving = None, False
+        clock_skew, takeover_at = self._rng.choice((0.0, 0.0, -500.0)), self.scheduler.now + START_TIMEOUT_SECONDS
+
+        def attempt() -> None:
+            try:
+                image = self._plan_start(disks, clock_skew, takeover=takeover or self.scheduler.now >= takeover_at)
+            except ArchiveUnavailable:
+                image = None
+            if image is None:
+                self.scheduler.after(START_RETRY_SECONDS, attempt)
+                return
+            group = self._launch(image, clock_skew)
+            group.call(RequestKind.READ, _FLUSH, partial(self._on_started, group, self.rules.archived))
+
+        self.scheduler.after(self._rng.uniform(0.0, 0.5), attempt)
+
+    def _plan_start(self, disks: GroupImage | None, clock_skew: float, *, takeover: bool) -> GroupImage | None:
+        """Make the decisions of `rayraft.ray.startup.archived`. Return the disks to launch with, or None to retry."""
+        rules, copy = self.rules, next(self._copies)
+        on_created = partial(rules.on_created, copy, None)
+        chain = Chain(StoreConnection(self.store, lambda: None, on_created, rules.on_deleted))
+        known_records = len(rules.headers)
+        if (newest := chain.newest_object()) is None:
+            raise self._fail(NEWEST_TRUTH, "start takes the archive for an empty one")
+        try:
+            head = chain.header(newest[0])
+        except DamagedArchive:
+            if newest[0] >= rules.headers[-1].oldest:
+                raise
+            return None  # this process was paused for longer than the retention period
+        if head.number < known_records - 1:
+            raise self._fail(NEWEST_TRUTH, f"start takes record {head.number} for the newest one")
+        if disks is not None:
+            if lineage_of(head, disks.cluster_id) is Lineage.FOREIGN:
+                raise self._fail(NEWEST_TRUTH, "start takes the group's own disks for another group's")
+            has_quorum = _has_quorum(disks)
+            cluster_ids = {node: disks.cluster_id for node, disk in enumerate(disks.disks, 1) if disk.is_usable}
+            if can_resume(head, cluster_ids, len(disks.configuration.voters), takeover=takeover):
+                if disks.cluster_id != head.cluster_id:
+                    raise self._fail(NEWEST_TRUTH, "start resumes from the disks of an earlier epoch")
+                if has_quorum:
+                    self.trace.log_fault("start: resumed", "copy {}", disks.copy)
+                    return disks
+                if not takeover:
+                    return None
+            elif disks.copy == rules.writer and (has_quorum or (head.lease and not takeover)):
+                raise self._fail(NEWEST_TRUTH, "start gives up disks that may be ahead of the archive")
+        age = self.scheduler.now - newest[1].modified
+        if head.lease and age <= head.lease and not takeover:
+            return None
+        image = self._new_image(
+            bootstrap_time_after(head, WALL_CLOCK_START + self.scheduler.now + clock_skew, age), copy
+        )
+        while (claim := take_over(chain, head, image.cluster_id, self._rng.getrandbits(63))) is None:
+            newer = chain.head()
+            if not takeover or newer is None or newer.cluster_id != head.cluster_id:
+                return None
+            head = newer
+        return self._restore(claim, image)
+
+    def _restore(self, claim: RecordHeader, image: GroupImage) -> GroupImage:
+        point, archived = point_of(ARCHIVE_URL, claim), self.rules.archived
+        if point.last_index != len(archived.entries):
+            message = f"start restores up to entry {point.last_index}, but the archive has {len(archived.entries)}"
+            raise self._fail(NEWEST_TRUTH, message)
+        closing = closing_entry(point, Attachment(self.settings, image.cluster_id, claim.epoch))
+        for disk in image.disks:
+            restore_to_disk(self.rules.chain, point, closing, image.configuration, disk.log, disk.snapshots)
+        self.trace.log_fault("start: restored", "epoch {}, up to entry {}", claim.epoch, point.last_index)
+        return replace(image, history=History([*archived.entries, closing], list(archived.states)))
+
+    def _on_started(self, group: ArchivedGroup, archived_at_launch: History) -> None:
+        if not is_prefix(archived_at_launch, group.history):
+            raise self._fail(NEWEST_TRUTH, "start returns a group that lacks a part of the archive")
+        if group is self._current:
+            self._is_serving = True
+            self.trace.log("start returns")
+            for _ in range(0 if self._is_healed else self.plan.clients):
+                group.add_client(self._archived_share)
+
+    def _supervise(self) -> None:
+        """Start a fenced group again without its disks, and try a point-in-time restore."""
+        self.scheduler.after(START_RETRY_SECONDS, self._supervise)
+        if self._current is not None and self._current.is_fenced:
+            self._current.stop()
+            self._start(None)
+        head = self.rules.headers[-1]
+        if not self._is_healed:
+            self.rules.check_point_in_time(self._rng.uniform(self.rules.headers[head.oldest].time - 0.1, head.time))
+
+    # --- disasters ----------------------------------------------------------------------------------------------------
+
+    def _schedule_disaster(self) -> None:
+        self.scheduler.after(self._rng.uniform(0.5, 7.0), self._inject_disaster)
+
+    def _inject_disaster(self) -> None:
+        if self._is_healed:
+            return
+        self._schedule_disaster()
+        if (group := self._current) is None or (not self._is_serving and self._rng.random() < 0.7):
+            return
+        disaster = self._rng.choice(self._disasters)
+        self.trace.log_fault(disaster.value, "copy {}", group.copy)
+        getattr(self, f"_{disaster.name.lower()}")(group)
+
+    def _destroy(self, group: ArchivedGroup) -> None:
+        self._old_images.append(group.stop())
+        self._start(None)
+
+    def _restart(self, group: ArchivedGroup) -> None:
+        image = group.stop()
+        self._old_images.append(replace(image, copy=next(self._copies)))
+        self._start(image, takeover=self._rng.random() < 0.3)
+
+    def _shut_down(self, group: ArchivedGroup) -> None:
+        def on_released() -> None:
+            if group is self._current:
+                self._destroy(group)
+
+        group.call(RequestKind.READ, envelop(ArchivedCall.RELEASE), on_released)
+
+    def _take_over(self, group: ArchivedGroup) -> None:
+        self._old_images.append(replace(group.image(), copy=next(self._copies)))
+        self._start(None, takeover=True)
+
+    def _old_disks(self, group: ArchivedGroup) -> None:
+        if not self._old_images:
+            self._old_images.append(replace(group.image(), copy=next(self._copies)))
+            return
+        image = self._old_images.pop(self._rng.randrange(len(self._old_images)))
+        self._old_images.append(group.stop())
+        self._start(image)
+
+    def _clone(self, group: ArchivedGroup) -> None:
+        group.store_unreachable_until = group.now + self._rng.choice((0.0, 3.0, 10.0))
+        self._start(replace(group.image(), copy=next(self._copies)))
+
+    def _minority(self, group: ArchivedGroup) -> None:
+        image = group.stop()
+        survivor = self._rng.choice([disk for disk in image.disks if disk.is_usable])
+        self._start(replace(image, disks=[replace(disk, is_usable=disk is survivor) for disk in image.disks]))
+
+    def _foreign_disks(self, group: ArchivedGroup) -> None:
+        foreign = self._new_image(int(WALL_CLOCK_START), next(self._copies))
+        if lineage_of(self.rules.headers[-1], foreign.cluster_id) is not Lineage.FOREIGN:
+            raise self._fail(NEWEST_TRUTH, "start accepts another group's disks")
+
+    def _store_outage(self, group: ArchivedGroup) -> None:
+        self.store.down_until = group.now + self._rng.choice((1.0, 4.0, 10.0))
+
+    # --- recovery -----------------------------------------------------------------------------------------------------
+
+    def _begin_recovery(self) -> None:
+        self._is_healed = True
+        self.store.heal()
+        for group in self._groups:
+            for client in group.clients:
+                client.stopped = True
+
+    def _recovery_blocker(self) -> str:
+        return "" if self._is_serving else "start has not returned"
+
+    def _recover(self) -> float:
+        """Heal all faults, and check the invariants that need a healthy group. Then restore it one last time."""
+        begun = self.scheduler.now
+        for each in self._groups:
+            each.heal()
+        self._begin_recovery()
+        self.scheduler.run_until(begun + self.store.max_pause)  # for late writes
+        group = self._wait_for_single_group()
+        recovery = self.scheduler.now - begun
+        self._check_outage(group)
+        self._check_loss_window(group)
+        self._shut_down(group)
+        self._wait(
+            lambda: group.is_stopped and self._is_serving, "liveness", "the group was not shut down and restored"
+        )
+        assert self._current is not None
+        client = self._current.add_client(1.0)
+        self._wait(lambda: client.acknowledged > 0, "liveness", "the restored group accepts no commands")
+        self.clients = [client for each in self._groups for client in each.clients]
+        return recovery
+
+    def _wait(self, condition: Callable[[], bool], invariant: str, problem: str) -> None:
+        deadline = self.scheduler.now + RECOVERY_SECONDS
+        while not condition():
+            if self.scheduler.now >= deadline:
+                raise self._fail(invariant, f"{problem} after {RECOVERY_SECONDS:g} s without faults")
+            self.scheduler.run_until(self.scheduler.now + RECOVERY_POLL_SECONDS)
+
+    def _wait_for_single_group(self) -> ArchivedGroup:
+        def is_settled() -> bool:
+            running = [group for group in self._groups if not group.is_stopped and not group.is_fenced]
+            return running == [self._current] and not self._recovery_blocker() and running[0].copy == self.rules.writer
+
+        self._wait(lambda: not self._recovery_blocker(), OUTAGE, "the archive has not caught up")
+        self._wait(is_settled, ONE_WRITER, "a second group is not fenced")
+        for group in self._groups:
+            if group is not self._current and not group.is_stopped:
+                client = group.add_client(0.0)
+                self.scheduler.run_until(self.scheduler.now + 1.0)  # its commands must have no effect
+                client.stopped = True
+                group.stop()
+        current = self._current
+        assert current is not None
+        self._wait(
+            lambda: current.converged() and all(each.idle for each in current.clients), "liveness", "no progress"
+        )
+        return current
+
+    def _check_outage(self, group: ArchivedGroup) -> None:
+        self.store.down_until = float("inf")
+        client = group.add_client(0.0)
+        self._wait(lambda: client.acknowledged > 0, OUTAGE, "the group accepts no commands while the store is down")
+        leaders = len(group.invariants.leader_by_term)
+        self.scheduler.run_until(self.scheduler.now + 2.0)
+        leader = group.serving_leader
+        if leader is not None and leader.replica is not None and len(group.invariants.leader_by_term) == leaders:
+            status = leader.replica.archiving.status()
+            if status is None or status.lag < 1.0 or not status.error:
+                raise self._fail(LOSS_WINDOW, f"the status does not show a lag of 2 s: {status}")
+        self.store.heal()
+        index = len(group.history.entries)
+        self._wait(lambda: len(self.rules.archived.entries) >= index, OUTAGE, "the archive has not caught up")
+
+    def _check_loss_window(self, group: ArchivedGroup) -> None:
+        """Check that each command is archived within the interval, plus one step of retention and two uploads."""
+        window = self.settings.interval + 15 * MAX_REQUEST_SECONDS
+        leaders, begun = len(group.invariants.leader_by_term), self.scheduler.now
+        gaps = self.trace.event_counts["archive: gaps"]
+        late = []
+        while self.scheduler.now < begun + 2.0 + window:
+            self.scheduler.run_until(self.scheduler.now + RECOVERY_POLL_SECONDS)
+            due = [index for time, index in group.acknowledgments if begun <= time <= self.scheduler.now - window]
+            late += [index for index in due if index > len(self.rules.archived.entries)]
+        if late and (leaders, gaps) == (len(group.invariants.leader_by_term), self.trace.event_counts["archive: gaps"]):
+            raise self._fail(LOSS_WINDOW, f"entry {late[0]} was not archived within {window:.2f} s")
+
+    def _check_final_state(self) -> None:
+        if self.plan.seed % 4 == 0:  # it takes as long as the rest of a run
+            try:
+                ReshardingWithRestores(random_stream(self.plan.seed, "resharding")).run()
+            except InconsistentShards as error:
+                raise self._fail(PREFIX, str(error)) from error
+            self.trace.event_counts["archive: restored reshardings"] += 1
+
+    def _report(self, recovery: float) -> Report:
+        """The groups share one trace, and a group's log includes its predecessors'."""
+        faults = dict(sorted(self.trace.event_counts.items()))
+        commits = len(self.rules.archived.entries)
+        return replace(super()._report(recovery), nodes=self.plan.nodes, commits=commits, faults=faults)
+
+
+def _has_quorum(image: GroupImage) -> bool:
+    return is_quorum(image.configuration, [node for node, disk in enumerate(image.disks, 1) if disk.is_usable])
+
+
+def simulate_archive(seed: int, *, nodes: int | None = None, seconds: float = 20.0) -> Report:
+    """Run one seed. Raise SimulationFailed if an invariant is violated."""
+    return ArchiveSimulation(random_plan(seed, nodes, seconds)).run()
