@@ -17,6 +17,7 @@ class LogPosition(NamedTuple):
     attachment: Attachment
     term: int
     time: float  # Unix time
+    confirmed_time: float  # the latest Unix time at which no other node can have been leader
     clock_offset: float  # the Unix time minus the log time
     first_index: int
     last_index: int  # the last entry that may be archived: committed and applied, and followed by its repairs

@@ -257,7 +257,7 @@ class WriterSession:
 
     def _append_note(self, head: RecordHeader, position: LogPosition, *, lease: float) -> float:
         is_current = head.base is not None and head.last_index >= position.last_index
-        changes = {"lease": lease, "time": max(head.time, position.time) if is_current else head.time}
+        changes = {"lease": lease, "time": max(head.time, position.confirmed_time) if is_current else head.time}
         return self._append(head, position, changes, self._archived_bytes)
 
     def _append(

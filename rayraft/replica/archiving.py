@@ -68,7 +68,7 @@ class Archiving:
         self._release_callbacks: list[ReplyCallback] = []
         self._held_replies: deque[tuple[int, ReplyCallback, bytes]] = deque()
         self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
-        self._caught_up_at = inf  # the Unix time at which the archive was last known to have every entry
+        self._caught_up_at = inf  # by ``clock``: when the archive was last known to have every entry
         self._error = self._cleanup_error = ""
 
     # --- notifications from the replica -------------------------------------------------------------------------------
@@ -77,13 +77,13 @@ class Archiving:
         new = self.attachment = self._machine.archive.attachment
         if new is None or new.settings.url != self._progress.url:
             self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
-        self._error, self._caught_up_at = "", self._wall_clock()
+        self._error, self._caught_up_at = "", self._clock()
         if (refusal := self._refusal()) is not None:
             self.reject_all(refusal)
         self.wake_writer()
 
     def on_role_change(self) -> None:
-        self.is_draining, self._caught_up_at = False, self._wall_clock()
+        self.is_draining, self._caught_up_at = False, self._clock()
         self._compaction.pinned_snapshot = None
         self.wake_writer()
 
@@ -107,7 +107,7 @@ class Archiving:
             interval=settings.interval,
             archived_index=max(progress.last_index, state.archived_index),
             archived_until=progress.time,
-            lag=max(0.0, self._wall_clock() - self._caught_up_at) if is_behind else 0.0,
+            lag=max(0.0, self._clock() - self._caught_up_at) if is_behind else 0.0,
             backlog_bytes=max(0, state.log_bytes - max(progress.log_bytes, state.archived_bytes)) if is_behind else 0,
             requests=self.store_requests,
             error=RECOVERED_MESSAGE if self._is_recovered() else self._error or self._cleanup_error,
@@ -181,13 +181,15 @@ class Archiving:
         if not raft.serves or not last or self._refusal() is not None:
             return None
         assert state.attachment is not None
+        assert raft.leading is not None
         if last <= self._progress.last_index:
-            self._caught_up_at = now
+            self._caught_up_at = self._clock()
         snapshot = self._store.snapshot()
         return LogPosition(
             attachment=state.attachment,
             term=raft.term,
             time=now,
+            confirmed_time=now - (self._clock() - raft.leading.lease_start()),
             clock_offset=now - (self._log_time.read(self._clock()) or self._machine.time) / 1000,
             first_index=raft.log.first_index(),
             last_index=last,
@@ -223,7 +225,8 @@ class Archiving:
         state = self._machine.archive
         if state.attachment is None or state.attachment.settings.url != progress.url:
             return
-        self._progress, self._error, self._caught_up_at = progress, "", progress.time
+        self._progress, self._error = progress, ""
+        self._caught_up_at = self._clock() - max(0.0, self._wall_clock() - progress.time)  # this clock may be behind
         while self._held_replies and self._held_replies[0][0] <= progress.last_index:
             _, answer, data = self._held_replies.popleft()
             answer(data)

@@ -37,6 +37,7 @@ from rayraft.lab.simulation.archive_invariants import (
 )
 from rayraft.lab.simulation.archive_sharded import InconsistentShards, ReshardingWithRestores
 from rayraft.lab.simulation.archive_store import ARCHIVE_URL, MAX_REQUEST_SECONDS, SimulatedStore, StoreConnection
+from rayraft.lab.simulation.archive_workload import TallyMachine
 from rayraft.lab.simulation.invariants import InvariantViolated
 from rayraft.lab.simulation.node import GROUP_NAME, WALL_CLOCK_START, RequestKind
 from rayraft.lab.simulation.plan import Plan, random_plan, random_stream
@@ -45,8 +46,9 @@ from rayraft.lab.simulation.record import EventTrace
 from rayraft.lab.simulation.run import RECOVERY_POLL_SECONDS, Report, Run
 from rayraft.machine.archive_state import ArchiveSettings, Attach, Attachment, encode_control
 from rayraft.machine.archived_calls import ArchivedCall, envelop
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import encode_queries, pack_calls
-from rayraft.raft.types import Configuration
+from rayraft.raft.types import NO_NODE, Configuration, HardState, SnapshotMeta
 from rayraft.storage.identity import new_cluster_id
 from rayraft.storage.memory import MemoryLogStore
 
@@ -232,7 +234,12 @@ class ArchiveSimulation(Run):
             raise self._fail(NEWEST_TRUTH, message)
         closing = closing_entry(point, Attachment(self.settings, image.cluster_id, claim.epoch))
         for disk in image.disks:
-            restore_to_disk(self.rules.chain, point, closing, image.configuration, disk.log, disk.snapshots)
+            if disk.is_witness:
+                meta = SnapshotMeta(closing.index, closing.term, image.configuration)
+                disk.snapshots.save(meta, ReplicatedMachine(TallyMachine()).save)
+                disk.log.install(meta, HardState(meta.term, NO_NODE, meta.index))
+            else:
+                restore_to_disk(self.rules.chain, point, closing, image.configuration, disk.log, disk.snapshots)
         self.trace.log_fault("start: restored", "epoch {}, up to entry {}", claim.epoch, point.last_index)
         return replace(image, history=History([*archived.entries, closing], list(archived.states)))
 

@@ -136,7 +136,10 @@ class ArchiveInvariants:
                 raise self._fail(OUTAGE, f"record {header.number} skips entries without reporting the interval")
         elif header.time > previous.time:
             missing = next((time for time, index in group.acknowledgments if index > header.last_index), None)
-            if missing is not None and header.time > WALL_CLOCK_START + missing + self._max_clock_skew + 0.01:
+            if missing is None:
+                return
+            drift = (group.now - missing) * max(0.0, 1 - group.plan.clock_rates[0])
+            if header.time > WALL_CLOCK_START + missing + self._max_clock_skew + drift + 0.01:
                 raise self._fail(LOSS_WINDOW, f"record {header.number} lacks a command from {missing:.2f} s")
 
     def on_deleted(self) -> None:
@@ -213,6 +216,7 @@ class ArchiveInvariants:
         assert node.machine is not None
         group = node.group
         before, after = group.history.states[index - 1 : index + 1]
+        self._store.trace.event_counts["archive: class upgrades"] += after.version > before.version
         if group.copy in self._fenced_copies and after.total != before.total:
             raise self._fail(ONE_WRITER, f"a fenced group executed a command at index {index}")
         if node.machine.archive.fenced and group.copy not in self._fenced_copies:
@@ -237,8 +241,8 @@ class ArchiveInvariants:
         state, first, snapshot = node.machine.archive, node.store.first_index(), node.store.snapshot()
         if state.attachment is None or state.fenced or state.attachment.cluster_id != node.cluster_id:
             return
-        if state.log_bytes - state.archived_bytes <= self._settings.max_backlog_bytes:
+        if state.log_bytes - state.archived_bytes <= state.attachment.settings.max_backlog_bytes:
             if first > max(previous_first_index, max(self._archived_index_by_copy.values(), default=0) + 1):
                 raise self._fail(OUTAGE, f"node {node.id} compacted to entry {first} before its backlog was full")
         elif not node.is_leader and first < snapshot.index + 1 - node.world.plan.snapshot_trailing:
-            raise self._fail(OUTAGE, f"node {node.id} keeps its log although the backlog is over the limit")
+            raise self._fail(OUTAGE, f"node {node.id} keeps more log than the archive may use")

@@ -106,7 +106,7 @@ class StoreConnection:
 
     def delete(self, names: Sequence[str]) -> None:
         self._send(partial(self._delete, names))
-        if self._fails():
+        if self._rng.random() < 3 * self._store.failure_probability:  # deletes are rare
             self._delete([name for name in names if self._rng.random() < 0.5])
             raise self._error("partial delete")
         self._delete(names)

@@ -438,7 +438,7 @@ class Node:
             if now - self._last_busy_loop_check_at < BUSY_LOOP_SECONDS:
                 raise world.fail("liveness", f"node {self.id} is busy-looping without doing any work")
             self._last_busy_loop_check_at = now
-        if self._iteration_count % LOG_CHECK_INTERVAL_ITERATIONS == 0:
+        if completed and self._iteration_count % LOG_CHECK_INTERVAL_ITERATIONS == 0:
             try:
                 replica.check()
             except AssertionError as error:

@@ -1,0 +1,149 @@
+"""The archive's format reports all damage by name, and a store must support what fencing needs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from rayraft.archive.bucket import StoredObject
+from rayraft.archive.chain import Chain
+from rayraft.archive.records import (
+    MAX_ANCESTORS,
+    MAX_GAPS,
+    MAX_HEADER_BYTES,
+    ArchivedSnapshot,
+    RecordHeader,
+    RecordKind,
+    decode_header,
+    encode_record,
+    record_name,
+    record_number,
+)
+from rayraft.archive.restoring import point_of
+from rayraft.archive.tuning import WriterTuning
+from rayraft.errors import BadConfiguration, DamagedArchive
+from rayraft.lab.simulation.archive_store import MemoryBucket
+from rayraft.storage.identity import new_cluster_id
+from tests.archive.leader import ScriptedLeader
+
+
+@pytest.fixture
+def leader() -> ScriptedLeader:
+    """An archive whose restore needs a snapshot in several parts, and several segments."""
+    leader = ScriptedLeader(tuning=WriterTuning(part_bytes=64), is_new=False)
+    leader.run(4.0, leader.commit)
+    return leader
+
+
+def needed_names(leader: ScriptedLeader) -> list[str]:
+    head = leader.head
+    assert head.base is not None
+    assert len(head.base.part_names) > 1 < head.last_segment - head.first_segment
+    return [*head.base.part_names, *map(record_name, range(head.first_segment, head.last_segment + 1))]
+
+
+def damaged_copies(data: bytes) -> Iterator[bytes]:
+    for position in range(len(data)):
+        yield data[:position]
+        yield data[:position] + bytes([data[position] ^ 1 << position % 8]) + data[position + 1 :]
+    yield data + b"\0"
+
+
+def test_every_flipped_byte_and_every_truncation_is_reported_by_name(leader: ScriptedLeader) -> None:
+    head, chain = leader.head, leader.chain
+    assert head.base is not None
+    for name in (record_name(head.last_segment), head.base.part_names[0], head.base.class_name):
+        number = record_number(name)
+        for data in damaged_copies(leader.bucket.objects[name]):
+            leader.bucket.objects[name] = data
+            with pytest.raises(DamagedArchive, match=re.escape(f"{chain.url}/{name} ")):
+                chain.content(name) if number is None else chain.record(number)
+
+
+def test_a_partial_read_of_a_damaged_header_never_returns_another_header(leader: ScriptedLeader) -> None:
+    head, name = leader.head, record_name(leader.head.number)
+    for data in damaged_copies(leader.bucket.objects[name]):
+        try:
+            header = decode_header("url", name, data)
+        except DamagedArchive:
+            continue
+        assert header == head
+
+
+@pytest.mark.parametrize("damage", ["missing", "renamed"])
+def test_a_restore_reports_a_missing_or_renamed_object_by_name(leader: ScriptedLeader, damage: str) -> None:
+    names, objects = needed_names(leader), leader.bucket.objects
+    point = point_of(leader.chain.url, leader.head)
+    for position, name in enumerate(names):
+        original = objects.pop(name)
+        if damage == "renamed":
+            objects[name] = objects[names[position - 1]]
+        with pytest.raises(DamagedArchive, match=re.escape(name)):
+            leader.restore(point)
+        objects[name] = original
+    assert leader.restore(point).last_index() == point.last_index + 1
+
+
+def test_names_sort_with_the_newest_record_first() -> None:
+    numbers = [0, 1, 9_999, 10_000, 10**9]
+    assert [record_number(name) for name in sorted(map(record_name, numbers))] == numbers[::-1]
+
+
+def test_the_largest_header_fits_a_partial_read() -> None:
+    big, time, name = 2**63 - 1, -1.2345678901234567e-100, "\N{GRINNING FACE}" * 255
+    numbers = {field: big for field, kind in RecordHeader.__annotations__.items() if kind == "int"}
+    times = {field: time for field, kind in RecordHeader.__annotations__.items() if kind == "float"}
+    others = {
+        "number": 10**11 - 1,
+        "kind": RecordKind.SEGMENT,
+        "group": name,
+        "machine_name": name,
+        "cluster_id": new_cluster_id(),
+        "ancestors": (new_cluster_id(),) * MAX_ANCESTORS,
+        "last_command": (big, big),
+        "branch": (big, big),
+        "base": ArchivedSnapshot(big, big, big, big, big),
+        "gaps": ((time, time),) * MAX_GAPS,
+    }
+    fields = numbers | times | others
+    assert fields.keys() == set(RecordHeader.__struct_fields__)
+    header = RecordHeader(**fields)  # type: ignore[arg-type]
+    assert decode_header("url", record_name(header.number), encode_record(header)[:MAX_HEADER_BYTES]) == header
+
+
+class OverwritingBucket(MemoryBucket):
+    def create(self, name: str, data: bytes) -> bool:
+        self.objects[name] = data
+        return True
+
+
+class LyingBucket(MemoryBucket):
+    def create(self, name: str, data: bytes) -> bool:
+        is_new, self.objects[name] = name not in self.objects, data
+        return is_new
+
+
+class UnsortedBucket(MemoryBucket):
+    def list(self, directory: str) -> Iterator[StoredObject]:
+        return (StoredObject(name, 0, 0.0) for name in self.objects)
+
+
+@pytest.mark.parametrize(
+    ("bucket_class", "problem"),
+    [
+        (OverwritingBucket, "ignores conditional writes"),
+        (LyingBucket, "ignores conditional writes"),
+        (UnsortedBucket, "lexicographic order"),
+    ],
+)
+def test_a_store_that_cannot_fence_is_refused(bucket_class: type[MemoryBucket], problem: str) -> None:
+    bucket = bucket_class()
+    with pytest.raises(BadConfiguration, match=problem):
+        Chain(bucket).probe()
+    assert not bucket.objects
+
+
+def test_a_probe_returns_the_time_of_the_store() -> None:
+    assert Chain(MemoryBucket(lambda: 7.0)).probe() == 7.0

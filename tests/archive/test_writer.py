@@ -1,0 +1,114 @@
+"""The writer's request budget, the cost of a restore, and the writer's bugs that need an exact sequence of events."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from rayraft.archive.records import RecordKind
+from rayraft.archive.restoring import point_at
+from rayraft.archive.tuning import WriterTuning
+from rayraft.errors import WrongArchive
+from tests.archive.leader import DAY, HOUR, ScriptedLeader
+
+
+def requests_during(leader: ScriptedLeader, seconds: float, command_bytes: int = 0) -> int:
+    before = leader.bucket.requests
+    leader.run(seconds, partial(leader.commit, command_bytes) if command_bytes else None)
+    return leader.bucket.requests - before
+
+
+@pytest.mark.parametrize("min_replay_bytes", [1, WriterTuning().min_replay_bytes], ids=["many snapshots", "default"])
+def test_a_busy_group_sends_at_most_two_requests_per_second(min_replay_bytes: int) -> None:
+    leader = ScriptedLeader(HOUR / 2, WriterTuning(part_bytes=64, min_replay_bytes=min_replay_bytes), state_bytes=500)
+    for _ in range(24):
+        assert requests_during(leader, 300.0, command_bytes=100) <= 2 * 300
+    head = leader.head
+    assert head.deleted_below > 0
+    assert head.base is not None
+    assert len(head.base.part_names) > 5
+
+
+@pytest.mark.parametrize("retention", [600.0, HOUR, 7 * DAY])
+def test_an_idle_group_sends_at_most_two_requests_per_minute(retention: float) -> None:
+    leader = ScriptedLeader(retention)
+    leader.run(60.0, leader.commit)
+    for _ in range(3):
+        assert requests_during(leader, 4 * HOUR) <= 2 * 4 * 60
+    assert (leader.head.deleted_below > 0) == (retention < DAY)
+
+
+def test_the_requests_of_a_restore_do_not_grow_with_the_history() -> None:
+    tuning, counts = WriterTuning(snapshot_records=20), []
+    leader = ScriptedLeader(tuning=tuning)
+    for seconds in (50.0, 500.0, 5_000.0):
+        leader.run(seconds, leader.commit)
+        leader.run(2.0)
+        before = leader.bucket.requests
+        assert leader.restore().last_index() == len(leader.log) + 1
+        counts.append(leader.bucket.requests - before)
+    assert len(leader.bucket.objects) > 5_000
+    assert max(counts) <= tuning.snapshot_records + 5
+
+
+def test_a_point_in_time_restore_has_exactly_the_commands_up_to_that_time() -> None:
+    leader, times = ScriptedLeader(tuning=WriterTuning(snapshot_records=3)), {}
+    leader.run(1.0)
+    for _ in range(10):
+        for _ in range(3):
+            leader.now += 0.25
+            leader.commit()
+            times[len(leader.log)] = leader.now
+        leader.run(1.0)
+    for index, time in times.items():
+        assert leader.restore(point_at(leader.chain, leader.head, time + 0.1)).last_index() == index + 1
+        assert point_at(leader.chain, leader.head, time - 0.1).last_index == index - 1
+    with pytest.raises(WrongArchive, match="its history starts at"):
+        point_at(leader.chain, leader.head, 999.0)
+
+
+def test_a_leader_that_stops_serving_for_a_moment_does_not_fence_its_own_group() -> None:
+    leader = ScriptedLeader()
+    for leader.is_serving in (True, False, True):
+        leader.run(3.0, leader.commit)
+    leader.run(2.0)
+    assert (leader.fenced, leader.head.last_index) == ("", len(leader.log))
+
+
+def test_the_writer_continues_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = ScriptedLeader()
+    leader.run(3.0, leader.commit)
+    with monkeypatch.context() as patch:
+        patch.setattr(leader.bucket, "create", lambda name, data: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            leader.run(3.0)
+    leader.run(3.0)
+    assert (leader.fenced, leader.head.last_index) == ("", len(leader.log))
+
+
+def test_an_existing_group_is_not_restorable_before_its_earlier_commands_are_archived() -> None:
+    leader = ScriptedLeader(is_new=False)
+    leader.commit()
+    leader.run(3.0)
+    headers = map(leader.chain.header, range(leader.head.number + 1))
+    assert {header.last_index for header in headers if header.base is not None} == {len(leader.log)}
+
+
+def test_a_snapshot_that_failed_is_requested_again() -> None:
+    leader = ScriptedLeader(is_new=False)
+    leader.failing_snapshots = 2
+    leader.run(60.0)
+    assert leader.head.base is not None
+
+
+def test_the_backlog_after_a_gap_is_uploaded_without_pauses() -> None:
+    leader = ScriptedLeader(tuning=WriterTuning(segment_bytes=100))
+    leader.run(2.0)
+    leader.commit()
+    leader.request_snapshot()
+    leader.first_index = leader.snapshot.index + 1
+    for _ in range(20):
+        leader.commit(100)
+    leader.run(0.5)
+    assert (leader.head.kind, leader.head.last_index, len(leader.head.gaps)) == (RecordKind.SEGMENT, len(leader.log), 1)

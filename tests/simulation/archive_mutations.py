@@ -1,0 +1,232 @@
+"""Planted bugs in the archive. Each is listed with the invariant that catches it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from rayraft.archive import ownership, retention, writer
+from rayraft.archive.chain import Chain
+from rayraft.archive.records import RecordHeader, record_name
+from rayraft.archive.restoring import point_of
+from rayraft.archive.snapshot_upload import SnapshotPolicy
+from rayraft.archive.writer import WriterSession
+from rayraft.errors import ArchiveUnavailable
+from rayraft.lab.simulation import archive
+from rayraft.lab.simulation.archive_invariants import (
+    GROWING_TOKENS,
+    LOSS_WINDOW,
+    NEWEST_TRUTH,
+    ONE_WRITER,
+    OUTAGE,
+    PREFIX,
+)
+from rayraft.lab.simulation.archive_sharded import ArchivedShard
+from rayraft.machine.objects import ObjectMachine
+from rayraft.replica.archiving import Archiving
+from rayraft.replica.compaction import Compaction
+from rayraft.replica.replica import Replica
+
+Plant = Callable[[pytest.MonkeyPatch], None]
+MUTATIONS: dict[str, tuple[str, Plant]] = {}
+
+
+def caught_by(invariant: str) -> Callable[[Plant], Plant]:
+    def register(plant: Plant) -> Plant:
+        MUTATIONS[plant.__name__] = invariant, plant
+        return plant
+
+    return register
+
+
+@caught_by(PREFIX)
+def retention_deletes_a_needed_segment(patch: pytest.MonkeyPatch) -> None:
+    """Segments expire by their age, although the oldest restorable point replays them."""
+    patch.setattr(retention, "first_needed_record", lambda oldest: oldest.number)
+
+
+@caught_by(PREFIX)
+def retention_deletes_a_needed_snapshot(patch: pytest.MonkeyPatch) -> None:
+    expired = retention.expired_objects
+    patch.setattr(
+        retention, "expired_objects", lambda chain, head, oldest: expired(chain, head, replace(oldest, base=head.base))
+    )
+
+
+@caught_by(PREFIX)
+def a_snapshot_forgets_the_segments_after_it(patch: pytest.MonkeyPatch) -> None:
+    on_uploaded = SnapshotPolicy.on_uploaded
+    patch.setattr(SnapshotPolicy, "on_uploaded", lambda self, upload: 0 * on_uploaded(self, upload))
+
+
+@caught_by(PREFIX)
+def a_stuck_leader_archives_a_poison_command_without_its_repair(patch: pytest.MonkeyPatch) -> None:
+    last_index = Archiving._last_archivable_index
+    patch.setattr(
+        Archiving,
+        "_last_archivable_index",
+        lambda self: last_index(self) if self._health.stuck is None else self._health.stuck.index - 1,
+    )
+
+
+@caught_by(PREFIX)
+def repairs_before_the_snapshot_are_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Archiving, "last_repair", lambda self, index: self._raft.log.repairs.last_repair_up_to(index))
+
+
+@caught_by(PREFIX)
+def resharding_does_not_wait_for_the_archive(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ArchivedShard, "wait_for_archive", lambda self: None)
+
+
+@caught_by(LOSS_WINDOW)
+def an_archived_call_is_answered_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Archiving, "_on_reply", lambda self, answer, data: answer(data))
+
+
+@caught_by(LOSS_WINDOW)
+def the_status_hides_the_lag(patch: pytest.MonkeyPatch) -> None:
+    status = Archiving.status
+
+    def without_lag(self: Archiving) -> Any:
+        self._caught_up_at = self._clock()
+        return status(self)
+
+    patch.setattr(Archiving, "status", without_lag)
+
+
+@caught_by(LOSS_WINDOW)
+def segments_wait_for_five_intervals(patch: pytest.MonkeyPatch) -> None:
+    step = WriterSession.step
+
+    def slow_step(self: WriterSession, position: Any) -> float:
+        settings = replace(position.attachment.settings, interval=5 * position.attachment.settings.interval)
+        return step(self, position._replace(attachment=replace(position.attachment, settings=settings)))
+
+    patch.setattr(WriterSession, "step", slow_step)
+
+
+@caught_by(LOSS_WINDOW)
+def the_lag_is_measured_by_another_writers_clock(patch: pytest.MonkeyPatch) -> None:
+    record_progress = Archiving.record_progress
+
+    def trusting(self: Archiving, progress: Any) -> None:
+        record_progress(self, progress)
+        self._caught_up_at = self._clock() + progress.time - self._wall_clock()
+
+    patch.setattr(Archiving, "record_progress", trusting)
+
+
+@caught_by(LOSS_WINDOW)
+def a_deposed_leader_vouches_for_the_present(patch: pytest.MonkeyPatch) -> None:
+    step = WriterSession.step
+    patch.setattr(WriterSession, "step", lambda self, now: step(self, now._replace(confirmed_time=now.time)))
+
+
+@caught_by(ONE_WRITER)
+def a_lost_race_counts_as_a_successful_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Chain, "append", lambda self, number, record: self.bucket.create(record_name(number), record) or True)
+
+
+@caught_by(ONE_WRITER)
+def a_leader_ignores_the_epoch(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WriterSession, "_conflict", lambda self, head, position: "")
+
+
+@caught_by(ONE_WRITER)
+def retention_deletes_claims(patch: pytest.MonkeyPatch) -> None:
+    def expired(chain: Chain, head: RecordHeader, oldest: RecordHeader) -> Iterator[list[str]]:
+        yield [*map(record_name, range(head.deleted_below, retention.first_needed_record(oldest)))]
+
+    patch.setattr(retention, "expired_objects", expired)
+
+
+@caught_by(ONE_WRITER)
+def a_fenced_group_executes_commands(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ObjectMachine, "reject_calls", lambda self, fenced: None)
+
+
+@caught_by(NEWEST_TRUTH)
+def a_restore_picks_the_wrong_generation(patch: pytest.MonkeyPatch) -> None:
+    """It uses the end of the previous epoch."""
+    restore = archive.ArchiveSimulation._restore
+
+    def restore_older(self: archive.ArchiveSimulation, claim: RecordHeader, image: Any) -> Any:
+        older = [header for header in self.rules.headers if header.epoch < claim.epoch - 1] or [claim]
+        patch.setattr(archive, "point_of", lambda url, header: point_of(url, older[-1]))
+        return restore(self, claim, image)
+
+    patch.setattr(archive.ArchiveSimulation, "_restore", restore_older)
+
+
+@caught_by(NEWEST_TRUTH)
+def an_unreachable_archive_looks_empty(patch: pytest.MonkeyPatch) -> None:
+    newest_object = Chain.newest_object
+
+    def forgiving(self: Chain) -> Any:
+        try:
+            return newest_object(self)
+        except ArchiveUnavailable:
+            return None
+
+    patch.setattr(Chain, "newest_object", forgiving)
+
+
+@caught_by(NEWEST_TRUTH)
+def stale_disks_count_as_current(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ownership, "lineage_of", lambda head, cluster_id: ownership.Lineage.CURRENT)
+
+
+@caught_by(NEWEST_TRUTH)
+def the_archive_wins_over_newer_disks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(archive, "can_resume", lambda *arguments, takeover: False)
+
+
+@caught_by(NEWEST_TRUTH)
+def a_compacted_copy_is_taken_for_the_original(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(writer, "branch_at", lambda points, index: None)
+
+
+@caught_by(OUTAGE)
+def compaction_ignores_the_archive(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        Compaction,
+        "_compact",
+        lambda self, snapshot, keep_from: self._store.compact(snapshot, max(self._store.first_index(), keep_from)),
+    )
+
+
+@caught_by(OUTAGE)
+def the_backlog_has_no_limit(patch: pytest.MonkeyPatch) -> None:
+    compact = Compaction._compact
+    patch.setattr(
+        Compaction,
+        "_compact",
+        lambda self, snapshot, first: compact(self, snapshot, min(first, self._machine.archive.archived_index + 1)),
+    )
+
+
+@caught_by(OUTAGE)
+def a_gap_is_not_reported(patch: pytest.MonkeyPatch) -> None:
+    append = WriterSession._append
+    patch.setattr(
+        WriterSession,
+        "_append",
+        lambda self, head, position, changes, *rest: append(self, head, position, changes | {"gaps": ()}, *rest),
+    )
+
+
+@caught_by(OUTAGE)
+def commands_wait_for_the_store(patch: pytest.MonkeyPatch) -> None:
+    must_hold = Replica._must_hold_requests
+    patch.setattr(
+        Replica, "_must_hold_requests", lambda self: must_hold(self) or "store is down" in self.archiving._error
+    )
+
+
+@caught_by(GROWING_TOKENS)
+def a_restored_group_trusts_its_clock(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(archive, "bootstrap_time_after", lambda head, now, age: int(now))
