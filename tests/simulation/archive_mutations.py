@@ -110,17 +110,6 @@ def segments_wait_for_five_intervals(patch: pytest.MonkeyPatch) -> None:
 
 
 @caught_by(LOSS_WINDOW)
-def the_lag_is_measured_by_another_writers_clock(patch: pytest.MonkeyPatch) -> None:
-    record_progress = Archiving.record_progress
-
-    def trusting(self: Archiving, progress: Any) -> None:
-        record_progress(self, progress)
-        self._caught_up_at = self._clock() + progress.time - self._wall_clock()
-
-    patch.setattr(Archiving, "record_progress", trusting)
-
-
-@caught_by(LOSS_WINDOW)
 def a_deposed_leader_vouches_for_the_present(patch: pytest.MonkeyPatch) -> None:
     step = WriterSession.step
     patch.setattr(WriterSession, "step", lambda self, now: step(self, now._replace(confirmed_time=now.time)))

@@ -23,7 +23,6 @@ FALLBACK_SEEDS = range(30)  # a change of the code can change what a seed does
 FIRST_SEED_BY_BUG = {
     "a_stuck_leader_archives_a_poison_command_without_its_repair": 16,
     "segments_wait_for_five_intervals": 2,
-    "the_lag_is_measured_by_another_writers_clock": 624,
     "a_deposed_leader_vouches_for_the_present": 756,
     "a_lost_race_counts_as_a_successful_write": 20,
     "a_leader_ignores_the_epoch": 4,
@@ -128,6 +127,22 @@ def test_recording_the_progress_does_not_keep_an_idle_group_busy() -> None:
     simulation.scheduler.run_until(25.0)
     assert entries > 0
     assert not [entry for entry in group.history.entries[entries:] if entry.kind is EntryKind.COMMAND]
+
+
+def test_the_status_shows_the_lag_on_a_cluster_whose_clock_is_behind() -> None:
+    simulation, group = calm_simulation(0)
+    leader = group.serving_leader
+    assert leader is not None
+    assert leader.replica is not None
+    simulation.store.down_until = 30.0
+    simulation.scheduler.run_until(13.0)
+    leader.wall_clock_skew -= 500.0
+    archiving = leader.replica.archiving
+    archiving.record_progress(archiving._progress)  # its time is now in the future
+    simulation.scheduler.run_until(16.0)
+    status = archiving.status()
+    assert status is not None
+    assert status.lag > 1.0
 
 
 def test_the_command_traces_an_archive_run() -> None:
