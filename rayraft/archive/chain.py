@@ -11,6 +11,7 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 
 from rayraft.archive.bucket import Bucket, StoredObject
 from rayraft.archive.records import (
@@ -27,7 +28,7 @@ from rayraft.archive.records import (
     record_number,
     verify_checksum,
 )
-from rayraft.errors import ArchiveUnavailable, BadConfiguration
+from rayraft.errors import ArchiveUnavailable, BadConfiguration, DamagedArchive
 from rayraft.raft.types import Entry
 
 PROBE_DIRECTORY = "probes"
@@ -52,6 +53,14 @@ class Chain:
         """Return the newest record's header, or None if the archive is empty."""
         newest = self.newest_object()
         return None if newest is None else self.header(newest[0])
+
+    def newest_intact_header(self) -> RecordHeader | None:
+        """Like `head`, but skip damaged records, for a restore of an earlier time."""
+        for stored in self.bucket.list(LOG_DIRECTORY):
+            if (number := record_number(stored.name)) is not None:
+                with suppress(DamagedArchive):
+                    return self.header(number)
+        return self.head()
 
     def header(self, number: int) -> RecordHeader:
         name = record_name(number)
@@ -112,10 +121,8 @@ class Chain:
             overwrites = self.bucket.create(names[0], b"second") or self.bucket.read(names[0]) != b"first"
             listed = list(self.bucket.list(directory))
         finally:
-            try:  # noqa: SIM105
+            with suppress(ArchiveUnavailable):  # a policy may forbid deletes, which only affects retention
                 self.bucket.delete(names)
-            except ArchiveUnavailable:  # a policy may forbid deletes, which only affects retention
-                pass
         if overwrites:
             raise BadConfiguration(
                 f"the store at {self.url} ignores conditional writes (If-None-Match), so two clusters could overwrite "

@@ -95,6 +95,16 @@ def point_at(chain: Chain, head: RecordHeader, time: float) -> RestorePoint:
     )
 
 
+def chosen_point(chain: Chain, time: float | None) -> tuple[RecordHeader, RestorePoint]:
+    """Return the newest usable header, and the point at ``time`` or else the latest. Raises an ArchiveError."""
+    head = None if time is None else chain.newest_intact_header()
+    if head is None or time is None or head.time < time:  # then the records after it matter
+        head = chain.head()
+    if head is None:
+        raise DamagedArchive(f"{chain.url} is missing, so it cannot be restored")
+    return head, point_of(chain.url, head) if time is None else point_at(chain, head, time)
+
+
 def earliest_time(chain: Chain, head: RecordHeader) -> float:
     """Return the earliest time that can be restored."""
     low, high = head.oldest, head.number

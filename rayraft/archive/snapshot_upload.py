@@ -57,12 +57,16 @@ class SnapshotPolicy:
         self._required_index = 0  # the archive must continue from a snapshot at this index or later
         self._replay_bytes = 0  # in the segments since the last upload began
         self._last_upload_at = self._first_segment_at = self._requested_at = -inf
+        self.is_base_lost = False
         self._index_at_request = 0  # of the node's snapshot when a newer one was requested
 
     def on_claim(self, claim: RecordHeader, position: LogPosition) -> None:
         self._segments, self._first_usable_index, self._first_segment_at = [], claim.last_index, self._clock()
         if claim.base is None:
             self._required_index = position.last_index
+
+    def on_base_lost(self, head: RecordHeader) -> None:
+        self.is_base_lost, self._required_index = True, max(self._required_index, head.last_index)
 
     def on_segment(self, number: int, entries: Sequence[Entry], *, is_first: bool) -> None:
         """Count a segment. ``is_first`` means that it is the first one after the archive's snapshot."""
@@ -74,12 +78,15 @@ class SnapshotPolicy:
     def on_uploaded(self, upload: SnapshotUpload) -> int:
         """Return the number of the first segment with entries after the uploaded snapshot, or 0."""
         self._last_upload_at = self._first_segment_at = self._clock()
+        self.is_base_lost = False
         self._segments = [(index, number) for index, number in self._segments if index > upload.meta.index]
         return self._segments[0][1] if self._segments else 0
 
     def is_blocking(self, head: RecordHeader, position: LogPosition) -> bool:
         """Return whether the archive needs a snapshot before any more segments."""
-        return head.base is None or head.last_index < max(position.first_index - 1, self._required_index)
+        if head.base is None or self.is_base_lost:
+            return True
+        return head.last_index < max(position.first_index - 1, self._required_index)
 
     def can_append(self, entries: Sequence[Entry], base: ArchivedSnapshot) -> bool:
         """Return False, and require a newer snapshot, if ``base`` has applied a command that these entries skip."""

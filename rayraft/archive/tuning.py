@@ -22,6 +22,7 @@ class WriterTuning:
     snapshot_bytes_per_record: int = 512 << 10  # downloading one more record costs as much as this much of a snapshot
     min_replay_bytes: int = 16 << 20
     replay_fraction: float = 0.25
+    base_check_records: int = 30  # between checks that nobody has deleted the archive
     cleanups_per_retention: int = 24
     idle_cleanup_records: int = 300  # an idle group's heartbeats between two passes, which keeps its request rate low
     min_backoff: float = 0.5

@@ -118,6 +118,7 @@ class WriterSession:
         self._cleanup: Cleanup | None = None
         self._next_cleanup_at = -inf
         self._last_cleanup_record: int | None = None  # the head when the last pass began
+        self._next_base_check, self._has_checked_final_base = 0, False
         self._background_is_next = False  # segments must not starve snapshots and retention
 
     def is_for(self, position: LogPosition) -> bool:
@@ -129,6 +130,8 @@ class WriterSession:
             return self._send_pending()
         if head is None:
             return self._advance_claim(position)
+        if head.number >= self._next_base_check or (position.is_final and not self._has_checked_final_base):
+            self._check_base(head, position)
         is_behind = position.last_index > head.last_index
         is_blocked = self._snapshots.is_blocking(head, position)
         interval = position.attachment.settings.interval
@@ -320,6 +323,9 @@ class WriterSession:
                 self._upload = None
                 self._source.pin_snapshot(None)
             return True
+        if upload.skips_log and self._snapshots.is_base_lost:
+            self._cleanup = None
+            self._changes |= {"oldest": head.number + 1, "deleted_below": head.number + 1}
         self._upload, first_segment = None, self._snapshots.on_uploaded(upload)
         if upload.skips_log:
             self._continue_from_snapshot(upload, head, position)
@@ -327,6 +333,13 @@ class WriterSession:
             self._changes |= {"base": upload.snapshot, "first_segment": first_segment}
         self._source.pin_snapshot(None)
         return True
+
+    def _check_base(self, head: RecordHeader, position: LogPosition) -> None:
+        """Start over from a snapshot if the archive's was deleted, as by a lifecycle rule. Appends would not notice."""
+        if head.base is not None and self._chain.bucket.read(head.base.class_name, 1) is None:
+            self._snapshots.on_base_lost(head)
+        self._next_base_check = head.number + self._tuning.base_check_records
+        self._has_checked_final_base = position.is_final
 
     def _continue_from_snapshot(self, upload: SnapshotUpload, head: RecordHeader, position: LogPosition) -> None:
         """Skip the entries that are no longer in the log, and record the interval that they covered."""

@@ -13,7 +13,7 @@ import cloudpickle
 
 from rayraft.archive.chain import Chain
 from rayraft.archive.options import Archive, parse_restore_time
-from rayraft.archive.restoring import point_of
+from rayraft.archive.restoring import chosen_point
 from rayraft.archive.urls import is_url, normalize_url, open_bucket
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError, WrongArchive
@@ -97,7 +97,7 @@ def restore(
                 f"{url} is the archive of an object without shards. Restore it without shards=, then take a backup and "
                 f"restore that with shards={shards}"
             )
-        cls = machine or _archived_class(f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url)
+        cls = machine or _archived_class(f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url, restore_at)
         options = options_for(cls, (), None)
         upgrade = machine is not None
         return _restore_archive(replace(options, restore_from=url, restore_at=restore_at, upgrade=upgrade), shards)
@@ -107,11 +107,10 @@ def restore(
         return _restore_backup(Path(local).expanduser(), machine, args, kwargs, shards, options_for)
 
 
-def _archived_class(url: str) -> type:
+def _archived_class(url: str, time: float | None) -> type:
     chain = Chain(open_bucket(url))
-    head = chain.head()
-    assert head is not None
-    cls, *_ = open_initial_class(chain.content(point_of(url, head).base.class_name))
+    _, point = chosen_point(chain, time)
+    cls, *_ = open_initial_class(chain.content(point.base.class_name))
     return cls
 
 

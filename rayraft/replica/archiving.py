@@ -84,7 +84,7 @@ class Archiving:
 
     def on_role_change(self) -> None:
         self.is_draining, self._caught_up_at = False, self._clock()
-        self._compaction.pinned_snapshot = None
+        self._compaction.pinned_snapshot, self._error, self._cleanup_error = None, "", ""
         self.wake_writer()
 
     def reject_all(self, data: bytes) -> None:

@@ -39,6 +39,7 @@ class ScriptedLeader:
         self.first_index, self.log_bytes, self.state_bytes = 1, 0, state_bytes
         self.snapshot, self.snapshots = SnapshotMeta(), MemorySnapshotStore()
         self.is_serving, self.failing_snapshots, self.fenced = True, 0, ""
+        self.cleanup_error, self.may_fail_cleanup = "", False
         create_archive(self.chain, "group", "cluster", self.now, "Class", b"class" if is_new else None, 1)
         self.writer = ArchiveWriter(
             self, self.snapshots.read, b"class", lambda url: self.bucket, lambda: self.now, random.Random(0), tuning
@@ -118,7 +119,8 @@ class ScriptedLeader:
         raise AssertionError(error)
 
     def record_cleanup_error(self, error: str) -> None:
-        assert not error
+        self.cleanup_error = error
+        assert not error or self.may_fail_cleanup
 
     def fence(self, term: int, reason: str) -> None:
         self.fenced = reason

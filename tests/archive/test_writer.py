@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
-from rayraft.archive.records import RecordKind
-from rayraft.archive.restoring import point_at
+from rayraft.archive.records import RecordKind, record_name
+from rayraft.archive.restoring import chosen_point, point_at
 from rayraft.archive.tuning import WriterTuning
-from rayraft.errors import WrongArchive
+from rayraft.errors import DamagedArchive, WrongArchive
 from tests.archive.leader import DAY, HOUR, ScriptedLeader
 
 
@@ -112,3 +112,28 @@ def test_the_backlog_after_a_gap_is_uploaded_without_pauses() -> None:
         leader.commit(100)
     leader.run(0.5)
     assert (leader.head.kind, leader.head.last_index, len(leader.head.gaps)) == (RecordKind.SEGMENT, len(leader.log), 1)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_deleted_archive_starts_again_from_a_snapshot(is_busy: bool) -> None:
+    leader = ScriptedLeader(HOUR)
+    leader.run(20, leader.commit)
+    leader.run(10)
+    leader.bucket.objects.clear()
+    leader.may_fail_cleanup = True
+    leader.run(60 if is_busy else HOUR, leader.commit if is_busy else None)
+    leader.run(8 * HOUR)
+    assert not leader.cleanup_error
+    assert leader.restore().last_index() == len(leader.log) + 1
+
+
+def test_a_time_before_a_damaged_newest_record_can_be_restored() -> None:
+    leader = ScriptedLeader()
+    leader.run(10, leader.commit)
+    earlier = leader.head
+    leader.run(10, leader.commit)
+    leader.bucket.objects[record_name(leader.head.number)] = b"damaged"
+    assert chosen_point(leader.chain, earlier.time)[1].last_index == earlier.last_index
+    for time in (None, leader.now):
+        with pytest.raises(DamagedArchive, match="is truncated"):
+            chosen_point(leader.chain, time)

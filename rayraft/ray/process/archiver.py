@@ -19,6 +19,7 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.replica.archiving import Archiving
 
 FOLLOWER_RETRY_SECONDS = 60.0  # between a follower's attempts to reach the store
+FOLLOWER_CHECK_SECONDS = 3600.0  # after a success, because credentials expire
 UNEXPECTED_ERROR_RETRY_SECONDS = 5.0
 
 
@@ -63,7 +64,7 @@ class Archiver:
         self._source = cast(LogSource, NodeThreadSource(loop))
         self._wakeup = threading.Event()
         self._is_started = False
-        self._reachable_url = ""
+        self._reachable_url, self._next_check_at = "", 0.0
         self._buckets: dict[str, Bucket] = {}
 
     def wake(self) -> None:
@@ -101,8 +102,10 @@ class Archiver:
         if attachment is None or attachment.fenced:
             return FOLLOWER_RETRY_SECONDS
         if self._loop.is_leader:
+            self._reachable_url = ""
             return writer.step()
-        if (url := attachment.settings.url) != self._reachable_url:
+        if (url := attachment.settings.url) != self._reachable_url or time.monotonic() >= self._next_check_at:
+            self._next_check_at = time.monotonic() + FOLLOWER_CHECK_SECONDS
             try:
                 is_visible = Chain(self._open_bucket(url)).newest_object() is not None
                 error = "" if is_visible else f"{url} is empty as seen from this node: mount it on every machine"

@@ -11,7 +11,7 @@ from functools import partial
 from rayraft.archive.chain import Chain
 from rayraft.archive.ownership import Lineage, can_resume, lineage_of, take_over
 from rayraft.archive.records import RecordHeader
-from rayraft.archive.restoring import RestorePoint, bootstrap_time_after, closing_entry, point_at, point_of
+from rayraft.archive.restoring import RestorePoint, bootstrap_time_after, chosen_point, closing_entry, point_of
 from rayraft.archive.urls import open_bucket
 from rayraft.errors import (
     ArchiveInUse,
@@ -190,9 +190,7 @@ def _plan_clone(options: StartOptions, url: str) -> StartOptions:
     if options.archive is not None and _has_records(options.archive.url):
         raise _not_empty_error(options.archive.url)
     chain = Chain(open_bucket(url))
-    if (head := chain.head()) is None:
-        raise DamagedArchive(f"{url} is missing, so {options.name!r} cannot be restored")
-    point = point_of(url, head) if options.restore_at is None else point_at(chain, head, options.restore_at)
+    head, point = chosen_point(chain, options.restore_at)
     options = _with_archived_class(options, chain, point)
     seed = partial(_restore_nodes, options, ArchiveSeed(url, point, closing_entry(point, None)))
     return replace(options, seed_disks=seed, cluster_id=new_cluster_id(bootstrap_time_after(head, time.time())))
