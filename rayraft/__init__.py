@@ -69,7 +69,9 @@ from rayraft.lab.bench.benchmark import benchmark
 from rayraft.machine.code.former_names import formerly, renamed_from
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.determinism import check_determinism
+from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.keyvalue import KeyValue
+from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.marks import command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, new_token, now, on_process_exit
 from rayraft.machine.parting import by_key
@@ -109,8 +111,10 @@ __all__ = [
     "DamagedLog",
     "DamagedSnapshot",
     "DirectoryInUse",
+    "DiskDict",
     "DiskFailed",
     "DiskFull",
+    "DiskKeyValue",
     "Election",
     "Failure",
     "Flow",

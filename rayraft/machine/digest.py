@@ -14,6 +14,7 @@ import cloudpickle
 from rayraft.machine.recursion import with_deep_stack
 from rayraft.machine.state import cached_property_names
 
+DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash for an object that maintains its own digest
 _DIGEST_SIZE = 16
 _TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
 _STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
@@ -115,6 +116,9 @@ def _hash_set(hasher: Any, items: Iterable[Any], ancestors: dict[int, int]) -> N
 def _hash_object(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     """Hash any other object by its class and the state that pickle would store."""
     hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
+    if (summarize := getattr(type(value), DIGEST_HOOK, None)) is not None:
+        _hash_value(hasher, summarize(value), ancestors)
+        return
     try:
         reduced = _reduce_without_copy(value)
     except Exception:

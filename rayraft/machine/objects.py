@@ -43,6 +43,7 @@ from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.unpicklable import explain_pickle_error
 from rayraft.machine.code.unpickling import ShippedClasses, class_names_in_pickle, load_with_class_mapping
 from rayraft.machine.digest import digest_of
+from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows
 from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
 from rayraft.machine.marks import command as command
@@ -74,6 +75,8 @@ class ObjectMachine:
        nothing. If only this node lacks something, such as a module, `apply` or `restore` raises ClassNotLoadable, and
        the node must stop because its state would diverge.
     3. The state of the services (timers, the change feed and so on) is replicated too.
+    4. The rows of its DiskDicts are part of the state. If their engine fails, every method raises that StorageError
+       instead of returning a result, whatever the user's code has caught.
     """
 
     def __init__(
@@ -91,9 +94,10 @@ class ObjectMachine:
         self.guard: QueryGuard | None = None
         self.interrupter = Interrupter()
         self.services = Services()
+        self.rows = RowStore()
         self._fenced = ""  # why the object's own methods must not run
         self._use_class(self._initial_class, _NOT_UPGRADED)
-        with APPLY_CONTEXT.during_init():
+        with APPLY_CONTEXT.during_init(), self.rows.writable():
             self._object = cls(*args, **(kwargs or {}))
         self._bind_methods()
 
@@ -174,7 +178,8 @@ class ObjectMachine:
         """Run a command, and roll it back if it raises."""
         before, checkpoint = dumps(object_state(self._object)), self.services.checkpoint()
         try:
-            return getattr(self._object, name)(*args, **kwargs)
+            with self.rows.transaction():
+                return getattr(self._object, name)(*args, **kwargs)
         except BaseException:
             self._replace_object(cloudpickle.loads(before))
             self.services.roll_back(checkpoint)
@@ -187,10 +192,14 @@ class ObjectMachine:
         if self.guard is not None:
             self.guard.invalidate()
         APPLY_CONTEXT.services = services = self.services
+        CURRENT.rows = rows = self.rows
+        rows.is_writable = True
         try:
             return encode_results(self._run(self._commands, self.decode_packet_calls(packet), freeze_result))
         finally:
-            APPLY_CONTEXT.services = None
+            APPLY_CONTEXT.services, rows.is_writable = None, False
+            if rows.fault is not None:
+                raise rows.fault
             if services.feed.events:
                 services.feed.trim()
 
@@ -203,11 +212,17 @@ class ObjectMachine:
 
     def query_results(self, packet: bytes, keep: Callable[[Any], Any] = UncopiedResult) -> list[Any]:
         """Run a packet of queries, passing each non-plain result to ``keep``. May raise `QueryTimeLimitExceeded`."""
-        if self.guard is None:
-            return self.interrupter.call_interruptibly(self._run, self._queries, self.decode_packet_calls(packet), keep)
-        return self.guard.run_queries(
-            lambda packet: self._run(self._queries, self.decode_packet_calls(packet), keep), packet
-        )
+        CURRENT.rows = rows = self.rows
+        try:
+            if self.guard is None:
+                calls = self.decode_packet_calls(packet)
+                return self.interrupter.call_interruptibly(self._run, self._queries, calls, keep)
+            return self.guard.run_queries(
+                lambda packet: self._run(self._queries, self.decode_packet_calls(packet), keep), packet
+            )
+        finally:
+            if rows.fault is not None:
+                raise rows.fault
 
     def decode_packet_calls(self, packet: bytes) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
@@ -263,6 +278,7 @@ class ObjectMachine:
     def _run(self, methods: dict[str, Callable[..., Any]], calls: list[Any], keep: Callable[[Any], Any]) -> list[Any]:
         results: list[Any] = []
         tracebacks = self.tracebacks = {}
+        open_values = self.rows.open_values
         for call in calls:  # the hot loop: keep per-packet work out of it
             try:
                 if type(call) is list and call and call[0] in methods:
@@ -273,13 +289,22 @@ class ObjectMachine:
                         raise BadCall(self._unknown_method_message(name))
                     result = methods[name](*args, **kwargs)
                 results.append(result if type(result) in PLAIN_TYPES else keep(result))
-            except (ClassNotLoadable, QueryTimeLimitExceeded):
+            except (ClassNotLoadable, QueryTimeLimitExceeded, RowFault):
                 raise
             except BaseException as error:  # a user's method may raise anything, and the caller receives it
                 if len(tracebacks) < MAX_TRACEBACKS and (where := format_traceback(error)):
                     tracebacks[len(results)] = where
                 results.append(Raised.of(error))
+            if open_values:
+                self._store_open_values(results)
         return results
+
+    def _store_open_values(self, results: list[Any]) -> None:
+        """Store what the last command has changed in place. If that fails, the error replaces the command's result."""
+        try:
+            self.rows.store_open_values()
+        except Exception as error:
+            results[-1] = Raised.of(error)
 
     def _unknown_method_message(self, name: str) -> str:
         text = f"{self.cls.__name__} has no command or query {name!r}"
@@ -340,7 +365,8 @@ class ObjectMachine:
                 f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
                 "Nothing was changed. Keep the method until these calls have run"
             )
-        new = migrate(self.cls, self.pickled_state(), loaded)
+        with self.rows.transaction():
+            new = migrate(self.cls, self.pickled_state(), loaded)
         class_attributes = self._class_state.changed_attributes()
         self._use_class(loaded, Upgraded(self.version + 1, packed))
         self._class_state.inherit_values(class_attributes)
@@ -349,14 +375,20 @@ class ObjectMachine:
         return self.version
 
     def pickled_state(self) -> bytes:
+        """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""
+        CURRENT.rows = self.rows
         try:
             return dumps(object_state(self._object))
         except Exception as error:
             raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
 
-    def dry_run_upgrade(self, state: bytes, packed: bytes) -> None:
-        """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable. Safe to call from any thread."""
-        migrate(self.cls, state, self._load_packed_class(packed))
+    def dry_run_upgrade(self, state: bytes, packed: bytes, rows: RowStore | None = None) -> None:
+        """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable.
+
+        With a `RowStore.scratch_copy` from the same moment as ``state``, this is safe to call from any thread.
+        """
+        with (rows or self.rows.scratch_copy()).writable():
+            migrate(self.cls, state, self._load_packed_class(packed))
 
     def classes_lost_by_upgrade(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects whose modules were shipped with the old class but not with
@@ -373,7 +405,9 @@ class ObjectMachine:
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def save(self, stream: BinaryIO) -> None:
-        """Write the whole state. This may run in a forked child."""
+        """Write the whole state, except for the rows that are in the engine. This may run in a forked child."""
+        if self.rows.in_use:
+            dump(self.rows.saved(), stream)
         if self.version:
             cloudpickle.dump(self._last_upgrade, stream)
         try:
@@ -400,14 +434,20 @@ class ObjectMachine:
         self._replace_object(None)
 
     def restore(self, stream: BinaryIO) -> None:
+        """Replace the state with the result of `save`. The engine must already have the rows from that moment."""
         try:
-            first = load_with_class_mapping(stream, self._initial_class.names)
-            upgraded = first if isinstance(first, Upgraded) else _NOT_UPGRADED
-            if upgraded != self._last_upgrade:
-                self._use_class(
-                    self._load_packed_class(upgraded.packed) if upgraded.version else self._initial_class, upgraded
-                )
-            self._restore(load_with_class_mapping(stream, self._loaded_class.names) if upgraded.version else first)
+            with self.rows.writable():
+                self.rows.restore(None)
+                first = load_with_class_mapping(stream, self._initial_class.names)
+                if isinstance(first, SavedRows):
+                    self.rows.restore(first)
+                    first = load_with_class_mapping(stream, self._initial_class.names)
+                upgraded = first if isinstance(first, Upgraded) else _NOT_UPGRADED
+                if upgraded != self._last_upgrade:
+                    self._use_class(
+                        self._load_packed_class(upgraded.packed) if upgraded.version else self._initial_class, upgraded
+                    )
+                self._restore(load_with_class_mapping(stream, self._loaded_class.names) if upgraded.version else first)
         except (ImportError, AttributeError, MemoryError) as error:
             raise not_loadable_error(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
 

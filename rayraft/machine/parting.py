@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any, TypeVar
 
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.machine.disk.disk_dict import DiskDict, keys_across_commands
 
 Class = TypeVar("Class", bound=type)
 _BY_KEY_ATTRIBUTE = "__rayraft_by_key__"
 
 
 def by_key(*attributes: str) -> Callable[[Class], Class]:
-    """Declare which attributes of a class are dicts or sets partitioned by key.
+    """Declare which attributes of a class are dicts, sets or DiskDicts partitioned by key.
 
     ```python
     @rayraft.by_key("money")
@@ -43,12 +45,13 @@ def check_reshardable(cls: type) -> None:
         )
 
 
-def all_object_keys(obj: Any) -> Collection[Any]:
-    """Return all keys for which the object holds data."""
+def all_object_keys(obj: Any) -> Iterator[Any]:
+    """Iterate over the keys for which the object holds data, possibly with duplicates. Commands may run meanwhile."""
     if hasattr(obj, "__rayraft_keys__"):
-        keys: Collection[Any] = obj.__rayraft_keys__()
-        return keys
-    return dict.fromkeys(key for name in _partitioned_attributes(obj) for key in getattr(obj, name))
+        parts = [obj.__rayraft_keys__()]
+    else:
+        parts = [getattr(obj, name) for name in _partitioned_attributes(obj)]
+    return chain(*(keys_across_commands(part) if isinstance(part, DiskDict) else list(part) for part in parts))
 
 
 def existing_keys(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
@@ -67,7 +70,7 @@ def extract_keys(obj: Any, keys: Iterable[Any]) -> Any:
     part: dict[str, Any] = {}
     for name in _partitioned_attributes(obj):
         held = getattr(obj, name)
-        if isinstance(held, dict):
+        if isinstance(held, (dict, DiskDict)):
             part[name] = {key: held.pop(key) for key in keys if key in held}
         else:
             part[name] = [key for key in keys if key in held]
@@ -87,6 +90,6 @@ def insert_keys(obj: Any, part: Any) -> None:
 def _partitioned_attributes(obj: Any) -> tuple[str, ...]:
     names: tuple[str, ...] = getattr(type(obj), _BY_KEY_ATTRIBUTE, ())
     for name in names:
-        if not isinstance(getattr(obj, name, None), (dict, set)):
+        if not isinstance(getattr(obj, name, None), (dict, set, DiskDict)):
             raise BadCall(f"{type(obj).__name__}.{name} is listed in by_key but is neither a dict nor a set")
     return names

@@ -13,7 +13,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple, cast
 
 import cloudpickle
 import msgspec
@@ -24,6 +24,7 @@ from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.digest import digest_of
 from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import marked_methods
+from rayraft.machine.recursion import dump
 from rayraft.machine.state import (
     cached_property_names,
     has_custom_state,
@@ -235,7 +236,7 @@ class QueryGuard:
             return None
         stream = _SizeLimitedBuffer(limit)
         try:
-            cloudpickle.dump(object_state(self._object), stream)
+            dump(object_state(self._object), cast(BinaryIO, stream))
         except Exception:  # too large or unpicklable
             return None
         return stream.getvalue()

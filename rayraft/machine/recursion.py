@@ -95,14 +95,29 @@ def use_compact_pickle_memo() -> Iterator[None]:
 
 
 def dump(value: Any, stream: BinaryIO) -> None:
-    """Pickle ``value`` like cloudpickle. If that fails with `is_recursion_error`, retry in `with_deep_stack`."""
+    """Pickle a node's state. If that fails with `is_recursion_error`, retry in `with_deep_stack`."""
     compact = getattr(_thread_state, "compact", False)
     pickler: Any = (_DeepPickler if compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()) else cloudpickle.Pickler)(
         stream, PICKLE_PROTOCOL
     )
     if compact:
         pickler.memo = CompactMemo()
-    pickler.dump(value)
+    with dumping_state():
+        pickler.dump(value)
+
+
+@contextmanager
+def dumping_state() -> Iterator[None]:
+    """Pickle each DiskDict in this thread as a reference to its rows, instead of with its items."""
+    before, _thread_state.is_dumping_state = is_dumping_state(), True
+    try:
+        yield
+    finally:
+        _thread_state.is_dumping_state = before
+
+
+def is_dumping_state() -> bool:
+    return getattr(_thread_state, "is_dumping_state", False)
 
 
 def dumps(value: Any) -> bytes:

@@ -11,7 +11,7 @@ import msgspec
 
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks
-from rayraft.machine.code.modules import KEYVALUE_MODULE
+from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.query_guard import QueryGuard
@@ -43,10 +43,10 @@ _LENGTH_PREFIX = struct.Struct("<Q")
 class ReplicatedMachine:
     """Applies log entries in order."""
 
-    __slots__ = ("_reject_calls", "archive", "machine", "services", "sessions", "upgrade_proposed")
+    __slots__ = ("_reject_calls", "archive", "machine", "rows", "services", "sessions", "upgrade_proposed")
 
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
-        self.machine, self.services = machine, machine.services
+        self.machine, self.services, self.rows = machine, machine.services, machine.rows
         self.sessions = SessionTable() if sessions is None else sessions
         self.archive = ArchiveState()
         self._reject_calls = machine.reject_calls  # ``machine`` is wrapped while an entry is applied call by call
@@ -142,7 +142,8 @@ class ReplicatedMachine:
         """
         if self.machine.methods.get("scan", True):
             return b""
-        args = (prefix, 1) if exact and self.machine.cls.__module__ == KEYVALUE_MODULE else (prefix,)
+        is_sorted = self.machine.cls.__module__ in (KEYVALUE_MODULE, DISK_KEYVALUE_MODULE)
+        args = (prefix, 1) if exact and is_sorted else (prefix,)
         return pack_calls([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -211,7 +212,8 @@ class SlotIndex:
     """
 
     def __init__(self, keys: Iterable[Any]) -> None:
-        self._unindexed_keys = list(keys)
+        self._unread_keys = iter(keys)  # those on disk are read on demand
+        self._unindexed_keys: list[Any] = []
         self._keys_by_slot: dict[int, dict[Any, None]] = {}
 
     def add(self, slot: int, key: Any) -> None:
@@ -223,6 +225,7 @@ class SlotIndex:
 
     def index_batch(self, count: int) -> bool:
         """Index up to ``count`` more keys. Return whether any remain."""
+        self._unindexed_keys += islice(self._unread_keys, max(0, count + 1 - len(self._unindexed_keys)))
         for key in self._unindexed_keys[-count:]:
             self.add(slot_for_key(key), key)
         del self._unindexed_keys[-count:]
@@ -230,5 +233,6 @@ class SlotIndex:
 
     def pop_slots(self, slots: Iterable[int]) -> list[Any]:
         """Remove and return the keys in ``slots``."""
+        self._unindexed_keys += self._unread_keys
         self.index_batch(len(self._unindexed_keys) or 1)
         return [key for slot in slots for key in self._keys_by_slot.pop(slot, ())]

@@ -31,6 +31,7 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.fingerprint import code_digest, is_same_definition
 from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources, unpack_sources
 from rayraft.machine.code.unpickling import ShippedClasses
+from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import ObjectMachine
 from rayraft.storage.files import sync_directory, write_file
@@ -46,6 +47,7 @@ class NodeMachine(ObjectMachine):
 
     def live_object(self) -> Any:
         """Return the object itself, not a copy. Read it only on the thread that applies commands."""
+        CURRENT.rows = self.rows
         return self._object
 
     def serve_only_upgraded(self, reason: str) -> None:

@@ -20,6 +20,7 @@ from rayraft.errors import (
 from rayraft.machine.code.classes import load_class, shipped_sources
 from rayraft.machine.code.fingerprint import Code, fingerprint_class
 from rayraft.machine.code.migration import NewAttributes, new_attributes
+from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NodeId
 from rayraft.ray.ends import which_ended
@@ -194,17 +195,17 @@ class Node(Lifecycle):
         machine = self._state_machine()
         stores = self._identity is None or self._spec.node_id not in self._identity.witnesses
 
-        def between_turns(_: Replica) -> tuple[bytes, int]:
+        def between_turns(_: Replica) -> tuple[bytes, RowStore, int]:
             if stores:  # on this thread, because the new modules become importable and no other thread may see them
                 load_class(packed, machine.cls)
-            return machine.pickled_state(), machine.version
+            return machine.pickled_state(), machine.rows.scratch_copy(), machine.version
 
         if stores:
             _check_memory_for_upgrade(self, 0)
-        state, version = _run_when_state_is_idle(self, between_turns)
+        state, rows, version = _run_when_state_is_idle(self, between_turns)
         if stores:
             _check_memory_for_upgrade(self, len(state))
-            machine.dry_run_upgrade(state, packed)
+            machine.dry_run_upgrade(state, packed, rows)
         store_initial_class(self._spec.directory, self._spec.machine)
         record_upgrade_on_disk(self._spec.directory)
         self._spec = replace(self._spec, keep_class=True)

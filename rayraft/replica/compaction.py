@@ -14,6 +14,7 @@ from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotM
 from rayraft.replica.admission import Admission
 from rayraft.replica.applying import EntryApplier
 from rayraft.replica.config import ReplicaConfig
+from rayraft.replica.disk_state import DiskState
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import ApplyPause
@@ -38,6 +39,7 @@ class Compaction:
        when the next snapshot falls due before there is a verdict.
     4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
     5. Entries that are not archived yet are kept, unless they exceed the archive's backlog limit.
+    6. For a state on disk, a leader keeps the entries that a follower needs while they are smaller than the snapshot.
     """
 
     def __init__(
@@ -55,7 +57,11 @@ class Compaction:
         sender: SnapshotSender,
         admission: Admission,
         counters: Counters,
+        disk: DiskState | None = None,
     ) -> None:
+        self._disk = disk
+        # The log size between consecutive snapshots, by the index of the later one; only for snapshots with files.
+        self._interval_bytes: dict[int, int] = {}
         self._config, self._raft, self._machine = config, raft, machine
         self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
         self._health, self._apply_pause, self._applier, self._divergence_check = (
@@ -121,6 +127,8 @@ class Compaction:
             if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:
                 self._machine.machine.discard_state()
                 gc.collect()
+            if self._disk is not None:
+                self._disk.load(snapshot)
             self._applier.restore(state, snapshot.index)
         self._snapshots.discard_except(snapshot)
 
@@ -231,6 +239,9 @@ class Compaction:
         if not members.voters:  # a node that has just joined must first learn the membership from the log
             return
         self._pending_snapshot = None
+        if self._machine.rows.in_use:
+            self._interval_bytes[index] = self._bytes_since_snapshot
+            self._machine.rows.drop_unused_tables()
         self._bytes_since_snapshot, self._last_snapshot_attempt_index = 0, index
         self._entries_between_snapshots = self._config.snapshot_entries
         self._first_index_to_keep = index + 1 - self._trailing_entry_count()
@@ -284,7 +295,30 @@ class Compaction:
                 keep_from = min(keep_from, archive.archived_index + 1)
             if self.pinned_snapshot is not None:
                 keep_from = min(keep_from, self.pinned_snapshot.index + 1)
+        if self._snapshots.has_files(snapshot):
+            keep_from = min(keep_from, self._first_index_for_followers(self._snapshots.size(snapshot)))
         self._store.compact(snapshot, max(self._store.first_index(), keep_from))
+        self._interval_bytes = {index: size for index, size in self._interval_bytes.items() if index >= keep_from}
+
+    def _first_index_for_followers(self, limit: int) -> int:
+        """Return the first entry that a lagging follower needs, if that takes at most ``limit`` bytes of log.
+
+        A large state takes longer to transfer than the interval between snapshots, so without this the follower would
+        need another snapshot each time that it has received one.
+        """
+        transfers = self._snapshot_sender.transfers_by_follower
+        positions = [
+            transfers[node].request.snapshot.index if node in transfers else progress.match
+            for node, progress in self._raft.progress.items()
+            if node != self._raft.id and not progress.witness
+        ]
+        affordable = [
+            position + 1
+            for position in positions
+            if position + 1 >= self._store.first_index()
+            and sum(size for index, size in self._interval_bytes.items() if index > position) <= limit
+        ]
+        return min(affordable, default=UNBOUNDED_INDEX)
 
     def close(self) -> None:
         self._snapshotter.close()

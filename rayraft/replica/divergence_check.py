@@ -284,6 +284,9 @@ class DivergenceCheck:
         self._last_investigated_index = divergence.index
         snapshots, snapshot = self._snapshots, self._store.snapshot()
         stored = snapshots.size(snapshot) if snapshot.index else 0
+        if snapshot.index and snapshots.has_files(snapshot):
+            self.record_cause("a state on disk is not searched for the command. Try rayraft.check_determinism")
+            return
         if stored > MAX_REPLAY_ENTRY_BYTES:
             self.record_cause("the state is too large to search for the command")
             return

@@ -207,7 +207,8 @@ class QueryRunner:
         is_safe = (
             results is not None or self._machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE_MODULES)
         )
-        forks = self._may_fork and is_safe and has_memory_to_fork()
+        # A child cannot read the database behind a DiskDict.
+        forks = self._may_fork and is_safe and not self._machine.rows.in_use and has_memory_to_fork()
         if not (forks or may_pause):  # in the middle of a turn, the applied index lags behind the state
             return
         job.query, job.reply_spool = question, Spool()
@@ -292,6 +293,7 @@ class QueryRunner:
                 if not job.fetched_in_chunks:
                     spool.read_in_thread(_OK_REPLY)
         except ChildFailed as error:
+            self._machine.rows.raise_fault()
             self._record_method_speed(job.method_names, _SLOW)
             job.reply = _aborted_query_reply(job.query, str(error))
             self._close_spool(job)

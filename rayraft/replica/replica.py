@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.determinism import Evidence
+from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
 from rayraft.machine.pieces import is_chunk_request
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, not_leader_reply, reply
@@ -39,6 +40,7 @@ from rayraft.replica.clock import TurnClock
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.digester import Digester
+from rayraft.replica.disk_state import DiskState
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.durations import ReplicaLatencies
@@ -102,6 +104,7 @@ class Replica:
         deaths: CrashMarker | None = None,
         cluster_id: str = "",
         fork_queries: bool = False,
+        disk: DiskState | None = None,
     ) -> None:
         """Start from the contents of ``store`` and ``snapshots``.
 
@@ -109,7 +112,7 @@ class Replica:
         evidence needed to find a nondeterministic command; report that command with `DivergenceCheck.record_cause`.
         ``deaths`` records the entry at which earlier processes of this node crashed. ``cluster_id`` comes from the
         node's identity. With ``fork_queries``, slow queries are interrupted, and slow or large queries run in forked
-        children.
+        children. Without ``disk``, the rows of DiskDicts stay in memory.
         """
         self.config = config
         self.raft = raft = Raft(config.raft, store, rng, now)
@@ -120,7 +123,7 @@ class Replica:
         self._health = health = StateHealth(raft.id)
         self.counters = counters = Counters()
         self.latencies = ReplicaLatencies(clock)
-        self._store = store
+        self._store, self.disk = store, disk
         self._queued_requests: list[tuple[bytes, ReplyCallback]] = []  # queued for the next turn
         self._last_class_upgrade_index = 0  # index of the last class upgrade that this leader proposed
         self._was_leader = False
@@ -147,6 +150,7 @@ class Replica:
             sender,
             admission,
             counters,
+            disk,
         )
         self._snapshot_exchange = SnapshotExchange(
             raft, sender, self.compaction, store, snapshots, health, counters, send
@@ -236,6 +240,7 @@ class Replica:
             steps=self._tracing.recent_spans,
             honoured=self.applier.applied_repairs,
             archive=self.archiving.status(),
+            disk_state_bytes=0 if self.disk is None else self.disk.database.disk_bytes(),
         )
 
     @property
@@ -535,6 +540,8 @@ class Replica:
         if self.apply_pause.readers and self.apply_pause.resume_if_readers_done(check.apply_limit):
             self._read_handler.serve_confirmed()
             self._process_pending_work()
+        if self.machine.rows.buffered_bytes >= MAX_BUFFER_BYTES and self.disk is not None:
+            self.disk.throttle(raft, self.apply_pause)
         if self.query_runner.deferred_queries:
             self.query_runner.advance()
         compares = (
@@ -616,4 +623,7 @@ class Replica:
         self.compaction.close()
         self.divergence_check.digester.close()
         self.applier.close()
+        if self.disk is not None:
+            self.apply_pause.wait()
+            self.disk.database.close()
         self._store.close()

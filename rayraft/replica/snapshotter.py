@@ -73,7 +73,7 @@ class InlineSnapshotter:
         try:
             with_deep_stack(lambda: self._store.save(meta, save))
         except Exception as error:
-            raise SnapshotNotSaved(_snapshot_not_saved_error(meta, f"{type(error).__name__}: {error}")) from error
+            raise SnapshotNotSaved(snapshot_not_saved_error(meta, f"{type(error).__name__}: {error}")) from error
         self._finished_snapshot = meta
         return None
 
@@ -152,7 +152,7 @@ class ForkSnapshotter(InlineSnapshotter):
         try:
             copy = fork(work)
         except OSError as error:
-            raise SnapshotNotSaved(_snapshot_not_saved_error(meta, str(error))) from error
+            raise SnapshotNotSaved(snapshot_not_saved_error(meta, str(error))) from error
         self._child = SaveProcess(copy, meta, time.monotonic() + MAX_LOCK_WAIT_SECONDS + self._timeout)
         return None
 
@@ -180,12 +180,12 @@ class ForkSnapshotter(InlineSnapshotter):
             if saver.result() is None:
                 return None
         except ChildFailed as error:
-            self.close()
+            self._end_save()
             self._last_child_ran_out_of_memory = isinstance(error, OutOfHeadroom)
             raise (RetryWithoutFork if self._last_child_ran_out_of_memory else SnapshotNotSaved)(
-                _snapshot_not_saved_error(meta, str(error))
+                snapshot_not_saved_error(meta, str(error))
             ) from error
-        self.close()
+        self._end_save()
         return meta
 
     def _kill_if_hung(self, child: SaveProcess) -> None:
@@ -194,12 +194,15 @@ class ForkSnapshotter(InlineSnapshotter):
         if saved != child.bytes_written:
             child.bytes_written, child.deadline = saved, time.monotonic() + self._timeout
         elif time.monotonic() > child.deadline:
-            self.close()
+            self._end_save()
             self._last_child_hung = True
-            raise SnapshotNotSaved(_snapshot_not_saved_error(child.meta, f"its process hung for {self._timeout} s"))
+            raise SnapshotNotSaved(snapshot_not_saved_error(child.meta, f"its process hung for {self._timeout} s"))
 
     def close(self) -> None:
         super().close()
+        self._end_save()
+
+    def _end_save(self) -> None:
         if self._thread is not None:
             self._thread.cancelled.set()
             self._thread.reader.join()
@@ -210,5 +213,5 @@ class ForkSnapshotter(InlineSnapshotter):
             self._child = None
 
 
-def _snapshot_not_saved_error(meta: SnapshotMeta, reason: str) -> str:
+def snapshot_not_saved_error(meta: SnapshotMeta, reason: str) -> str:
     return f"the state at index {meta.index} could not be saved, so the log was not compacted: {reason}"

@@ -90,3 +90,4 @@ class ReplicaStatus:
     steps: LeaderSteps | None = None  # mean latency spans of recent requests; None on a follower or when idle
     honoured: tuple[RepairKey, ...] = ()  # the repairs applied since its state was last loaded
     archive: ArchiveStatus | None = None
+    disk_state_bytes: int = 0  # the size of the database behind its DiskDicts

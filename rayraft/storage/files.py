@@ -7,19 +7,26 @@ After a power loss, a node's directory is in this state:
 2. The log contains everything that was synced (see `tail`). Its sync watermark may be stale or empty.
 3. Lines in ``events`` may be missing or zeroed. ``applying`` may be stale (see `crash_marker`).
 4. Partially saved or received snapshots may contain anything. The former are removed, the latter verified.
+5. ``state`` may contain anything. It is rebuilt from the snapshot and the log.
 
 The files contain user data and pickles that nodes execute, so only their owner may access them.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
+import threading
+import time
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 TEMPORARY_SUFFIX = ".tmp"  # suffix of a file that is being written, or whose writer crashed
 PRIVATE_DIRECTORY_MODE = 0o700
 PRIVATE_FILE_MODE = 0o600
+_TRUNCATE_CHUNK_BYTES = 2 << 20  # bytes; delays a log sync by 8 ms (20 ms for 8 MiB, 60 to 140 ms for a whole file)
+_TRUNCATE_DELAY_SECONDS = 0.02
 
 
 def sync_directory(directory: Path) -> None:
@@ -70,3 +77,35 @@ def remove_temporary_files(directory: Path) -> None:
     """Remove partially written files from ``directory``, which must have no active writers. Raises OSError."""
     for path in directory.glob("*" + TEMPORARY_SUFFIX):
         path.unlink(missing_ok=True)
+
+
+def remove_in_background(paths: Sequence[Path]) -> None:
+    """Remove files and directories that nothing uses any more. The next process removes what is left over."""
+    if paths:
+        threading.Thread(target=_remove, args=(paths,), name="rayraft-discard", daemon=True).start()
+
+
+def _remove(paths: Iterable[Path]) -> None:
+    """Remove incrementally: freeing a few hundred megabytes at once blocks log syncs for 0.1 s."""
+    for path in paths:
+        with contextlib.suppress(OSError):
+            if path.is_dir():
+                _remove_directory(path)
+                continue
+            for size in range(path.stat().st_size - _TRUNCATE_CHUNK_BYTES, 0, -_TRUNCATE_CHUNK_BYTES):
+                os.truncate(path, size)
+                time.sleep(_TRUNCATE_DELAY_SECONDS)
+            path.unlink(missing_ok=True)
+
+
+def _remove_directory(directory: Path) -> None:
+    """Files in a directory are never truncated, because other directories may have hard links to them."""
+    for path in list(directory.iterdir()):
+        if path.is_dir():
+            _remove_directory(path)
+            continue
+        info = path.stat()
+        path.unlink()
+        if info.st_nlink == 1 and info.st_size > _TRUNCATE_CHUNK_BYTES:
+            time.sleep(_TRUNCATE_DELAY_SECONDS)
+    directory.rmdir()

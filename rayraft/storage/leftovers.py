@@ -13,7 +13,7 @@ from rayraft.storage.event_log import EVENTS_FILE, read_events
 
 _IGNORABLE_FILE_NAMES = "applying|class|events|founding-class|last-process|places"
 _IGNORABLE_FILE_PATTERN = re.compile(rf"{_IGNORABLE_FILE_NAMES}|lease-\d+|(identity|{_IGNORABLE_FILE_NAMES})\..*tmp")
-_IGNORABLE_DIRECTORIES = ("backup", "snapshots")
+_IGNORABLE_DIRECTORIES = ("backup", "snapshots", "state")
 
 
 def is_leftover(path: Path) -> bool:

@@ -177,6 +177,9 @@ class MemorySnapshotStore:
         file.seek(HEADER_BYTES)
         return file
 
+    def has_files(self, meta: SnapshotMeta) -> bool:
+        return False
+
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         name = _snapshot_key(meta)
         if name in self._saved:

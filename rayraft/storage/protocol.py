@@ -55,6 +55,9 @@ class SnapshotStore(Protocol):
     def load(self, meta: SnapshotMeta) -> BinaryIO:
         """Return the verified content as a stream. Raises KeyError, or DamagedSnapshot if the checksum fails."""
 
+    def has_files(self, meta: SnapshotMeta) -> bool:
+        """Return whether a saved snapshot also has the files of a database, which `load` leaves out."""
+
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         """Store a chunk from the leader, exactly as `read` returned it there.
 

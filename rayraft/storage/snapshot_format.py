@@ -1,4 +1,7 @@
-"""The snapshot format in files, in memory and on the wire: a header with checksums, then the content."""
+"""The snapshot format in files, in memory and on the wire: a header with checksums, then the content.
+
+A snapshot of a state with files on disk wraps one of these (`manifest`).
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 from rayraft.errors import DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
+from rayraft.storage.manifest import read_manifest, verify_content
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -72,6 +76,12 @@ def write_snapshot(file: BinaryIO, meta: SnapshotMeta, write: Callable[[BinaryIO
 
 def verify_snapshot(file: BinaryIO, meta: SnapshotMeta, name: str) -> None:
     """Read all of ``file``. Raises DamagedSnapshot, citing ``name``, unless it is intact and matches ``meta``."""
+    if (manifest := read_manifest(file, meta, name)) is not None:
+        for listed in manifest.files:
+            verify_content(file, listed, name)
+        if file.read(1):
+            raise DamagedSnapshot(f"snapshot {name} is longer than its manifest specifies")
+        return
     head = file.read(HEADER_BYTES)
     if len(head) < HEADER_BYTES:
         raise DamagedSnapshot(f"snapshot {name} is truncated: its header has {len(head)} of {HEADER_BYTES} bytes")

@@ -5,15 +5,27 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import secrets
+import shutil
+import tempfile
 import threading
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from rayraft.errors import DamagedSnapshot, DiskFull
 from rayraft.raft.types import SnapshotMeta
-from rayraft.storage.files import make_directory, private_opener, sync_directory
+from rayraft.storage.files import make_directory, private_opener, remove_in_background, sync_directory, write_file
+from rayraft.storage.incoming import IncomingFiles
+from rayraft.storage.manifest import (
+    Manifest,
+    SnapshotFile,
+    describe_files,
+    manifest_length,
+    read_manifest,
+    read_range,
+    verify_file,
+)
 from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
 from rayraft.storage.space import check_free_space, translate_disk_errors
 
@@ -23,10 +35,10 @@ if TYPE_CHECKING:
 _SNAPSHOT_FILE_SUFFIX = ".snapshot"
 _PARTIAL_SUFFIX = ".part"  # partially received
 _TEMPORARY_SUFFIX = ".tmp"  # partially saved
+_FILES_SUFFIX = ".files"  # the directory with the files that a snapshot's manifest lists
+_INCOMING_SUFFIX = ".incoming"  # the same for a partially received snapshot
 _BUFFER_BYTES = 1 << 20
 _SYNC_INTERVAL_BYTES = 4 << 20  # bytes; delays a log sync by 10 ms (40 ms for 16 MiB, 140 ms for 300 MB)
-_TRUNCATE_CHUNK_BYTES = 2 << 20  # bytes; delays a log sync by 8 ms (20 ms for 8 MiB, 60 to 140 ms for a whole file)
-_TRUNCATE_DELAY_SECONDS = 0.02  # seconds
 
 
 class NoSnapshot(KeyError):
@@ -64,16 +76,22 @@ class FileSnapshotStore:
     2. Partial snapshots have other suffixes. A partially saved one is removed when the store is reopened. A partially
        received one can be resumed, since `finish` verifies all of it. At most one is partially received.
     3. Partial snapshots never use space that the log needs: they are removed when space runs low.
+    4. If the ``.snapshot`` file is a manifest (`rayraft.storage.manifest`), its files were durable before it. `size`,
+       `read` and `receive` treat the manifest and its files as one stream.
     """
 
     def __init__(self, directory: str | Path) -> None:
         """Open or create the directory and remove partially saved snapshots. Raises DiskFailed."""
         self._directory = Path(directory)
+        self._incoming: IncomingFiles | None = None
+        self._spare_files: dict[SnapshotFile, Path] = {}  # from an abandoned transfer
+        self._reuses_files = True  # until a received snapshot is damaged, possibly because of a local file
+        self._publishing = threading.Lock()  # a thread may commit a snapshot while another is received or discarded
         with translate_disk_errors(self._directory):
             make_directory(self._directory)
             for path in self._directory.iterdir():
                 if path.suffix == _TEMPORARY_SUFFIX:
-                    path.unlink(missing_ok=True)
+                    shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
         """See `SnapshotStore`. Raises DiskFailed, or DiskFull while the log still has free space.
@@ -102,20 +120,71 @@ class FileSnapshotStore:
     def remove_unfinished_save(self, meta: SnapshotMeta, process: int) -> None:
         """Remove the partially saved snapshot of a forked child that has exited."""
         if self.bytes_saved_so_far(meta, process) is not None:
-            _remove_in_background([self._temporary_path(meta, process)])
+            remove_in_background([self._temporary_path(meta, process)])
+
+    def new_staging_directory(self, meta: SnapshotMeta) -> Path:
+        """Return an empty directory for the files of a snapshot, to pass to `commit_files`. Raises OSError."""
+        return Path(tempfile.mkdtemp(_TEMPORARY_SUFFIX, f"{self._path(meta).stem}.", self._directory))
+
+    def commit_files(self, meta: SnapshotMeta, staging: Path, known: dict[str, SnapshotFile]) -> None:
+        """Durably make the files in ``staging`` a snapshot. See `describe_files` for ``known``. Raises DiskFailed."""
+        with translate_disk_errors(staging):
+            manifest = Manifest(meta.index, meta.term, describe_files(staging, known))
+            sync_directory(staging)
+            with self._publishing:
+                if self._path(meta).exists():
+                    remove_in_background([staging])
+                else:
+                    self._publish_files(meta, staging)
+                    write_file(self._path(meta), manifest.encode())
+
+    def _publish_files(self, meta: SnapshotMeta, directory: Path) -> None:
+        shutil.rmtree(self._files_path(meta), ignore_errors=True)  # left by a crash before its manifest was written
+        directory.rename(self._files_path(meta))
+        sync_directory(self._directory)
+
+    def files(self, meta: SnapshotMeta) -> tuple[Path | None, list[SnapshotFile]]:
+        """Return a snapshot's directory and files, if it has any. Raises NoSnapshot or DamagedSnapshot."""
+        with self._open(meta) as file, translate_disk_errors(self._path(meta)):
+            manifest = read_manifest(file, meta, str(self._path(meta)))
+        return (None, []) if manifest is None else (self._files_path(meta), manifest.files)
+
+    def has_files(self, meta: SnapshotMeta) -> bool:
+        return self._files_path(meta).exists()
+
+    def _manifest_to_send(self, file: BinaryIO, meta: SnapshotMeta) -> Manifest | None:
+        """A damaged manifest is sent as it is, so that the receiver's rejection triggers a scrub."""
+        with contextlib.suppress(DamagedSnapshot):
+            return read_manifest(file, meta, "")
+        return None
 
     def size(self, meta: SnapshotMeta) -> int:
-        size = _size(self._path(meta))
-        if size is None:
-            raise NoSnapshot(f"no snapshot {self._path(meta)}")
-        return size
+        with translate_disk_errors(self._path(meta)), self._open(meta) as file:
+            manifest = self._manifest_to_send(file, meta)
+            return os.fstat(file.fileno()).st_size if manifest is None else manifest.total_bytes
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
         with translate_disk_errors(self._path(meta)), self._open(meta) as file:
-            return os.pread(file.fileno(), length, offset)
+            if (manifest := self._manifest_to_send(file, meta)) is None:
+                return os.pread(file.fileno(), length, offset)
+            try:
+                return read_range(manifest, self._files_path(meta), offset, length)
+            except FileNotFoundError as error:
+                raise NoSnapshot(f"no snapshot file {error.filename}") from None
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
-        """See `SnapshotStore`. The file is read twice, so that unverified data is never returned."""
+        """See `SnapshotStore`. The file is read twice, so that unverified data is never returned.
+
+        For a snapshot with `files`, this is the state in memory. Only the sizes of the large files are verified,
+        because RocksDB verifies each block that it reads.
+        """
+        directory, files = self.files(meta)
+        if directory is not None:
+            with translate_disk_errors(directory):
+                for listed in files:
+                    if not listed.is_immutable or _size(directory / listed.name) != listed.size:
+                        verify_file(directory, listed)
+            return FileSnapshotStore(directory).load(meta)
         file = self._open(meta)
         try:
             with translate_disk_errors(self._path(meta)):
@@ -129,29 +198,81 @@ class FileSnapshotStore:
     def verify(self, meta: SnapshotMeta) -> None:
         """Verify a saved snapshot, bypassing the page cache. This can run in a separate thread.
 
-        Raises DamagedSnapshot, or NoSnapshot if it does not exist.
+        This leaves out immutable files, which `verify_files` checks. Raises DamagedSnapshot, or NoSnapshot if it does
+        not exist.
         """
+        directory, files = self.files(meta)
+        if directory is not None:
+            self.verify_files(meta, [file for file in files if not file.is_immutable])
+            return
         with self._open(meta) as file, translate_disk_errors(self._path(meta)):
             if hasattr(os, "posix_fadvise"):
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             verify_snapshot(file, meta, str(self._path(meta)))
 
+    def verify_files(self, meta: SnapshotMeta, files: list[SnapshotFile] | None = None) -> None:
+        """Like `verify`, for some of a snapshot's files, by default all."""
+        with translate_disk_errors(self._files_path(meta)):
+            for file in self.files(meta)[1] if files is None else files:
+                verify_file(self._files_path(meta), file, uncached=True)
+
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         """See `SnapshotStore`. Chunks that arrive after `finish` are ignored too. Raises DiskFailed."""
-        whole = _size(self._path(meta))
-        if whole is not None:
-            return whole
+        if _size(self._path(meta)) is not None:
+            return self.size(meta)
         part = self._partial_path(meta)
         with self._discard_partial_if_disk_full(part):
-            stored = _size(part) or 0
+            incoming = self._incoming_files(meta)
+            stored = (_size(part) or 0) if incoming is None else incoming.offset
             if offset != stored:
                 return stored
             if not stored:
+                self._keep_received_files_as_spares()
                 self.discard_partial()
             check_free_space(self._directory, max(total - stored, len(data)))
-            with open(part, "ab", opener=private_opener) as file:
-                file.write(data)
-            return stored + len(data)
+            if incoming is None:
+                with open(part, "ab", opener=private_opener) as file:
+                    file.write(data)
+                incoming = self._incoming_files(meta)
+            return stored + len(data) if incoming is None else incoming.write(offset, data)
+
+    def _incoming_files(self, meta: SnapshotMeta) -> IncomingFiles | None:
+        """Return the receiver of a snapshot's files once its manifest has arrived, or None for a plain snapshot."""
+        incoming, part = self._incoming, self._partial_path(meta)
+        if incoming is not None and (incoming.manifest.index, incoming.manifest.term) == (meta.index, meta.term):
+            return incoming
+        try:
+            with open(part, "r+b") as file:
+                if (length := manifest_length(file.read(HEADER_BYTES))) is None or length > (_size(part) or 0):
+                    return None
+                file.seek(0)
+                manifest = read_manifest(file, meta, str(part))
+                file.truncate(length)  # the rest of the chunk belongs to the first file
+        except (FileNotFoundError, DamagedSnapshot):  # `finish` rejects the latter
+            return None
+        assert manifest is not None
+        self._incoming = IncomingFiles(manifest, part.with_suffix(_INCOMING_SUFFIX), self._local_files())
+        return self._incoming
+
+    def _local_files(self) -> dict[SnapshotFile, Path]:
+        local = dict(self._spare_files)
+        for path in self._directory.glob(f"*{_SNAPSHOT_FILE_SUFFIX}"):
+            with contextlib.suppress(ValueError, NoSnapshot, DamagedSnapshot):
+                directory, files = self.files(SnapshotMeta(*map(int, path.stem.split("-"))))  # type: ignore[arg-type]
+                local |= dict.fromkeys(files, directory or path)
+        return local if self._reuses_files else {}
+
+    def _keep_received_files_as_spares(self) -> None:
+        if (incoming := self._incoming) is not None:
+            meta = SnapshotMeta(incoming.manifest.index, incoming.manifest.term)
+            spare = self.new_staging_directory(meta)
+            self._partial_path(meta).with_suffix(_INCOMING_SUFFIX).rename(spare)
+            self._discard_spare_files()
+            self._spare_files = dict.fromkeys(incoming.manifest.files, spare)
+
+    def _discard_spare_files(self) -> None:
+        remove_in_background([*set(self._spare_files.values())])
+        self._spare_files = {}
 
     def finish(self, meta: SnapshotMeta) -> None:
         """See `SnapshotStore`. Does nothing if the snapshot exists. Raises KeyError if nothing was received."""
@@ -161,33 +282,45 @@ class FileSnapshotStore:
         if _size(part) is None:
             raise KeyError(f"nothing received for {self._path(meta)}")
         with self._discard_partial_if_disk_full(part):
+            incoming = self._incoming_files(meta)
             try:
                 with open(part, "r+b") as file:
-                    verify_snapshot(file, meta, str(part))
+                    verify_snapshot(file, meta, str(part)) if incoming is None else incoming.finish()
                     _sync(file)
             except DamagedSnapshot:
-                part.unlink()
+                self._reuses_files = False
+                self.discard_partial()
                 raise
-            os.replace(part, self._path(meta))
-            sync_directory(self._directory)
+            with self._publishing:
+                if _size(self._path(meta)) is None:  # otherwise this node has just saved its own
+                    if incoming is not None:
+                        self._publish_files(meta, part.with_suffix(_INCOMING_SUFFIX))
+                    os.replace(part, self._path(meta))
+                    sync_directory(self._directory)
+            self._incoming = None
+            self._discard_spare_files()
 
     def discard_except(self, keep: SnapshotMeta) -> None:
         """See `SnapshotStore`. Keeps a snapshot that a forked child is still saving. Raises DiskFailed."""
-        with translate_disk_errors(self._directory):
-            keep_path, old = self._path(keep), []
-            for path in self._directory.iterdir():
-                newer = path.suffix == _PARTIAL_SUFFIX and path.stem > keep_path.stem
-                if path.suffix in (_SNAPSHOT_FILE_SUFFIX, _PARTIAL_SUFFIX) and path != keep_path and not newer:
-                    old.append(path.rename(path.with_name(f"{path.name}.old{_TEMPORARY_SUFFIX}")))
-        if old:
-            _remove_in_background(old)
+        with translate_disk_errors(self._directory), self._publishing:
+            stem, old = self._path(keep).stem, []
+            for path in sorted(self._directory.iterdir(), reverse=True):  # each manifest before its files
+                is_old_partial = path.suffix in (_PARTIAL_SUFFIX, _INCOMING_SUFFIX) and path.stem <= stem
+                if is_old_partial or (path.suffix in (_SNAPSHOT_FILE_SUFFIX, _FILES_SUFFIX) and path.stem != stem):
+                    old.append(path.rename(path.with_name(f"{path.name}.{secrets.token_hex(4)}{_TEMPORARY_SUFFIX}")))
+                if is_old_partial:
+                    self._incoming = None
+        remove_in_background(old)
 
     def discard_partial(self) -> None:
         """Remove partially received snapshots to free space. Raises DiskFailed."""
         with translate_disk_errors(self._directory):
+            self._incoming = None
             for path in self._directory.iterdir():
                 if path.suffix == _PARTIAL_SUFFIX:
                     path.unlink(missing_ok=True)
+                elif path.suffix == _INCOMING_SUFFIX:
+                    shutil.rmtree(path)
 
     @contextlib.contextmanager
     def _discard_partial_if_disk_full(self, part: Path) -> Iterator[None]:
@@ -196,6 +329,7 @@ class FileSnapshotStore:
                 yield
         except DiskFull:
             self.discard_partial()
+            self._discard_spare_files()
             raise
 
     def _path(self, meta: SnapshotMeta) -> Path:
@@ -205,6 +339,9 @@ class FileSnapshotStore:
         """Return the temporary path. It includes the PID, so that a forked child and its parent never share one."""
         return self._path(meta).with_suffix(f"{_SNAPSHOT_FILE_SUFFIX}.{process}{_TEMPORARY_SUFFIX}")
 
+    def _files_path(self, meta: SnapshotMeta) -> Path:
+        return self._path(meta).with_suffix(_FILES_SUFFIX)
+
     def _partial_path(self, meta: SnapshotMeta) -> Path:
         return self._path(meta).with_suffix(_PARTIAL_SUFFIX)
 
@@ -213,23 +350,6 @@ class FileSnapshotStore:
             return open(self._path(meta), "rb")
         except FileNotFoundError:
             raise NoSnapshot(f"no snapshot {self._path(meta)}") from None
-
-
-def _remove_in_background(files: Sequence[Path]) -> None:
-    threading.Thread(target=_remove, args=(files,), name="rayraft-discard", daemon=True).start()
-
-
-def _remove(files: Sequence[Path]) -> None:
-    """Remove files incrementally: freeing a few hundred megabytes at once blocks log syncs for 0.1 s.
-
-    A file that cannot be removed now is removed the next time the store is opened.
-    """
-    for path in files:
-        with contextlib.suppress(OSError):
-            for size in range(path.stat().st_size - _TRUNCATE_CHUNK_BYTES, 0, -_TRUNCATE_CHUNK_BYTES):
-                os.truncate(path, size)
-                time.sleep(_TRUNCATE_DELAY_SECONDS)
-            path.unlink(missing_ok=True)
 
 
 def _size(path: Path) -> int | None:

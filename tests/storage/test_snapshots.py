@@ -278,7 +278,7 @@ class TestFiles:
         assert sorted(path.suffix for path in tmp_path.iterdir()) == [".part", ".snapshot"]
 
     def test_what_is_discarded_gives_its_room_back(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("rayraft.storage.snapshots._TRUNCATE_CHUNK_BYTES", len(CONTENT) // 3)  # in several steps
+        monkeypatch.setattr("rayraft.storage.files._TRUNCATE_CHUNK_BYTES", len(CONTENT) // 3)  # in several steps
         store = FileSnapshotStore(tmp_path)
         for meta in (META, OTHER):
             store.save(meta, writer(CONTENT))

@@ -32,7 +32,7 @@ from rayraft.machine.code.layout import (
 )
 from rayraft.machine.code.unpickling import ShippedClasses, loads, qualified_class_name
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.recursion import dumps
+from rayraft.machine.recursion import dumping_state, dumps
 from rayraft.machine.state import object_from_state, object_state
 from rayraft.versions import pickled_as
 
@@ -161,7 +161,8 @@ def _check_picklable(value: Any, names: ShippedClasses) -> None:
         is_own = isinstance(obj, (type, FunctionType)) and names.get((obj.__module__, obj.__qualname__)) is obj
         return (str, (obj.__qualname__,)) if is_own else None
 
-    pickle_with_visitor(value, by_name)
+    with dumping_state():
+        pickle_with_visitor(value, by_name)
 
 
 def generate_migration_hook(cls: type, others: Collection[str]) -> str:

@@ -33,8 +33,13 @@ MAIN_MODULE = "__main__"
 # rayraft's built-in classes are stored like user modules, so that a later version cannot change how stored data
 # behaves.
 KEYVALUE_MODULE = "rayraft.machine.keyvalue"
+DISK_KEYVALUE_MODULE = "rayraft.machine.keyvalue_disk"
 COORDINATION_PACKAGE = "rayraft.machine.coordination"
-BUILTIN_CLASSES = {KEYVALUE_MODULE: "KeyValue", f"{COORDINATION_PACKAGE}.coordinator": "Coordinator"}
+BUILTIN_CLASSES = {
+    KEYVALUE_MODULE: "KeyValue",
+    DISK_KEYVALUE_MODULE: "DiskKeyValue",
+    f"{COORDINATION_PACKAGE}.coordinator": "Coordinator",
+}
 MAX_MODULE_CHARS = 1 << 20  # only a hash is stored for a larger module
 MAX_TOTAL_SOURCE_CHARS = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
 _SITE_DIRECTORIES = {"site-packages", "dist-packages"}
@@ -84,7 +89,7 @@ def collect_module_sources(modules: Iterable[str], packages: Collection[str] = (
             continue
         seen.add(name)
         file, package = _module_file(name)
-        is_stored = f"{name}.".startswith((f"{KEYVALUE_MODULE}.", f"{COORDINATION_PACKAGE}."))
+        is_stored = name in BUILTIN_CLASSES or f"{name}.".startswith(f"{COORDINATION_PACKAGE}.")
         if not is_stored and not _is_user_module(name, file, packages):
             continue
         text = _read_source(file) if file or not package else ""  # a namespace package has no source

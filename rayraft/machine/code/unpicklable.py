@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import cloudpickle
 
 from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
-from rayraft.machine.recursion import is_recursion_error, nesting_depth
+from rayraft.machine.recursion import dumping_state, is_recursion_error, nesting_depth
 from rayraft.machine.state import object_state, state_attributes
 
 _MAX_DEPTH = 20
@@ -51,10 +51,10 @@ def unpicklable_member(cls: type) -> str:
 def explain_pickle_error(obj: Any, error: Exception) -> str:
     """Explain why pickling the state of ``obj`` raised ``error``, and how to fix it."""
     try:
-        attribute = _first_unpicklable(list((state_attributes(object_state(obj)) or {}).items()))
-        what, cause = (
-            (f"the attribute {attribute[0]!r}", _locate_unpicklable(*attribute)) if attribute else ("the state", "")
-        )
+        with dumping_state():
+            attribute = _first_unpicklable(list((state_attributes(object_state(obj)) or {}).items()))
+            cause = _locate_unpicklable(*attribute) if attribute else ""
+        what = f"the attribute {attribute[0]!r}" if attribute else "the state"
     except Exception:  # `__getstate__` raised, and `error` explains why
         what, cause = "the state", ""
     if is_recursion_error(error):

@@ -16,8 +16,9 @@ from rayraft.machine.sessions import SessionTable
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import NodeSpec
+from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.replica import Replica
-from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork, SnapshotNotSaved
+from rayraft.replica.snapshotter import RetryWithoutFork, SnapshotNotSaved
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.versions import __version__
@@ -58,7 +59,9 @@ class BackupSource:
             self._clear()
             self._wait_for_commits()
             self._store = FileSnapshotStore(self._directory)
-            self._snapshotter = ForkSnapshotter(self._store, timeout=SNAPSHOT_TIMEOUT_SECONDS)
+            self._snapshotter = Checkpointer(
+                self._store, self._loop.rows, self._loop.database, SNAPSHOT_TIMEOUT_SECONDS
+            )
             self._taken_at = time.time()
             self._snapshot_meta = self._loop.run(self._begin_snapshot)
             self._ticket, self._last_used = secrets.token_hex(8), time.monotonic()

@@ -5,6 +5,7 @@
 3. Cold data is scrubbed: each entry once per (entries / `MAX_ENTRIES_PER_READ`) checks, and the snapshot every
    `SNAPSHOT_SCRUB_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next
    process reads the whole log and does not serve if it is corrupt.
+   The immutable files of a state on disk are scrubbed one per check, each at most every `SNAPSHOT_SCRUB_SECONDS`.
 4. An abandoned backup is deleted.
 """
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from rayraft.errors import (
@@ -22,11 +24,14 @@ from rayraft.errors import (
     DiskFull,
     LostDisk,
     RayraftError,
+    StorageError,
 )
+from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.process.backup_source import BackupSource
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.replica import Replica
 from rayraft.storage.identity import IDENTITY_FILE
+from rayraft.storage.manifest import SnapshotFile
 from rayraft.storage.snapshots import NoSnapshot
 from rayraft.storage.space import check_free_space, path_exists
 
@@ -48,6 +53,7 @@ class DiskMonitor:
         self._backups = backups
         self._inodes = {name: _inode(self._directory / name) for name in _NEVER_REPLACED_PATHS}
         self._next_snapshot_scrub_at = time.monotonic() + SNAPSHOT_SCRUB_SECONDS
+        self._files_scrubbed_at: dict[SnapshotFile, float] = {}
         self._rejected_snapshots = 0  # the number of snapshots that followers had rejected at the last check
         self._last_leadership_transfer_at = float("-inf")
         self._disk_full_warning: DiskFull | None = None
@@ -83,11 +89,19 @@ class DiskMonitor:
         refused = self._loop.run(self._scrub)
         if time.monotonic() >= self._next_snapshot_scrub_at or refused != self._rejected_snapshots:
             self.check_snapshot()
+            if refused != self._rejected_snapshots:
+                self._verify_snapshot(self._snapshots.verify_files)
             self._next_snapshot_scrub_at, self._rejected_snapshots = time.monotonic() + SNAPSHOT_SCRUB_SECONDS, refused
+        if self._loop.database.has_files:
+            self._verify_snapshot(self._scrub_next_file)
 
     def _scrub(self, replica: Replica) -> int:
         """Verify the next slice of the log, and return the number of snapshots that followers have rejected."""
         self._loop.scrub.verify_next_entries()
+        try:
+            self._loop.database.is_busy()
+        except StorageError as error:  # a flush or a compaction has failed
+            self._loop.fail(error)
         return replica.counters.snapshots_refused
 
     def _check_files_exist(self) -> None:
@@ -121,13 +135,26 @@ class DiskMonitor:
 
     def check_snapshot(self) -> None:
         """Verify the snapshot that the log starts from. Raises DamagedLog."""
+        self._verify_snapshot(self._snapshots.verify)
+
+    def _scrub_next_file(self, meta: SnapshotMeta) -> None:
+        now, (_, files) = time.monotonic(), self._snapshots.files(meta)
+        times = self._files_scrubbed_at = {file: self._files_scrubbed_at.get(file, now) for file in files}
+        oldest = min(times, key=times.__getitem__, default=None)
+        if oldest is not None and now - times[oldest] >= SNAPSHOT_SCRUB_SECONDS:
+            times[oldest] = now
+            self._snapshots.verify_files(meta, [oldest])
+
+    def _verify_snapshot(self, verify: Callable[[SnapshotMeta], None]) -> None:
         meta = self._loop.run(lambda replica: replica.recorded_snapshot)
         if not meta.index:
             return
         try:
-            self._snapshots.verify(meta)
+            verify(meta)
         except (DamagedSnapshot, NoSnapshot) as error:
             if self._loop.run(lambda replica: replica.recorded_snapshot) == meta:  # otherwise a newer one replaced it
+                if self._snapshots.has_files(meta):
+                    self._loop.database.mark_suspect()
                 raise damaged_snapshot_error(self._directory, error) from error
 
 

@@ -38,15 +38,17 @@ from rayraft.ray.process.transport import FOREVER, RayTransport, receive_all
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
+from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.digester import ForkDigester
+from rayraft.replica.disk_state import DiskState
 from rayraft.replica.durations import ReplicaLatencies
-from rayraft.replica.snapshotter import ForkSnapshotter
 from rayraft.replica.status import Stuck
 from rayraft.storage.crash_marker import CrashMarker
 from rayraft.storage.identity import Identity
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.scrub import Scrubber
 from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.state_db import STATE_DIRECTORY, StateDatabase
 
 REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
 EXIT_AFTER_FAILURE_SECONDS = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
@@ -95,6 +97,7 @@ class RaftLoop:
     ) -> None:
         self._on_removed = on_removed
         self._runtime = runtime
+        self.rows = machine.rows
         self._spec, self._group, self._node = spec, spec.group, spec.node_id
         self._inbox: deque[tuple[Callable[[Replica], object], Callable[[Exception], object]]] = deque()
         self._stop_reason: Exception = RayraftError("")  # the reason, once the loop has stopped
@@ -123,11 +126,12 @@ class RaftLoop:
         try:
             self.scrub = Scrubber(store)
             self.snapshots = snapshots = FileSnapshotStore(directory / "snapshots")
+            self.database = database = StateDatabase(directory / STATE_DIRECTORY)
             self._replica = Replica(
                 spec.config,
                 store,
                 snapshots,
-                ForkSnapshotter(snapshots),
+                Checkpointer(snapshots, machine.rows, database),
                 machine,
                 self._transport,
                 rng=random.Random(),
@@ -139,6 +143,7 @@ class RaftLoop:
                 deaths=CrashMarker.open_file(directory / "log" / "applying"),
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
+                disk=DiskState(machine.rows, database, snapshots),
             )
             self._replica.enable_latency_sampling(LATENCY_SAMPLE_INTERVAL_SECONDS)
         except BaseException:

@@ -1,0 +1,1 @@
+"""State on disk: `DiskDict`, and the rows behind all the DiskDicts of one replica."""

@@ -1,0 +1,262 @@
+"""`rayraft.DiskDict`: a sorted dictionary on the node's disk."""
+
+from __future__ import annotations
+
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from itertools import islice
+from typing import Any, TypeVar, final
+
+from rayraft.machine.disk.keys import decode_key, encode_key
+from rayraft.machine.disk.rows import CURRENT, RowStore
+from rayraft.machine.disk.tables import MISSING, MemoryTable, SavedTable, StoredTable, Table
+from rayraft.machine.recursion import is_dumping_state
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+MAX_ITEMS_IN_REPR = 10
+
+
+@final
+class DiskDict(MutableMapping[Key, Value]):
+    """A dictionary that each node keeps on its disk, for state that is larger than memory. It iterates in key order.
+
+    ```python
+    class Crawl:
+        def __init__(self):
+            self.seen = rayraft.DiskDict()
+
+        @rayraft.command
+        def visit(self, url, info):
+            self.seen[url] = info
+    ```
+
+    A key is a str, bytes, int, float, None or a tuple of those, of up to 64 KiB. A value is anything picklable, of up
+    to 64 MiB. Other keys and values raise TypeError or ValueError.
+
+    A value that a command changes in place, as in ``self.seen[url].append(x)``, is stored when the command ends. After
+    that, other references to the value are independent copies. A query that writes raises BadCall.
+
+    Outside a group, such as in a test of the plain class, the items are in memory.
+    """
+
+    __slots__ = ("_table",)
+    _table: Table
+
+    def __init__(self, items: Mapping[Key, Value] | Iterable[tuple[Key, Value]] = (), /, **named: Value) -> None:
+        rows = CURRENT.rows
+        self._table = StoredTable.new(rows) if rows is not None and rows.is_writable else MemoryTable()
+        for key, value in _pairs(items, named):  # one at a time, so that a copy need not fit in memory
+            self[key] = value
+
+    def __init_subclass__(cls) -> None:
+        raise TypeError(f"DiskDict cannot be subclassed. Give {cls.__name__} a DiskDict attribute instead")
+
+    @classmethod
+    def fromkeys(cls, keys: Iterable[Key], value: Any = None) -> DiskDict[Key, Any]:
+        """Return a DiskDict that maps each of ``keys`` to ``value``."""
+        return cls((key, value) for key in keys)
+
+    # --- single items -------------------------------------------------------------------------------------------------
+
+    def __len__(self) -> int:
+        return self._table.length
+
+    def __contains__(self, key: object) -> bool:
+        encoded = _encode_for_lookup(key)
+        return encoded is not None and self._table.contains(encoded)
+
+    def __getitem__(self, key: Key) -> Value:
+        value: Value = self.get(key, MISSING)
+        if value is MISSING:
+            raise KeyError(key)
+        return value
+
+    def get(self, key: Key, default: Any = None) -> Any:
+        """Return the value of ``key``, or ``default`` if it is missing."""
+        encoded = _encode_for_lookup(key)
+        value = MISSING if encoded is None else self._table.get(encoded)
+        return default if value is MISSING else value
+
+    def __setitem__(self, key: Key, value: Value) -> None:
+        table, encoded = self._table, encode_key(key)
+        table.put(encoded, value, table.prepare(encoded, value))
+
+    def __delitem__(self, key: Key) -> None:
+        self.pop(key)
+
+    def pop(self, key: Key, default: Any = MISSING) -> Any:
+        """Remove ``key`` and return its value. If it is missing, return ``default`` or raise KeyError."""
+        encoded = _encode_for_lookup(key)
+        value = MISSING if encoded is None else self._table.pop(encoded)
+        if value is MISSING and default is MISSING:
+            raise KeyError(key)
+        return default if value is MISSING else value
+
+    def popitem(self, last: bool = True) -> tuple[Key, Value]:
+        """Remove and return the item with the greatest key, or with ``last=False`` the smallest. Raises KeyError."""
+        for encoded, _ in self._table.items(b"", None, last, False):
+            return decode_key(encoded), self._table.pop(encoded)
+        raise KeyError("popitem(): the DiskDict is empty")
+
+    # --- many items ---------------------------------------------------------------------------------------------------
+
+    def update(self, items: Any = (), /, **named: Value) -> None:
+        """Set many items. If a key or value is invalid, none is set."""
+        table, prepared = self._table, []
+        for key, value in _pairs(items, named):
+            encoded = encode_key(key)
+            prepared.append((encoded, value, table.prepare(encoded, value)))
+        for encoded, value, record in prepared:
+            table.put(encoded, value, record)
+
+    def __ior__(self, items: Any) -> DiskDict[Key, Value]:
+        self.update(items)
+        return self
+
+    def clear(self) -> None:
+        """Remove all items, in constant time."""
+        self._table = self._table.cleared()
+
+    def copy(self) -> DiskDict[Key, Value]:
+        """Return a DiskDict with copies of all items. This takes time proportional to their size."""
+        return DiskDict(self)
+
+    def irange(
+        self,
+        minimum: Any = None,
+        maximum: Any = None,
+        inclusive: tuple[bool, bool] = (True, True),
+        reverse: bool = False,
+    ) -> Iterator[Key]:
+        """Iterate over the keys from ``minimum`` to ``maximum``, where None means no bound.
+
+        ``inclusive`` says whether each bound is included. Items may be added and removed during this iteration.
+        """
+        low = b"" if minimum is None else encode_key(minimum) + b"\0" * (not inclusive[0])
+        high = None if maximum is None else encode_key(maximum) + b"\0" * bool(inclusive[1])
+        return (decode_key(key) for key, _ in self._items(low, high, reverse, with_values=False))
+
+    def _items(self, low: bytes, high: bytes | None, reverse: bool, with_values: bool) -> Iterator[tuple[bytes, Any]]:
+        table = self._table
+        for item in table.items(low, high, reverse, with_values):
+            yield item
+            if self._table is not table:  # cleared
+                return
+
+    def _all_items(self, *, reverse: bool, with_values: bool) -> Iterator[tuple[Key, Value]]:
+        length = len(self)
+        for key, value in self._items(b"", None, reverse, with_values):
+            yield decode_key(key), value
+            if len(self) != length:
+                raise RuntimeError("the DiskDict changed size during iteration: iterate over irange() instead")
+
+    def __iter__(self) -> Iterator[Key]:
+        return (key for key, _ in self._all_items(reverse=False, with_values=False))
+
+    def __reversed__(self) -> Iterator[Key]:
+        return (key for key, _ in self._all_items(reverse=True, with_values=False))
+
+    def keys(self) -> KeysView[Key]:
+        """Return a view of the keys, in order."""
+        return _Keys(self)
+
+    def values(self) -> ValuesView[Value]:
+        """Return a view of the values, in key order."""
+        return _Values(self)
+
+    def items(self) -> ItemsView[Key, Value]:
+        """Return a view of the items, in key order."""
+        return _Items(self)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Mapping):
+            return NotImplemented
+        return len(self) == len(other) and all(item in self.items() for item in other.items())
+
+    def __repr__(self) -> str:
+        shown = ", ".join(f"{key!r}: {value!r}" for key, value in islice(self.items(), MAX_ITEMS_IN_REPR))
+        more = f", and {len(self) - MAX_ITEMS_IN_REPR:,} more" if len(self) > MAX_ITEMS_IN_REPR else ""
+        return f"DiskDict({{{shown}{more}}})"
+
+    # --- the state ----------------------------------------------------------------------------------------------------
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """In a pickle of the node's state, refer to the rows. Anywhere else, such as in a result, include the items."""
+        if isinstance(self._table, StoredTable) and is_dumping_state():
+            return _attach, (self._table.saved(),)
+        return DiskDict, (), None, None, iter(self.items())
+
+    def __rayraft_digest__(self) -> tuple[int, int]:
+        return self._table.length, self._table.hash
+
+
+class _Keys(KeysView[Any]):
+    _mapping: DiskDict[Any, Any]
+
+    def __reversed__(self) -> Iterator[Any]:
+        return self._mapping.__reversed__()
+
+
+class _Items(ItemsView[Any, Any]):
+    _mapping: DiskDict[Any, Any]
+
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
+        return self._mapping._all_items(reverse=False, with_values=True)
+
+    def __reversed__(self) -> Iterator[tuple[Any, Any]]:
+        return self._mapping._all_items(reverse=True, with_values=True)
+
+
+class _Values(ValuesView[Any]):
+    _mapping: DiskDict[Any, Any]
+
+    def __iter__(self) -> Iterator[Any]:
+        return (value for _, value in _Items(self._mapping))
+
+    def __reversed__(self) -> Iterator[Any]:
+        return (value for _, value in reversed(_Items(self._mapping)))
+
+
+def _pairs(items: Any, named: Mapping[str, Any]) -> Iterator[tuple[Any, Any]]:
+    if isinstance(items, Mapping):
+        yield from items.items()
+    else:
+        yield from ((key, items[key]) for key in items.keys()) if hasattr(items, "keys") else items  # noqa: SIM118
+    yield from named.items()
+
+
+def _encode_for_lookup(key: Any) -> bytes | None:
+    """Return None for a key that cannot be stored, and so is missing. An unhashable key raises, as with a dict."""
+    try:
+        return encode_key(key)
+    except (TypeError, ValueError):
+        hash(key)
+        return None
+
+
+def _attach(saved: SavedTable) -> DiskDict[Any, Any]:
+    """Unpickle a DiskDict whose rows are in the current replica. Snapshots refer to this function by name."""
+    disk_dict: DiskDict[Any, Any] = DiskDict.__new__(DiskDict)
+    disk_dict._table = StoredTable(CURRENT.rows or RowStore(), saved)
+    return disk_dict
+
+
+def keys_across_commands(disk_dict: DiskDict[Any, Any]) -> Iterator[Any]:
+    """Iterate over the keys while commands run in between, even if a rollback replaces the DiskDict object."""
+    table = disk_dict._table
+    table = table.alias() if isinstance(table, StoredTable) else table
+    return (decode_key(key) for key, _ in table.items(b"", None, False, False))
+
+
+def untracked_disk_dict(items: Mapping[Any, Any]) -> DiskDict[Any, Any]:
+    """Return a DiskDict for an owner that never changes a value in place, which saves encoding values twice.
+
+    The stored source of `DiskKeyValue` imports this function.
+    """
+    disk_dict: DiskDict[Any, Any] = DiskDict.__new__(DiskDict)
+    rows = CURRENT.rows
+    is_stored = rows is not None and rows.is_writable
+    disk_dict._table = StoredTable.new(rows, tracks_changes=False) if rows and is_stored else MemoryTable()
+    for key, value in items.items():
+        disk_dict[key] = value
+    return disk_dict

@@ -1,0 +1,259 @@
+"""The rows of all the DiskDicts of one replica: a write buffer in memory, over a sorted engine on disk.
+
+The engine has no write-ahead log and need not survive a crash. A node always restarts from a snapshot, which contains
+a checkpoint of the engine and the buffer, and then replays the Raft log.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any, NamedTuple, Protocol
+
+from sortedcontainers import SortedList
+
+from rayraft.errors import StorageError
+
+FLUSH_BYTES = 256 << 10  # the engine takes this much in about a millisecond
+MAX_BUFFER_BYTES = 32 << 20  # beyond this, the node stops applying entries until the engine has caught up
+ROW_OVERHEAD_BYTES = 120
+TABLE_PREFIX_BYTES = 6
+_NOT_BUFFERED: Any = object()
+
+
+class RowEngine(Protocol):
+    """Sorted rows on disk. Every method raises a StorageError if the disk fails or the data is damaged."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def scan(self, low: bytes, high: bytes, reverse: bool, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+        """Return up to ``limit`` rows from one end of ``[low, high)``, and whether more may follow."""
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> bool:
+        """Write or, for None, delete all rows. Return False instead of waiting if the engine is busy."""
+
+    def delete_range(self, low: bytes, high: bytes) -> bool:
+        """Like `write`, for all rows in ``[low, high)``."""
+
+    def frozen_copy(self) -> RowEngine:
+        """Return an engine that always has the current rows, and is always too busy to write."""
+
+
+class RowFault(BaseException):
+    """Unwinds a method after the engine has failed. It is not an `Exception`, so ordinary handlers do not catch it."""
+
+
+class SavedRows(NamedTuple):
+    """The start of a snapshot whose object has used a DiskDict. Snapshots refer to this class by name."""
+
+    next_table: int
+    tables: list[int]
+    buffer: dict[bytes, bytes | None]
+
+
+class _Current(threading.local):
+    rows: RowStore | None = None
+
+
+CURRENT = _Current()  # the rows of the replica that this thread last ran
+
+
+def table_prefix(number: int) -> bytes:
+    return number.to_bytes(TABLE_PREFIX_BYTES, "big")
+
+
+class RowStore:
+    """The rows of one replica. Without an engine, as in the simulator and `Sandbox`, they all stay in the buffer.
+
+    1. A row in the buffer overrides the engine's, and None there is a deletion. When the buffer is flushed is never
+       visible to a command.
+    2. Rows change only while ``is_writable``.
+    3. ``open_values`` is empty between commands.
+    4. Once ``fault`` is set, the state is unreliable: no result may leave the node.
+    """
+
+    def __init__(self) -> None:
+        self.engine: RowEngine | None = None
+        self.is_writable = False
+        self.fault: StorageError | None = None
+        self.version = 0  # grows with every write
+        # The mutable values that the running command holds, by row, each with the function that stores it.
+        self.open_values: dict[bytes, tuple[Any, Callable[[bytes, Any], None]]] = {}
+        self.buffered_bytes = 0
+        self.next_table = 0
+        self._buffer: dict[bytes, bytes | None] = {}
+        self._sorted_keys: SortedList | None = None  # those of the buffer; built by the first scan after a flush
+        self._flush_at = FLUSH_BYTES
+        self._tables: set[int] = set()  # those that may have rows
+        self._table_users: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
+        self._undo: dict[bytes, bytes | None] | None = None
+        self._undo_below = b""  # tables created since then need no undo
+
+    @property
+    def in_use(self) -> bool:
+        return self.next_table > 0
+
+    @contextmanager
+    def writable(self) -> Iterator[None]:
+        """Let this thread create and change DiskDicts outside a command. Raises a StorageError."""
+        before, was_writable = CURRENT.rows, self.is_writable
+        CURRENT.rows, self.is_writable = self, True
+        try:
+            yield
+            self.store_open_values()
+        finally:
+            self.open_values.clear()
+            CURRENT.rows, self.is_writable = before, was_writable
+            self.raise_fault()
+
+    def raise_fault(self) -> None:
+        if self.fault is not None:
+            raise self.fault
+
+    def _failed(self, error: StorageError) -> RowFault:
+        self.fault = self.fault or error
+        return RowFault(str(error))
+
+    # --- tables -------------------------------------------------------------------------------------------------------
+
+    def new_table(self) -> int:
+        self.next_table += 1
+        self._tables.add(self.next_table)
+        return self.next_table
+
+    def add_table_user(self, user: object, number: int) -> None:
+        """Keep a table's rows for as long as ``user`` exists."""
+        self._table_users[user] = number
+
+    def drop_unused_tables(self) -> None:
+        """Delete the rows of DiskDicts that no longer exist. Call this between commands. Raises a StorageError."""
+        unused = self._tables - set(self._table_users.values())
+        if self.engine is not None:
+            delete = self.engine.delete_range
+            unused = {number for number in sorted(unused) if delete(table_prefix(number), table_prefix(number + 1))}
+        if unused:
+            prefixes = set(map(table_prefix, unused))
+            self._tables -= unused
+            self._replace_buffer({k: row for k, row in self._buffer.items() if k[:TABLE_PREFIX_BYTES] not in prefixes})
+
+    # --- rows ---------------------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> bytes | None:
+        row: bytes | None = self._buffer.get(key, _NOT_BUFFERED)
+        if row is not _NOT_BUFFERED:
+            return row
+        try:
+            return None if self.engine is None else self.engine.get(key)
+        except StorageError as error:
+            raise self._failed(error) from error
+
+    def put(self, key: bytes, row: bytes | None, old: bytes | None) -> None:
+        """Replace the row ``old`` with ``row``, or with None delete it."""
+        buffer = self._buffer
+        if self._undo is not None and key < self._undo_below:
+            self._undo.setdefault(key, old)
+        self.version += 1
+        if row is None and self.engine is None:
+            del buffer[key]
+            if self._sorted_keys is not None:
+                self._sorted_keys.remove(key)
+            return
+        if self._sorted_keys is not None and key not in buffer:
+            self._sorted_keys.add(key)
+        buffer[key] = row
+        if self.engine is not None:
+            self.buffered_bytes += len(key) + len(row or b"") + ROW_OVERHEAD_BYTES
+            if self.buffered_bytes >= self._flush_at:
+                try:
+                    self.flush()
+                except StorageError as error:
+                    raise self._failed(error) from error
+
+    def flush(self) -> bool:
+        """Move the buffer to the engine unless that is busy, and return whether it was moved. Raises a StorageError."""
+        if self.engine is None or not self.engine.write(self._buffer):
+            self._flush_at = self.buffered_bytes + FLUSH_BYTES
+            return False
+        self._replace_buffer({})
+        return True
+
+    def _replace_buffer(self, buffer: dict[bytes, bytes | None]) -> None:
+        self._buffer, self._sorted_keys, self._flush_at = buffer, None, FLUSH_BYTES
+        self.buffered_bytes = sum(len(key) + len(row or b"") + ROW_OVERHEAD_BYTES for key, row in buffer.items())
+
+    def page(
+        self, low: bytes, high: bytes, reverse: bool, limit: int
+    ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """Return the rows from one end of ``[low, high)`` up to some key, and that key, or None if they are all."""
+        try:
+            stored, has_more = ([], False) if self.engine is None else self.engine.scan(low, high, reverse, limit)
+        except StorageError as error:
+            raise self._failed(error) from error
+        if self._sorted_keys is None:
+            self._sorted_keys = SortedList(self._buffer)
+        buffered = list(islice(self._sorted_keys.irange(low, high, (True, False), reverse), limit))
+        ends = ([stored[-1][0]] if has_more else []) + buffered[limit - 1 :]
+        end = (max if reverse else min)(ends, default=None)
+        merged = {**dict(stored), **{key: self._buffer[key] for key in buffered}}
+        keys = sorted(merged, reverse=reverse)
+        keys = keys if end is None else keys[: keys.index(end) + 1]
+        return [(key, row) for key in keys if (row := merged[key]) is not None], end
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def store_open_values(self) -> None:
+        """Store the values that the command may have changed in place. Raise the first error after storing the rest."""
+        opened, first_error = list(self.open_values.items()), None
+        self.open_values.clear()
+        for key, (value, store) in opened:
+            try:
+                store(key, value)
+            except Exception as error:
+                first_error = first_error or error
+        if first_error is not None:
+            raise first_error
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Undo the block's changes to the rows if it raises. The caller restores the DiskDicts themselves."""
+        undo: dict[bytes, bytes | None] = {}
+        self._undo, self._undo_below = undo, table_prefix(self.next_table + 1)
+        try:
+            yield
+            self.store_open_values()
+        except BaseException:
+            self._undo = None
+            self.open_values.clear()
+            for key, row in undo.items():
+                if row is not None or self.get(key) is not None:
+                    self.put(key, row, None)
+            raise
+        finally:
+            self._undo = None
+
+    # --- snapshots ----------------------------------------------------------------------------------------------------
+
+    def saved(self) -> SavedRows:
+        """Return everything that is not in the engine."""
+        return SavedRows(self.next_table, sorted(self._tables), self._buffer)
+
+    def restore(self, saved: SavedRows | None) -> None:
+        """Continue from a snapshot. The engine must already have the rows of its checkpoint."""
+        saved = saved or SavedRows(0, [], {})
+        self.next_table, self._tables = max(self.next_table, saved.next_table), set(saved.tables)
+        self._replace_buffer(saved.buffer)
+        self.version += 1
+
+    def scratch_copy(self) -> RowStore:
+        """Return a copy for another thread. Changes to it stay in memory."""
+        copy = RowStore()
+        copy.engine = None if self.engine is None else self.engine.frozen_copy()
+        copy.restore(self.saved()._replace(buffer=dict(self._buffer)))
+        return copy
+
+    def check(self) -> None:
+        assert self._sorted_keys is None or list(self._sorted_keys) == sorted(self._buffer), "1: the key index is stale"
+        assert self.is_writable or not self.open_values, "3: a value is open between commands"

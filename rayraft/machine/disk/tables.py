@@ -1,0 +1,212 @@
+"""The two implementations behind a `DiskDict`: rows on a node, and plain objects anywhere else."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple, Protocol
+
+from sortedcontainers import SortedDict
+
+from rayraft.errors import BadCall
+from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore, table_prefix
+from rayraft.machine.disk.values import HASH_BYTES, IMMUTABLE_TYPES, decode_record, encode_record, record_hash
+
+MISSING: Any = object()
+FIRST_PAGE_ROWS, MAX_PAGE_ROWS = 2, 1024
+_HASH_MODULUS = 1 << 8 * HASH_BYTES
+_READ_ONLY_MESSAGE = "a query cannot change a DiskDict, because it runs on only one node: mark it with @rayraft.command"
+
+
+class Table(Protocol):
+    """A sorted map from encoded keys to values. A missing value is `MISSING`."""
+
+    @property
+    def length(self) -> int: ...
+
+    @property
+    def hash(self) -> int: ...
+
+    def contains(self, key: bytes) -> bool: ...
+
+    def get(self, key: bytes) -> Any: ...
+
+    def prepare(self, key: bytes, value: Any) -> bytes:
+        """Return the record for `put` without changing anything. Raises TypeError or ValueError."""
+
+    def put(self, key: bytes, value: Any, record: bytes) -> None: ...
+
+    def pop(self, key: bytes) -> Any: ...
+
+    def items(self, low: bytes, high: bytes | None, reverse: bool, with_values: bool) -> Iterator[tuple[bytes, Any]]:
+        """Yield the items in ``[low, high)``. Each step finds the next key as of that moment."""
+
+    def cleared(self) -> Table:
+        """Return an empty table to use in place of this one."""
+
+
+class MemoryTable:
+    """Holds the values themselves, so it needs no command boundaries. It rejects the same values as a node does."""
+
+    def __init__(self) -> None:
+        self._values: SortedDict = SortedDict()
+
+    @property
+    def length(self) -> int:
+        return len(self._values)
+
+    @property
+    def hash(self) -> int:
+        return sum(record_hash(self.prepare(key, value)) for key, value in self._values.items()) % _HASH_MODULUS
+
+    def contains(self, key: bytes) -> bool:
+        return key in self._values
+
+    def get(self, key: bytes) -> Any:
+        return self._values.get(key, MISSING)
+
+    def prepare(self, key: bytes, value: Any) -> bytes:
+        return encode_record(key, value, [])
+
+    def put(self, key: bytes, value: Any, record: bytes) -> None:
+        self._values[key] = value
+
+    def pop(self, key: bytes) -> Any:
+        return self._values.pop(key, MISSING)
+
+    def items(self, low: bytes, high: bytes | None, reverse: bool, with_values: bool) -> Iterator[tuple[bytes, Any]]:
+        while (key := next(self._values.irange(low, high, (True, False), reverse), None)) is not None:
+            yield key, self._values[key]
+            low, high = (low, key) if reverse else (key + b"\0", high)
+
+    def cleared(self) -> Table:
+        self._values.clear()
+        return self
+
+
+class SavedTable(NamedTuple):
+    """A `StoredTable` in a pickle of the state. Snapshots refer to this class by name."""
+
+    number: int
+    length: int
+    hash: int
+    classes: list[type]
+    tracks_changes: bool
+
+
+class StoredTable:
+    """A range of a `RowStore`. Its number, and so its rows' keys, may differ between nodes.
+
+    1. ``length`` and ``hash`` describe the rows.
+    2. Within a command, a row's mutable value is always the same object, and it is stored again when the command ends.
+       No value is kept between commands, so a node that has just loaded a snapshot behaves like any other.
+    3. There are no rows outside ``[_low, _high)``. Scans start there, to skip the deletions at the ends of a queue.
+    """
+
+    __slots__ = ("__weakref__", "_classes", "_high", "_low", "_number", "_prefix", "_rows", "_tracks", "hash", "length")
+
+    def __init__(self, rows: RowStore, saved: SavedTable) -> None:
+        self._rows = rows
+        self._number, self.length, self.hash, self._classes, self._tracks = saved
+        self._prefix = self._low = table_prefix(saved.number)
+        self._high = table_prefix(saved.number + 1)
+        rows.add_table_user(self, saved.number)
+
+    @classmethod
+    def new(cls, rows: RowStore, *, tracks_changes: bool = True) -> StoredTable:
+        """Without ``tracks_changes``, the owner promises not to change a value in place."""
+        return cls(rows, SavedTable(rows.new_table(), 0, 0, [], tracks_changes))
+
+    def saved(self) -> SavedTable:
+        return SavedTable(self._number, self.length, self.hash, self._classes, self._tracks)
+
+    def alias(self) -> StoredTable:
+        """Return a table for scanning the same rows, which does not share this one's length and bounds."""
+        return StoredTable(self._rows, self.saved())
+
+    def contains(self, key: bytes) -> bool:
+        return self._rows.get(self._prefix + key) is not None
+
+    def get(self, key: bytes) -> Any:
+        row_key = self._prefix + key
+        record = self._rows.get(row_key)
+        return MISSING if record is None else self._open(row_key, record)
+
+    def _open(self, row_key: bytes, record: bytes) -> Any:
+        rows = self._rows
+        if row_key in rows.open_values:
+            return rows.open_values[row_key][0]
+        value = decode_record(record, self._classes)
+        if type(value) not in IMMUTABLE_TYPES and rows.is_writable and self._tracks:
+            rows.open_values[row_key] = value, self._store_changes
+        return value
+
+    def _store_changes(self, row_key: bytes, value: Any) -> None:
+        try:
+            record = encode_record(row_key[TABLE_PREFIX_BYTES:], value, self._classes)
+        except (TypeError, ValueError) as error:
+            raise type(error)(f"a value was changed in place, but keeps its previous content: {error}") from error
+        if record != (old := self._rows.get(row_key)):
+            self._write(row_key, record, old)
+
+    def prepare(self, key: bytes, value: Any) -> bytes:
+        if not self._rows.is_writable:
+            raise BadCall(_READ_ONLY_MESSAGE)
+        return encode_record(key, value, self._classes)
+
+    def put(self, key: bytes, value: Any, record: bytes) -> None:
+        rows, row_key = self._rows, self._prefix + key
+        self._write(row_key, record, rows.get(row_key))
+        if type(value) not in IMMUTABLE_TYPES and self._tracks:
+            rows.open_values[row_key] = value, self._store_changes
+        elif rows.open_values:
+            rows.open_values.pop(row_key, None)
+
+    def _write(self, row_key: bytes, record: bytes, old: bytes | None) -> None:
+        if old is None:
+            self.length += 1
+            self.hash = (self.hash + record_hash(record)) % _HASH_MODULUS
+            if row_key < self._low:
+                self._low = row_key
+            if row_key >= self._high:
+                self._high = row_key + b"\0"
+        else:
+            self.hash = (self.hash + record_hash(record) - record_hash(old)) % _HASH_MODULUS
+        self._rows.put(row_key, record, old)
+
+    def pop(self, key: bytes) -> Any:
+        rows, row_key = self._rows, self._prefix + key
+        if not rows.is_writable:
+            raise BadCall(_READ_ONLY_MESSAGE)
+        if (old := rows.get(row_key)) is None:
+            return MISSING
+        value = self._open(row_key, old)
+        rows.open_values.pop(row_key, None)
+        self.length, self.hash = self.length - 1, (self.hash - record_hash(old)) % _HASH_MODULUS
+        rows.put(row_key, None, old)
+        return value
+
+    def items(self, low: bytes, high: bytes | None, reverse: bool, with_values: bool) -> Iterator[tuple[bytes, Any]]:
+        rows, limit = self._rows, FIRST_PAGE_ROWS
+        low, high = self._prefix + low, table_prefix(self._number + 1) if high is None else self._prefix + high
+        while self.length and max(low, self._low) < min(high, self._high):
+            version = rows.version
+            page, end = rows.page(max(low, self._low), min(high, self._high), reverse, limit)
+            if page and (high >= self._high if reverse else low <= self._low):
+                self._low, self._high = (self._low, page[0][0] + b"\0") if reverse else (page[0][0], self._high)
+            limit = min(4 * limit, MAX_PAGE_ROWS)
+            for row_key, record in page:
+                yield row_key[TABLE_PREFIX_BYTES:], self._open(row_key, record) if with_values else None
+                if rows.version != version:  # the rest of the page may be stale
+                    end, limit = row_key, FIRST_PAGE_ROWS
+                    break
+            if end is None:
+                return
+            low, high = (low, end) if reverse else (end + b"\0", high)
+
+    def cleared(self) -> Table:
+        if not self._rows.is_writable:
+            raise BadCall(_READ_ONLY_MESSAGE)
+        opened = self._rows.open_values
+        for row_key in [row_key for row_key in opened if row_key.startswith(self._prefix)]:
+            del opened[row_key]
+        return StoredTable.new(self._rows, tracks_changes=self._tracks)  # the next snapshot deletes the old rows

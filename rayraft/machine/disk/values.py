@@ -1,0 +1,108 @@
+"""Encode `DiskDict` values as records: an 8-byte hash of the key and value, a type tag, and the data.
+
+This format is stored on disk. A table's digest is the sum of its records' hashes, so each write updates it in constant
+time. Equal values may pickle to different bytes on different nodes, so a pickled value is hashed by its digest.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+from hashlib import blake2b
+from typing import Any
+
+import cloudpickle
+
+from rayraft.machine.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.recursion import PICKLE_PROTOCOL
+from rayraft.machine.sealed import Sealed
+
+MAX_VALUE_BYTES = 64 << 20
+HASH_BYTES = 8
+_DATA_START = HASH_BYTES + 1
+_BYTES, _STRING, _SEALED, _SCALAR, _PICKLE = b"b", b"s", b"z", b"v", b"p"
+_SCALAR_TYPES = frozenset({int, float, bool, type(None)})
+IMMUTABLE_TYPES = _SCALAR_TYPES | {bytes, str, Sealed}
+
+
+def _class_at(position: int) -> type:
+    """Stand in for a class in stored pickles, which name this function. `_RecordUnpickler` replaces it."""
+    raise NotImplementedError
+
+
+class _RecordPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Refers to classes by their position in a list, which is part of the state in memory.
+
+    A script's class is therefore stored once instead of in every value, and a class upgrade applies to all values.
+    """
+
+    def __init__(self, stream: io.BytesIO, classes: list[type]) -> None:
+        super().__init__(stream, PICKLE_PROTOCOL)
+        self._classes = classes
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, type) and obj.__module__ != "builtins":
+            if obj not in self._classes:
+                self._classes.append(obj)
+            return _class_at, (self._classes.index(obj),)
+        if hasattr(type(obj), DIGEST_HOOK):
+            raise TypeError("it contains a DiskDict. Use one DiskDict with tuples as keys instead")
+        return super().reducer_override(obj)
+
+
+class _RecordUnpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, classes: list[type]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._classes = classes
+
+    def find_class(self, module: str, name: str) -> Any:
+        is_placeholder = name == _class_at.__name__ and module == __name__
+        return self._classes.__getitem__ if is_placeholder else super().find_class(module, name)
+
+
+def encode_record(key: bytes, value: Any, classes: list[type]) -> bytes:
+    """Raise TypeError if the value cannot be pickled, and ValueError if it is too large."""
+    kind = type(value)
+    if kind is bytes:
+        body = hashed = _BYTES + value
+    elif kind is str:
+        body = hashed = _STRING + value.encode("utf-8", "surrogatepass")
+    elif kind is Sealed:
+        body = hashed = _SEALED + value.data
+    elif kind in _SCALAR_TYPES:
+        body = hashed = _SCALAR + pickle.dumps(value, 3)  # this protocol has no frames, so it is the shortest
+    else:
+        body, hashed = _PICKLE + _pickle(value, classes), _PICKLE + digest_of(value)
+    if len(body) > MAX_VALUE_BYTES + 1:
+        raise ValueError(
+            f"a value of {len(body) - 1:,} bytes exceeds the limit of {MAX_VALUE_BYTES:,} for a value on disk: split "
+            "it across several keys"
+        )
+    record: bytes = blake2b(b"%d:%s%s" % (len(key), key, hashed), digest_size=HASH_BYTES).digest() + body
+    return record
+
+
+def _pickle(value: Any, classes: list[type]) -> bytes:
+    stream = io.BytesIO()
+    try:
+        _RecordPickler(stream, classes).dump(value)
+    except Exception as error:
+        if isinstance(error, MemoryError):
+            raise
+        raise TypeError(f"this {type(value).__name__} cannot be stored in a DiskDict: {error}") from error
+    return stream.getvalue()
+
+
+def decode_record(record: bytes, classes: list[type]) -> Any:
+    tag, data = record[HASH_BYTES:_DATA_START], record[_DATA_START:]
+    if tag == _BYTES:
+        return data
+    if tag == _STRING:
+        return data.decode("utf-8", "surrogatepass")
+    if tag == _SEALED:
+        return Sealed(data)
+    return pickle.loads(data) if tag == _SCALAR or not classes else _RecordUnpickler(data, classes).load()
+
+
+def record_hash(record: bytes) -> int:
+    return int.from_bytes(record[:HASH_BYTES], "little")

@@ -1,0 +1,75 @@
+"""`KeyValue` with its keys, values and versions on disk."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from rayraft.machine.disk.disk_dict import DiskDict, untracked_disk_dict
+from rayraft.machine.disk.keys import encode_key
+from rayraft.machine.keyvalue import KeyValue, Notes
+
+_STATE_TAG = "disk"  # makes the state unreadable for `KeyValue`, which would otherwise misuse the DiskDict
+
+
+class SortedKeys:
+    """Stands in for the key index of `KeyValue`. A DiskDict is already sorted, so there is nothing to maintain."""
+
+    def __init__(self, data: DiskDict[str, Any]) -> None:
+        self.irange = data.irange
+
+    def update(self, keys: Iterable[str]) -> None:
+        pass
+
+    add = remove = update
+
+
+class DiskKeyValue(KeyValue):
+    """A `KeyValue` that keeps its data on disk, so that it can be larger than memory. It has the same methods.
+
+    A key can have up to 64 KiB. Only the timers of keys with a ``ttl`` or an owner stay in memory. To convert a
+    `KeyValue`, upgrade it to this class, or restore its backup with this class.
+    """
+
+    __rayraft_sealed__ = KeyValue.__rayraft_sealed__
+
+    def __init__(self) -> None:
+        self.__setstate__({})
+
+    def __getstate__(self) -> Any:
+        return _STATE_TAG, self._data, None if self._notes is None else vars(self._notes)
+
+    def __setstate__(self, state: Any) -> None:
+        """Also accept the state of a `KeyValue`."""
+        data, notes = state[-2:] if isinstance(state, tuple) else (state, None)
+        self._data = _on_disk(data)
+        self._keys = SortedKeys(self._data)
+        self._notes = None if notes is None else _notes_on_disk(**notes)
+
+    def follow(self) -> None:  # type: ignore[override]
+        """Enable change events and key versions. `rayraft.watch` calls this."""
+        if self._notes is None:
+            self._notes = _notes_on_disk(1, {}, {})
+
+    def commit(  # type: ignore[override]
+        self,
+        read: dict[str, int],
+        scanned: dict[str, list[str]],
+        put: dict[str, Any],
+        gone: list[str],
+        ends: dict[str, tuple[float | None, str | bool] | None] | None = None,
+    ) -> bool:
+        """See `KeyValue.commit`."""
+        for key in put:
+            encode_key(key)  # a key that is too long must fail before any write
+        return super().commit(read, scanned, put, gone, ends)
+
+
+def _on_disk(items: Mapping[str, Any]) -> Any:
+    return items if isinstance(items, DiskDict) else untracked_disk_dict(items)
+
+
+def _notes_on_disk(count: int, versions: Mapping[str, int], ends: dict[str, list[int]]) -> Notes:
+    notes = Notes(count, None, ends)
+    notes.versions = _on_disk(versions)
+    return notes

@@ -1,0 +1,112 @@
+"""Snapshots of a state with DiskDicts: the memory is saved as usual, and the disk as a checkpoint of hard links."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from rayraft.machine.disk.rows import RowStore
+from rayraft.raft.types import SnapshotMeta
+from rayraft.replica.forked import ChildFailed
+from rayraft.replica.pausing import StateReaderThread
+from rayraft.replica.snapshotter import ForkSnapshotter, SaveStateCallback, SnapshotNotSaved, snapshot_not_saved_error
+from rayraft.storage.files import remove_in_background
+from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.state_db import StateDatabase
+
+CHECKPOINT_DIRECTORY = "checkpoint"  # inside the staging directory, because RocksDB insists on creating it
+
+
+class Checkpointer(ForkSnapshotter):
+    """A `ForkSnapshotter` that adds the files of the node's database, if it has any.
+
+    1. The database is frozen in the same turn in which the memory is captured, so both are at the same entry. Later
+       commands write to the buffer in memory, so the node does not pause.
+    2. The snapshot exists only once both parts are durable and its manifest is written.
+    """
+
+    def __init__(
+        self, store: FileSnapshotStore, rows: RowStore, database: StateDatabase, timeout: float = 300.0
+    ) -> None:
+        super().__init__(store, timeout=timeout)
+        self._final_store, self._rows, self._database = store, rows, database
+        self._staging: Path | None = None
+        self._worker: StateReaderThread | None = None  # creates the checkpoint, and then commits the snapshot
+        self._saved_memory: SnapshotMeta | None = None
+        self._is_committing = False
+        self._meta, self._known_files = SnapshotMeta(), database.known_files
+
+    @property
+    def busy(self) -> bool:
+        return self._staging is not None or super().busy
+
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback) -> StateReaderThread | None:
+        self._store = self._final_store
+        if not self._database.has_files:
+            return super().begin(meta, save)
+        self._rows.flush()
+        try:
+            staging = self._final_store.new_staging_directory(meta)
+            self._store = FileSnapshotStore(staging)
+        except Exception as error:
+            raise SnapshotNotSaved(snapshot_not_saved_error(meta, str(error))) from error
+        try:
+            reader = super().begin(meta, save)
+        except SnapshotNotSaved:
+            remove_in_background([staging])
+            raise
+        self._staging, self._meta, self._saved_memory, self._is_committing = staging, meta, None, False
+        self._known_files = self._database.known_files  # the database may be replaced before the commit
+        self._database.freeze()
+        thaw = _once(self._database.thaw)
+        self._worker = StateReaderThread(lambda: self._create_checkpoint(staging, thaw))
+        if self._worker.has_ended():  # perhaps because no thread could be started
+            thaw()
+        return reader
+
+    def _create_checkpoint(self, staging: Path, thaw: Callable[[], None]) -> bytes:
+        try:
+            self._database.checkpoint(staging / CHECKPOINT_DIRECTORY)
+        finally:
+            thaw()
+        for file in (staging / CHECKPOINT_DIRECTORY).iterdir():
+            file.rename(staging / file.name)
+        (staging / CHECKPOINT_DIRECTORY).rmdir()
+        return b""
+
+    def poll(self) -> SnapshotMeta | None:
+        staging, worker = self._staging, self._worker
+        if staging is None or worker is None:
+            return super().poll()
+        try:
+            self._saved_memory = self._saved_memory or super().poll()
+            if (meta := self._saved_memory) is None or worker.result() is None:
+                return None
+        except (SnapshotNotSaved, ChildFailed) as error:
+            self.close()
+            if isinstance(error, SnapshotNotSaved):
+                raise
+            raise SnapshotNotSaved(snapshot_not_saved_error(self._meta, str(error))) from error
+        if self._is_committing:
+            self._staging = self._worker = None
+            return meta
+        self._is_committing = True
+        self._worker = StateReaderThread(lambda: self._commit(meta, staging))
+        return None
+
+    def _commit(self, meta: SnapshotMeta, staging: Path) -> bytes:
+        self._final_store.commit_files(meta, staging, self._known_files)
+        return b""
+
+    def close(self) -> None:
+        super().close()
+        if self._staging is not None and self._worker is not None:
+            self._worker.join()
+            remove_in_background([self._staging])
+        self._staging = self._worker = None
+
+
+def _once(function: Callable[[], None]) -> Callable[[], None]:
+    first = threading.Lock()
+    return lambda: function() if first.acquire(blocking=False) else None

@@ -1,0 +1,47 @@
+"""A node's care for its DiskDicts: load them with a snapshot, apply backpressure, and stop at a fault."""
+
+from __future__ import annotations
+
+import time
+
+from rayraft.machine.disk.rows import RowStore
+from rayraft.raft.raft import Raft
+from rayraft.raft.types import SnapshotMeta
+from rayraft.replica.pausing import ApplyPause, StateReaderThread
+from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.state_db import StateDatabase
+
+BUSY_POLL_SECONDS = 0.005
+MAX_PAUSE_SECONDS = 0.5  # then the node checks again, so that whatever waits for the pause does not wait long
+
+
+class DiskState:
+    """The database of a node on a real disk.
+
+    1. The database has the rows of the snapshot that the state was loaded from, plus later writes.
+    2. While the buffer is over its limit and the database is busy, no entry is applied. Heartbeats and votes go on.
+    """
+
+    def __init__(self, rows: RowStore, database: StateDatabase, snapshots: FileSnapshotStore) -> None:
+        self._rows, self.database, self._snapshots = rows, database, snapshots
+        rows.engine = database
+
+    def load(self, snapshot: SnapshotMeta) -> None:
+        """Switch to a snapshot's files. Call this before restoring its memory. Raises a StorageError."""
+        if self.database.is_suspect:
+            self._snapshots.verify(snapshot)
+            self._snapshots.verify_files(snapshot)
+            self.database.clear_suspicion()
+        self.database.reset(*self._snapshots.files(snapshot))
+
+    def throttle(self, raft: Raft, pause: ApplyPause) -> None:
+        """Call this between turns while the buffer is over its limit. Raises a StorageError."""
+        if not pause.readers and not self._rows.flush():
+            pause.pause_for_reader(StateReaderThread(self._wait_until_idle), raft.log.applied)
+
+    def _wait_until_idle(self) -> bytes:
+        deadline = time.monotonic() + MAX_PAUSE_SECONDS
+        time.sleep(BUSY_POLL_SECONDS)
+        while self.database.is_busy() and time.monotonic() < deadline:
+            time.sleep(BUSY_POLL_SECONDS)
+        return b""

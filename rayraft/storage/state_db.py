@@ -1,0 +1,331 @@
+"""The RocksDB database behind a node's DiskDicts (`rayraft.machine.disk.rows.RowEngine`).
+
+It is a working copy: it has no write-ahead log, and each process builds its own from the snapshot with hard links.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from rocksdict import (
+    BlockBasedOptions,
+    Cache,
+    Checkpoint,
+    DBCompressionType,
+    Options,
+    Rdict,
+    ReadOptions,
+    WriteBatch,
+    WriteOptions,
+)
+
+from rayraft.errors import DamagedLog, DiskFailed, DiskFull, StorageError
+from rayraft.storage.files import make_directory, remove_in_background
+from rayraft.storage.manifest import IMMUTABLE_SUFFIXES, SnapshotFile
+from rayraft.storage.rocks_open import MIB, is_corruption_error
+from rayraft.storage.space import disk_failed_error, translate_disk_errors
+
+STATE_DIRECTORY = "state"
+SUSPECT_FILE = "suspect"  # the last process hit a fault, so the next one verifies all of its snapshot
+MAX_PAGE_BYTES = 4 * MIB
+MIN_BLOB_BYTES = 512  # larger values are written once, instead of again in every compaction
+MAX_LEVEL_0_FILES = 24  # reads slow down with each one
+MAX_BLOB_GARBAGE_FRACTION = 0.3
+_NO_LIMIT = 1 << 30
+_databases: weakref.WeakSet[RowReader] = weakref.WeakSet()
+
+
+def _options() -> Options:
+    """Memory use stays below about 200 MiB plus 3 bytes per key, for filters and indexes."""
+    o = Options(raw_mode=True)
+    o.create_if_missing(True)
+    o.set_write_buffer_size(32 * MIB)
+    o.set_max_write_buffer_number(3)
+    o.set_compression_type(DBCompressionType.lz4())
+    o.set_enable_blob_files(True)
+    o.set_min_blob_size(MIN_BLOB_BYTES)
+    o.set_blob_file_size(64 * MIB)
+    o.set_blob_compression_type(DBCompressionType.lz4())
+    o.set_blob_gc_force_threshold(MAX_BLOB_GARBAGE_FRACTION)
+    o.set_target_file_size_base(32 * MIB)
+    o.set_max_bytes_for_level_base(128 * MIB)
+    o.set_level_zero_file_num_compaction_trigger(8)
+    # A checkpoint holds the GIL, and would wait out these stalls. `StateDatabase.write` throttles instead.
+    o.set_level_zero_slowdown_writes_trigger(_NO_LIMIT)
+    o.set_level_zero_stop_writes_trigger(_NO_LIMIT)
+    o.set_soft_pending_compaction_bytes_limit(0)
+    o.set_hard_pending_compaction_bytes_limit(0)
+    o.set_max_background_jobs(2)
+    o.set_max_open_files(2048)
+    o.set_skip_stats_update_on_db_open(True)
+    o.set_avoid_unnecessary_blocking_io(True)
+    o.set_max_manifest_file_size(2 * MIB)  # every checkpoint copies it
+    table = BlockBasedOptions()
+    table.set_block_cache(Cache(64 * MIB))
+    table.set_bloom_filter(10, False)
+    o.set_block_based_table_factory(table)
+    o.set_keep_log_file_num(2)
+    o.set_max_log_file_size(4 * MIB)
+    o.set_stats_dump_period_sec(0)
+    o.set_stats_persist_period_sec(0)
+    return o
+
+
+class RowReader:
+    """Reads a database or a RocksDB snapshot of one, and refuses to write."""
+
+    def __init__(self, directory: Path, source: Any) -> None:
+        self._directory = directory
+        self._source = source  # None while there are no rows
+        self._is_forked = False
+        _databases.add(self)
+
+    def _error(self, error: Exception) -> StorageError:
+        if self._is_forked:
+            return DiskFailed("a forked process cannot use the DiskDicts of its node")
+        if not is_corruption_error(error):
+            failure = disk_failed_error(self._directory, error)
+            if not isinstance(failure, DiskFull):
+                mark_suspect(self._directory)
+            return failure
+        mark_suspect(self._directory)
+        node = self._directory.parent
+        return DamagedLog(f"the state in {self._directory} is damaged: {error}", directory=str(node), index=1)
+
+    def get(self, key: bytes) -> bytes | None:
+        try:
+            return None if self._source is None else self._source[key]
+        except Exception as error:
+            if str(error) == "key not found":
+                return None
+            raise self._error(error) from None
+
+    def scan(self, low: bytes, high: bytes, reverse: bool, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+        if self._source is None:
+            return [], False
+        rows, size, bounds, cursor = list[tuple[bytes, bytes]](), 0, ReadOptions(), None
+        bounds.set_iterate_upper_bound(high)  # rocksdict ignores a lower bound
+        try:
+            cursor = self._source.iter(bounds)
+            cursor.seek_to_last() if reverse else cursor.seek(low)
+            while cursor.valid() and (key := cursor.key()) >= low:
+                rows.append((key, row := cursor.value()))
+                size += len(row)
+                if len(rows) >= limit or size >= MAX_PAGE_BYTES:
+                    return rows, True
+                cursor.prev() if reverse else cursor.next()
+            cursor.status()
+        except Exception as error:
+            raise self._error(error) from None
+        finally:
+            del cursor  # a traceback would keep the database open
+        return rows, False
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> bool:
+        return False
+
+    def delete_range(self, low: bytes, high: bytes) -> bool:
+        return False
+
+    def frozen_copy(self) -> RowReader:
+        return self
+
+
+class StateDatabase(RowReader):
+    """A node's working copy. It is created by the first write, so an object without a DiskDict has none.
+
+    1. No method but `checkpoint`, `reset` and `close` waits for a flush or a compaction.
+    2. Nothing is written between `freeze` and the end of its `checkpoint`.
+    3. After a fault, the directory is marked as suspect.
+
+    Only `checkpoint`, `is_busy` and reads may run on another thread than the node's.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        """Discard the working copies of earlier processes. The caller holds the lock of the node's log."""
+        super().__init__(directory, None)
+        self._write_options = WriteOptions()
+        self._write_options.disable_wal = self._write_options.no_slowdown = True
+        self._freezes = 0
+        self._thawed = threading.Condition()
+        self._collects_blob_garbage = False
+        self._path: Path | None = None
+        self.known_files: dict[str, SnapshotFile] = {}  # see `describe_files`
+        with translate_disk_errors(directory):
+            remove_in_background([path for path in directory.glob("*") if path.is_dir()])
+
+    @property
+    def has_files(self) -> bool:
+        return self._source is not None
+
+    @property
+    def is_suspect(self) -> bool:
+        return (self._directory / SUSPECT_FILE).exists()
+
+    def mark_suspect(self) -> None:
+        mark_suspect(self._directory)
+
+    def clear_suspicion(self) -> None:
+        with translate_disk_errors(self._directory):
+            (self._directory / SUSPECT_FILE).unlink(missing_ok=True)
+
+    def disk_bytes(self) -> int:
+        db, names = self._source, ("live-sst-files-size", "live-blob-file-size", "cur-size-all-mem-tables")
+        return 0 if db is None else sum(db.property_int_value(f"rocksdb.{name}") for name in names)
+
+    def reset(self, checkpoint: Path | None, files: Sequence[SnapshotFile]) -> None:
+        """Replace the rows with those of a snapshot's files, or with none."""
+        self.close()
+        self.known_files = {file.name: file for file in files if file.is_immutable}
+        if checkpoint is not None:
+            self._open(checkpoint)
+
+    def _open(self, checkpoint: Path | None) -> None:
+        try:
+            make_directory(self._directory)
+            self._path = Path(tempfile.mkdtemp(dir=self._directory))
+            for file in checkpoint.iterdir() if checkpoint is not None else ():
+                if file.suffix != ".snapshot":
+                    _link_or_copy(file, self._path / file.name)
+            self._source = Rdict(str(self._path), _options())
+        except Exception as error:
+            raise self._error(error) from None
+        self._collects_blob_garbage = False
+
+    def close(self) -> None:
+        with self._thawed:
+            self._thawed.wait_for(lambda: not self._freezes)
+        db, self._source = self._source, None
+        if db is not None:
+            db.cancel_all_background(False)
+            with contextlib.suppress(Exception):  # the files are discarded anyway
+                db.close()
+        if self._path is not None:
+            remove_in_background([self._path])
+            self._path = None
+
+    def get(self, key: bytes) -> bytes | None:
+        try:
+            return None if self._source is None else self._source.get(key)
+        except Exception as error:
+            raise self._error(error) from None
+
+    def frozen_copy(self) -> RowReader:
+        return RowReader(self._directory, None if self._source is None else self._source.snapshot())
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def is_busy(self) -> bool:
+        """Return whether a write would be refused. Raises a StorageError if a flush or a compaction has failed."""
+        if (db := self._source) is None:
+            return False
+        try:
+            if db.property_int_value("rocksdb.background-errors"):
+                db.flush()  # raises the cause
+            return bool(
+                self._freezes
+                or db.property_int_value("rocksdb.is-write-stopped")
+                or int(db.property_value("rocksdb.num-files-at-level0")) >= MAX_LEVEL_0_FILES
+            )
+        except Exception as error:
+            raise self._error(error) from None
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> bool:
+        if self.is_busy():
+            return False
+        if self._source is None:
+            self._open(None)
+        batch = WriteBatch(raw_mode=True)
+        for key, row in rows.items():
+            if row is None:
+                batch.delete(key)
+            else:
+                batch.put(key, row)
+        return self._write_batch(batch)
+
+    def delete_range(self, low: bytes, high: bytes) -> bool:
+        if self._source is None:
+            return True
+        batch = WriteBatch(raw_mode=True)
+        batch.delete_range(low, high)
+        return not self._freezes and self._write_batch(batch)
+
+    def _write_batch(self, batch: WriteBatch) -> bool:
+        try:
+            self._source.write(batch, self._write_options)
+        except Exception as error:
+            if "Write stall" in str(error):
+                return False
+            raise self._error(error) from None
+        return True
+
+    # --- checkpoints --------------------------------------------------------------------------------------------------
+
+    def freeze(self) -> None:
+        """Keep the current rows until `thaw`, for a `checkpoint`."""
+        with self._thawed:
+            self._freezes += 1
+
+    def thaw(self) -> None:
+        with self._thawed:
+            self._freezes -= 1
+            self._thawed.notify_all()
+
+    def checkpoint(self, target: Path) -> None:
+        """Create the directory ``target`` with the frozen rows, mostly as hard links. Raises a StorageError."""
+        db = self._source
+        try:
+            db.flush()  # unlike the checkpoint, this releases the GIL
+            Checkpoint(db).create_checkpoint(str(target))
+            # Collection rewrites old blob files even if all their values are live, so it runs only when it pays off.
+            garbage = db.property_int_value("rocksdb.live-blob-file-garbage-size")
+            collects = garbage > MAX_BLOB_GARBAGE_FRACTION * db.property_int_value("rocksdb.live-blob-file-size")
+            if collects != self._collects_blob_garbage:
+                self._collects_blob_garbage = collects
+                db.set_options({"enable_blob_garbage_collection": str(collects).lower()})
+        except Exception as error:
+            raise self._error(error) from None
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    if source.name.endswith(IMMUTABLE_SUFFIXES):
+        try:
+            os.link(source, target)
+        except OSError:  # the file system has no hard links
+            shutil.copyfile(source, target)
+    else:
+        shutil.copyfile(source, target)
+
+
+def mark_suspect(directory: Path) -> None:
+    with contextlib.suppress(OSError):  # the scrub finds the damage again
+        make_directory(directory)
+        (directory / SUSPECT_FILE).touch()
+
+
+class _ForkedSource:
+    """Replaces the database in a forked child, which lacks RocksDB's threads and files."""
+
+    def __init__(self, source: Any) -> None:
+        self._kept = source  # closing it would wait for those threads
+
+    def __getattr__(self, name: str) -> Any:
+        raise OSError(name)
+
+
+def _disable_after_fork() -> None:
+    for reader in list(_databases):
+        reader._is_forked = True
+        if reader._source is not None:
+            reader._source = _ForkedSource(reader._source)
+
+
+os.register_at_fork(after_in_child=_disable_after_fork)
