@@ -27,8 +27,8 @@ SECTIONS = {
     "Groups": "start connect restore forget Cluster ShardedCluster BackupHeader Archive ArchiveStatus",
     "Calls": "Handle Batch Result Trace",
     "Replicated classes": "command query now after on_process_exit cancel emit new_token by_key renamed_from "
-    "check_determinism Replicated",
-    "Key-value store": "KeyValue iterate transaction watch Watch Change",
+    "check_determinism Replicated DiskDict",
+    "Key-value store": "KeyValue DiskKeyValue iterate transaction watch Watch Change",
     "Locks and queues": "Coordinator Lock Semaphore Held Election Leader Queue Job Progress Part Failure Barrier Latch "
     "this_process",
     "Durable workflows": "Flow step wait as_completed wait_first this_step sleep receive continue_as_new Flows "
@@ -48,7 +48,7 @@ HIDDEN = {
     "TaskSource": "finish finish_and_go_on give_back_brought knows_failures",
     "KeyValue": "commit follow read unchanged",
 }
-WITHOUT_MEMBERS = ("Coordinator", "Replicated")
+WITHOUT_MEMBERS = ("Coordinator", "DiskKeyValue", "Replicated")
 INTERNAL_CONSTRUCTORS = ("Batch", "Cluster", "Handle", "Held", "Job", "Part", "Result", "ShardedCluster", "Watch")
 WIDTH = 100
 

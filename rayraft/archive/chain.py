@@ -13,12 +13,15 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 
+import msgspec
+
 from rayraft.archive.bucket import Bucket, StoredObject
 from rayraft.archive.records import (
     LOG_DIRECTORY,
     MAX_HEADER_BYTES,
     ArchivedSnapshot,
     RecordHeader,
+    SnapshotPart,
     add_checksum,
     damaged_error,
     decode_header,
@@ -87,7 +90,13 @@ class Chain:
 
     def snapshot_parts(self, snapshot: ArchivedSnapshot) -> Iterator[bytes]:
         """Yield the snapshot's file in order, downloading several parts at a time."""
-        return (data for _, data in prefetch(self.content, snapshot.part_names))
+        return (data for _, data in prefetch(self.content, [part.name for part in self.parts(snapshot)]))
+
+    def parts(self, snapshot: ArchivedSnapshot) -> list[SnapshotPart]:
+        if snapshot.has_part_list:
+            return msgspec.msgpack.decode(self.content(snapshot.part_list_name), type=list[SnapshotPart])
+        size, step = snapshot.size, snapshot.part_bytes
+        return [SnapshotPart(name, min(step, size - number * step)) for number, name in enumerate(snapshot.part_names)]
 
     # --- writing ------------------------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@
     log/9999999/9998                          record 1
     snapshots/00000000000000100000-7/class    the initial class, for the snapshot at index 100,000
     snapshots/00000000000000100000-7/000000   the first part of that snapshot
+    snapshots/00000000000000100000-7/parts    the list of its parts, if the state is on disk
 
 Each object is written once, by a conditional create, and ends with a checksum that also covers its name. Each record
 starts with a `RecordHeader` that describes the whole archive up to that record, so the newest one is the manifest.
@@ -30,7 +31,7 @@ _PREFIX = struct.Struct(f">{len(_MAGIC)}sII")  # magic, header length, CRC-32 of
 _CRC_BYTES = 4
 _LAST_NUMBER = 10**11 - 1
 _RECORD_NAME = re.compile(rf"{LOG_DIRECTORY}/(\d{{7}})/(\d{{4}})")
-_SNAPSHOT_OBJECT_NAME = re.compile(rf"{SNAPSHOT_DIRECTORY}/(\d{{20}})-\d+/(class|\d{{6}})")
+_SNAPSHOT_OBJECT_NAME = re.compile(rf"{SNAPSHOT_DIRECTORY}/(\d{{20}})-\d+/(class|parts|\d{{6,}})")
 _decode_entries = msgspec.msgpack.Decoder(list[Entry]).decode
 
 
@@ -40,7 +41,13 @@ class RecordKind(enum.Enum):
     NOTE = "note"  # only the header: a heartbeat, a release, a new snapshot or a new start of the history
 
 
-class ArchivedSnapshot(msgspec.Struct, frozen=True):
+class SnapshotPart(msgspec.Struct, frozen=True, array_like=True):
+    name: str
+    size: int
+    content_id: str = ""  # set if a later snapshot with the same bytes may refer to this object
+
+
+class ArchivedSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     """A snapshot file, stored in parts. Index 0 stands for the initial object and has no parts."""
 
     index: int
@@ -48,6 +55,8 @@ class ArchivedSnapshot(msgspec.Struct, frozen=True):
     claim: int  # the claim of its writer, because two nodes' snapshots of one index may differ byte for byte
     size: int
     part_bytes: int
+    # Whether it consists of files. Its parts are then listed in an object, and some may belong to earlier snapshots.
+    has_part_list: bool = False
 
     @property
     def meta(self) -> SnapshotMeta:
@@ -58,8 +67,16 @@ class ArchivedSnapshot(msgspec.Struct, frozen=True):
         return self._object_name("class")
 
     @property
+    def part_list_name(self) -> str:
+        return self._object_name("parts")
+
+    @property
     def part_names(self) -> list[str]:
-        return [self._object_name(f"{part:06d}") for part in range(-(-self.size // self.part_bytes))]
+        """The parts of a snapshot without a part list."""
+        return [self.part_name(number) for number in range(-(-self.size // self.part_bytes))]
+
+    def part_name(self, number: int) -> str:
+        return self._object_name(f"{number:06d}")
 
     def _object_name(self, name: str) -> str:
         return f"{SNAPSHOT_DIRECTORY}/{self.index:020d}-{self.claim}/{name}"

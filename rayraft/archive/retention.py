@@ -34,13 +34,24 @@ def expired_objects(chain: Chain, head: RecordHeader, oldest: RecordHeader) -> I
     numbers = range(head.deleted_below, first_needed_record(oldest))
     yield from _batches(record_name(number) for number in numbers if number not in claims)
     needed = oldest.base.index if oldest.base else 0
+    shared = shared_part_names(chain, oldest)
     expired = []
     for stored in chain.bucket.list(SNAPSHOT_DIRECTORY):  # in index order
         if (index := snapshot_index(stored.name)) is not None:
             if index >= needed:
                 break
-            expired.append(stored.name)
+            if stored.name not in shared:
+                expired.append(stored.name)
     yield from _batches(iter(expired))
+
+
+def shared_part_names(chain: Chain, oldest: RecordHeader) -> set[str]:
+    """Return the parts of older snapshots that are still needed.
+
+    A snapshot reuses only parts of its direct predecessor, so any later one needs no more of them than ``oldest``.
+    """
+    base = oldest.base
+    return {part.name for part in chain.parts(base)} if base is not None and base.has_part_list else set()
 
 
 def _batches(names: Iterator[str]) -> Iterator[list[str]]:

@@ -2,45 +2,93 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import io
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import TypeAlias
 
+import msgspec
+
 from rayraft.archive.chain import Chain
-from rayraft.archive.records import ArchivedSnapshot, RecordHeader
+from rayraft.archive.records import ArchivedSnapshot, RecordHeader, SnapshotPart
 from rayraft.archive.source import LogPosition, LogSource
 from rayraft.archive.tuning import WriterTuning
+from rayraft.errors import DamagedArchive, DamagedSnapshot
 from rayraft.raft.repairs import decode_repair
 from rayraft.raft.types import Entry, EntryKind, SnapshotMeta, total_entry_size
+from rayraft.storage.manifest import manifest_length, read_manifest
+from rayraft.storage.snapshot_format import HEADER_BYTES
 
 # Returns a byte range of a local snapshot, like `SnapshotStore.read`. It runs on the writer's thread.
 ReadSnapshot: TypeAlias = Callable[[SnapshotMeta, int, int], bytes]
 
 
 class SnapshotUpload:
-    """The upload of one snapshot. It counts only once a record refers to it, so it can be abandoned at any point."""
+    """The upload of one snapshot. It counts only once a record refers to it, so it can be abandoned at any point.
 
-    def __init__(self, position: LogPosition, claim: int, part_bytes: int, *, skips_log: bool) -> None:
+    A snapshot of a state on disk consists of files, and those that ``previous`` already has are not uploaded again.
+    """
+
+    def __init__(
+        self, position: LogPosition, claim: int, part_bytes: int, previous: ArchivedSnapshot | None, *, skips_log: bool
+    ) -> None:
         """``skips_log`` means that the archive continues from this snapshot without the entries before it."""
         self.meta, self.skips_log, self.log_bytes = position.snapshot, skips_log, position.log_bytes
-        self.snapshot = ArchivedSnapshot(self.meta.index, self.meta.term, claim, position.snapshot_bytes, part_bytes)
-        self._part_names = self.snapshot.part_names
-        self._uploaded_parts = 0
+        size, has_files = position.snapshot_bytes, position.snapshot_has_files
+        self.snapshot = ArchivedSnapshot(self.meta.index, self.meta.term, claim, size, part_bytes, has_files)
+        self._previous = previous
+        self._remaining: deque[Callable[[], None]] | None = None  # one call per object
         self.is_complete = False
 
     def upload_next_object(self, chain: Chain, read: ReadSnapshot, initial_class: bytes) -> None:
         """Raises ArchiveUnavailable, or KeyError if the node has deleted the snapshot."""
-        if self._uploaded_parts == len(self._part_names):
-            chain.store(self.snapshot.class_name, initial_class)
-            self.is_complete = True
-            return
-        offset = self._uploaded_parts * self.snapshot.part_bytes
-        length = min(self.snapshot.part_bytes, self.snapshot.size - offset)
-        data = read(self.meta, offset, length)
-        if len(data) != length:  # it is being deleted
+        if self._remaining is None:
+            self._remaining = self._plan(chain, read)
+            self._remaining.append(partial(chain.store, self.snapshot.class_name, initial_class))
+        self._remaining[0]()
+        self._remaining.popleft()
+        self.is_complete = not self._remaining
+
+    def _plan(self, chain: Chain, read: ReadSnapshot) -> deque[Callable[[], None]]:
+        snapshot, uploads, offset = self.snapshot, deque[Callable[[], None]](), 0
+        stored: dict[str, SnapshotPart] = {}
+        if snapshot.has_part_list and self._previous is not None and self._previous.has_part_list:
+            with suppress(DamagedArchive):  # then everything is uploaded
+                stored = {part.content_id: part for part in chain.parts(self._previous) if part.content_id}
+        parts: list[SnapshotPart] = []
+        for size, content_id in self._ranges(read):
+            if (part := stored.get(content_id)) is None:
+                part = SnapshotPart(snapshot.part_name(len(parts)), size, content_id)
+                uploads.append(partial(self._upload_part, chain, read, part, offset))
+            parts.append(part)
+            offset += size
+        if snapshot.has_part_list:
+            uploads.append(partial(chain.store, snapshot.part_list_name, msgspec.msgpack.encode(parts)))
+        return uploads
+
+    def _ranges(self, read: ReadSnapshot) -> Iterator[tuple[int, str]]:
+        """Yield the size and the content ID of each part. No part mixes an immutable file with other data."""
+        spans, step = [], self.snapshot.part_bytes
+        if self.snapshot.has_part_list:
+            length = manifest_length(read(self.meta, 0, HEADER_BYTES)) or 0
+            try:
+                manifest = read_manifest(io.BytesIO(read(self.meta, 0, length)), self.meta, "on this node")
+            except DamagedSnapshot as error:
+                raise KeyError(self.meta) from error
+            files = [file for file in manifest.files if file.is_immutable] if manifest is not None else []
+            spans = [(length, ""), *((file.size, f"{file.name}:{file.size}:{file.crc}") for file in files)]
+        for size, file_id in [*spans, (self.snapshot.size - sum(size for size, _ in spans), "")]:
+            for start in range(0, size, step):
+                yield min(step, size - start), file_id and f"{file_id}:{start}:{step}"
+
+    def _upload_part(self, chain: Chain, read: ReadSnapshot, part: SnapshotPart, offset: int) -> None:
+        data = read(self.meta, offset, part.size)
+        if len(data) != part.size:  # it is being deleted
             raise KeyError(self.meta)
-        chain.store(self._part_names[self._uploaded_parts], data)
-        self._uploaded_parts += 1
+        chain.store(part.name, data)
 
 
 class SnapshotPolicy:
@@ -110,7 +158,8 @@ class SnapshotPolicy:
             return None
         if is_usable and (is_overdue or self._is_due(position)):
             self._replay_bytes, self._requested_at = 0, -inf
-            return SnapshotUpload(position, head.claim, self._tuning.part_bytes, skips_log=is_blocking)
+            previous = None if self.is_base_lost else head.base
+            return SnapshotUpload(position, head.claim, self._tuning.part_bytes, previous, skips_log=is_blocking)
         # The request is repeated, because a snapshot can fail or turn out to be too old.
         may_request = index != self._index_at_request or self._clock() >= self._requested_at + self._tuning.busy_lease
         if is_overdue and may_request:
@@ -120,14 +169,17 @@ class SnapshotPolicy:
 
     def _is_due(self, position: LogPosition) -> bool:
         tuning = self._tuning
-        replay_limit = max(tuning.min_replay_bytes, tuning.replay_fraction * position.snapshot_bytes)
+        # A snapshot of files costs only what has changed.
+        size = min(position.snapshot_bytes, tuning.changed_file_bytes if position.snapshot_has_files else inf)
+        replay_limit = max(tuning.min_replay_bytes, tuning.replay_fraction * size)
         # Snapshots get at most half as many requests as segments.
-        pause = 2 * (1 + -(-position.snapshot_bytes // tuning.part_bytes)) * position.attachment.settings.interval
+        pause = 2 * (1 + -(-size // tuning.part_bytes)) * position.attachment.settings.interval
         return self._replay_bytes >= replay_limit and self._clock() >= self._last_upload_at + pause
 
     def _is_overdue(self, head: RecordHeader, position: LogPosition) -> bool:
         """Return whether a restore would need too many records, or old segments would keep retention from working."""
         tuning = self._tuning
-        limit = max(tuning.snapshot_records, position.snapshot_bytes // tuning.snapshot_bytes_per_record)
+        size = 0 if position.snapshot_has_files else position.snapshot_bytes
+        limit = max(tuning.snapshot_records, size // tuning.snapshot_bytes_per_record)
         age = self._clock() - self._first_segment_at
         return head.last_segment - head.first_segment >= limit or age >= position.attachment.settings.retention / 2

@@ -32,6 +32,7 @@ class LogPosition(NamedTuple):
     last_token: int
     is_awaited: bool  # a reply is waiting for the next upload
     is_final: bool  # the group is shutting down, and no more entries will follow
+    snapshot_has_files: bool = False
 
 
 class UploadProgress(NamedTuple):

@@ -21,6 +21,7 @@ class WriterTuning:
     snapshot_records: int = 600
     snapshot_bytes_per_record: int = 512 << 10  # downloading one more record costs as much as this much of a snapshot
     min_replay_bytes: int = 16 << 20
+    changed_file_bytes: int = 512 << 20  # the assumed upload for a snapshot of a state on disk
     replay_fraction: float = 0.25
     base_check_records: int = 30  # between checks that nobody has deleted the archive
     cleanups_per_retention: int = 24

@@ -15,6 +15,7 @@ from rayraft.archive.records import (
     ArchivedSnapshot,
     RecordHeader,
     RecordKind,
+    SnapshotPart,
     decode_header,
     decode_record,
     record_name,
@@ -79,6 +80,7 @@ class VerificationPass:
         self._problems: dict[str, str] = {}
         self._claims: set[int] = set()
         self._snapshots: dict[ArchivedSnapshot, None] = {}  # an ordered set
+        self._verified_part_names: set[str] = set()
         self._needed_for_latest: set[str] = set()
         self._records = self._bytes = 0
 
@@ -98,7 +100,8 @@ class VerificationPass:
         for snapshot in self._snapshots:
             self._verify_snapshot(snapshot)
         if head.base is not None:
-            self._needed_for_latest |= {head.base.class_name, *head.base.part_names}
+            self._needed_for_latest |= {head.base.class_name, head.base.part_list_name}
+            self._needed_for_latest |= {part.name for part in self._parts(head.base)}
             self._needed_for_latest |= set(map(record_name, _replayed_records(head)))
         expired = self._expired_names(head.oldest)
         if expired & self._needed_for_latest:
@@ -210,9 +213,15 @@ class VerificationPass:
     def _verify_snapshot(self, snapshot: ArchivedSnapshot) -> None:
         for name, data in self._download([snapshot.class_name]):
             self._decode(verify_checksum, name, data)
-        if not (names := snapshot.part_names):
+        listed = self._parts(snapshot)
+        if not (names := [part.name for part in listed]):
             return
-        parts, problem = self._verified_parts(snapshot), ""
+        if snapshot.has_part_list and snapshot is not next(reversed(self._snapshots)):
+            # Its files are mostly those of its neighbors, so only the newest snapshot is read as a whole.
+            for _ in self._verified_parts([part for part in listed if part.name not in self._verified_part_names]):
+                pass
+            return
+        parts, problem = self._verified_parts(listed), ""
         try:
             verify_snapshot(io.BufferedReader(ChunkReader(parts)), snapshot.meta, f"at index {snapshot.index}")
         except DamagedSnapshot as error:
@@ -222,12 +231,15 @@ class VerificationPass:
         if problem and not any(name in self._problems for name in names):
             self._problems[names[0]] = problem
 
-    def _verified_parts(self, snapshot: ArchivedSnapshot) -> Iterator[memoryview]:
-        for number, (name, data) in enumerate(self._download(snapshot.part_names)):
+    def _parts(self, snapshot: ArchivedSnapshot) -> list[SnapshotPart]:
+        return self._decode(lambda *_: self._chain.parts(snapshot), snapshot.part_list_name, b"") or []
+
+    def _verified_parts(self, parts: list[SnapshotPart]) -> Iterator[memoryview]:
+        for part, (name, data) in zip(parts, self._download([part.name for part in parts]), strict=True):
+            self._verified_part_names.add(name)
             if (content := self._decode(verify_checksum, name, data)) is not None:
-                expected = min(snapshot.part_bytes, snapshot.size - number * snapshot.part_bytes)
-                if len(content) != expected:
-                    self._problems.setdefault(name, f"has {len(content)} bytes instead of {expected}")
+                if len(content) != part.size:
+                    self._problems.setdefault(name, f"has {len(content)} bytes instead of {part.size}")
                 yield content
 
     def _expired_names(self, oldest_at_start: int) -> set[str]:
@@ -239,12 +251,12 @@ class VerificationPass:
             return set()
         oldest = later._oldest_header(head)
         first_record, first_snapshot = min(head.oldest, first_needed_record(oldest)), oldest.base
-        expired = set()
+        expired, shared = set(), {part.name for part in later._parts(first_snapshot)} if first_snapshot else set()
         for name in self._problems:
             number, index = record_number(name), snapshot_index(name)
             if number is not None and number < first_record and number not in self._claims:
                 expired.add(name)
-            if index is not None and first_snapshot is not None and index < first_snapshot.index:
+            if index is not None and first_snapshot is not None and index < first_snapshot.index and name not in shared:
                 expired.add(name)
         return expired
 

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, NamedTuple
 
+from msgspec import structs
+
 from rayraft.archive.bucket import Bucket
 from rayraft.archive.chain import Chain
 from rayraft.archive.records import (
@@ -310,7 +312,9 @@ class WriterSession:
         if upload is not None and is_blocked and not self._snapshots.can_continue_from(upload, position):
             upload = None
         if upload is None and (is_blocked or "base" not in self._changes):
-            upload = self._snapshots.next_upload(head, position)
+            upload = self._snapshots.next_upload(
+                structs.replace(head, base=self._changes.get("base", head.base)), position
+            )
         if upload is not self._upload or upload is not None:
             self._source.pin_snapshot(None if upload is None else upload.meta)
         self._upload = upload

@@ -51,7 +51,7 @@ from rayraft.ray.operate.actors import gather, result_of, terminate_actor
 from rayraft.ray.operate.backup import take_backup
 from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, independent_deadline, poll
 from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, serving_leader
 from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.rolling import Progress, ignore_progress
 from rayraft.ray.placement import Place
@@ -67,6 +67,7 @@ if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
+SHUTDOWN_SNAPSHOT_SECONDS = 10.0
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
 
 
@@ -362,6 +363,13 @@ class Cluster(GroupActors):
                 "start it again to upload the rest"
             )
 
+    def _checkpoint_disk_state(self, timeout_s: float) -> None:
+        """Spare the next start the replay of the log. For a state on disk, a snapshot costs less than that."""
+        with contextlib.suppress(RayraftError), deadline(timeout_s):
+            leader = serving_leader(self.quick_reports())
+            if leader is not None and leader.disk_state_bytes:
+                self.take_snapshot(timeout_s)
+
     def _release_archive(self, timeout_s: float) -> RayraftError | None:
         """Return the reason if the archive could not be completed."""
         try:
@@ -382,6 +390,8 @@ class Cluster(GroupActors):
         close_shared_clients(self._name)
         stop_supervisor(self._name)  # first, or it would restart the nodes
         self.look_again()
+        if release:
+            self._checkpoint_disk_state(min(timeout_s, SHUTDOWN_SNAPSHOT_SECONDS))
         failure = self._release_archive(timeout_s) if release else None
         # An incompatible group must be stoppable, to restart it on this version.
         with contextlib.suppress(WrongVersion):

@@ -17,6 +17,8 @@ from rayraft.archive.restoring import chosen_point
 from rayraft.archive.urls import is_url, normalize_url, open_bucket
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError, WrongArchive
+from rayraft.machine.code.unpickling import qualified_class_name
+from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.parting import check_reshardable
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
@@ -153,9 +155,22 @@ def _restore_backup(
     if not sharded and is_shard(header.group):
         with deadline(options.start_timeout_s):
             _reject_partial_shard_backup(handle.cluster, path, header)
+    if issubclass(machine, DiskKeyValue):
+        _convert_to_disk(handle, machine, header, options.start_timeout_s)
     if shards not in (None, len(files)):
         handle.cluster.reshard(shards)
     return handle
+
+
+def _convert_to_disk(handle: Handle, cls: type, header: BackupHeader, timeout_s: float) -> None:
+    """Finish restoring the backup of a `KeyValue` as a `DiskKeyValue`."""
+    if header.machine_name == qualified_class_name(cls):
+        return
+    groups = list(handle.cluster.groups.values()) if isinstance(handle, ShardedHandle) else [handle.cluster]
+    for group in groups:
+        if group.leader_report(timeout_s)[0].machine != cls.__name__:  # the backup of an upgraded group has its class
+            group.upgrade(cls, timeout_s=timeout_s)
+        group.take_snapshot()  # or every restart would load the whole backup into memory again
 
 
 def _reject_partial_shard_backup(cluster: Cluster, path: Path, header: BackupHeader) -> None:

@@ -199,6 +199,7 @@ class Archiving:
             branch_points=state.branch_points,
             snapshot=snapshot,
             snapshot_bytes=self._snapshots.size(snapshot) if snapshot.index else 0,
+            snapshot_has_files=self._snapshots.has_files(snapshot),
             machine_name=machine.cls.__name__,
             machine_version=machine.version,
             last_token=machine.services.last_token,

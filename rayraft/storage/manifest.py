@@ -72,12 +72,11 @@ def manifest_length(start: bytes) -> int | None:
     return _PREFIX.size + min(_MAX_MANIFEST_BYTES, int(_PREFIX.unpack_from(start)[1]))
 
 
-def read_manifest(file: BinaryIO, meta: SnapshotMeta, name: str) -> Manifest | None:
-    """Read the manifest at the position of ``file``, or stay there and return None. Raises DamagedSnapshot."""
-    position, prefix = file.tell(), file.read(_PREFIX.size)
-    if not prefix.startswith(MANIFEST_MAGIC):
-        file.seek(position)
+def read_manifest(file: BinaryIO, meta: SnapshotMeta, name: str, magic: bytes = b"") -> Manifest | None:
+    """Read a manifest, or return None for a plain snapshot. ``magic`` was already read. Raises DamagedSnapshot."""
+    if (magic := magic or file.read(len(MANIFEST_MAGIC))) != MANIFEST_MAGIC:
         return None
+    prefix = magic + file.read(_PREFIX.size - len(magic))
     data = file.read((manifest_length(prefix) or 0) - len(prefix))
     if prefix != _PREFIX.pack(MANIFEST_MAGIC, len(data), zlib.crc32(data)):
         raise DamagedSnapshot(f"snapshot {name} has a damaged or truncated manifest")

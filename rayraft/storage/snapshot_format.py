@@ -76,13 +76,14 @@ def write_snapshot(file: BinaryIO, meta: SnapshotMeta, write: Callable[[BinaryIO
 
 def verify_snapshot(file: BinaryIO, meta: SnapshotMeta, name: str) -> None:
     """Read all of ``file``. Raises DamagedSnapshot, citing ``name``, unless it is intact and matches ``meta``."""
-    if (manifest := read_manifest(file, meta, name)) is not None:
+    magic = file.read(len(_MAGIC))
+    if (manifest := read_manifest(file, meta, name, magic)) is not None:
         for listed in manifest.files:
             verify_content(file, listed, name)
         if file.read(1):
             raise DamagedSnapshot(f"snapshot {name} is longer than its manifest specifies")
         return
-    head = file.read(HEADER_BYTES)
+    head = magic + file.read(HEADER_BYTES - len(magic))
     if len(head) < HEADER_BYTES:
         raise DamagedSnapshot(f"snapshot {name} is truncated: its header has {len(head)} of {HEADER_BYTES} bytes")
     header = _Header(*_HEADER_FIELDS_STRUCT.unpack_from(head))

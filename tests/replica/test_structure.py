@@ -53,8 +53,8 @@ def test_the_parts_have_no_import_cycle() -> None:
     graphlib.TopologicalSorter({f"rayraft.replica.{part.stem}": imports(part.read_text()) for part in PARTS}).prepare()
 
 
-def test_the_replica_passes_on_only_its_halt_callback() -> None:
-    assert set(leaks_of_self((PACKAGE / "replica.py").read_text())) == {"self.halt"}
+def test_the_replica_passes_on_only_two_callbacks() -> None:
+    assert set(leaks_of_self((PACKAGE / "replica.py").read_text())) == {"self.halt", "self.submit"}
 
 
 def test_no_part_holds_the_replica() -> None:

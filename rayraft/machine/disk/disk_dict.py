@@ -8,7 +8,7 @@ from typing import Any, TypeVar, final
 
 from rayraft.machine.disk.keys import decode_key, encode_key
 from rayraft.machine.disk.rows import CURRENT, RowStore
-from rayraft.machine.disk.tables import MISSING, MemoryTable, SavedTable, StoredTable, Table
+from rayraft.machine.disk.tables import MISSING, MemoryTable, SavedTable, SortedTable, StoredTable
 from rayraft.machine.recursion import is_dumping_state
 
 Key = TypeVar("Key")
@@ -40,7 +40,7 @@ class DiskDict(MutableMapping[Key, Value]):
     """
 
     __slots__ = ("_table",)
-    _table: Table
+    _table: SortedTable
 
     def __init__(self, items: Mapping[Key, Value] | Iterable[tuple[Key, Value]] = (), /, **named: Value) -> None:
         rows = CURRENT.rows

@@ -17,7 +17,7 @@ _HASH_MODULUS = 1 << 8 * HASH_BYTES
 _READ_ONLY_MESSAGE = "a query cannot change a DiskDict, because it runs on only one node: mark it with @rayraft.command"
 
 
-class Table(Protocol):
+class SortedTable(Protocol):
     """A sorted map from encoded keys to values. A missing value is `MISSING`."""
 
     @property
@@ -40,7 +40,7 @@ class Table(Protocol):
     def items(self, low: bytes, high: bytes | None, reverse: bool, with_values: bool) -> Iterator[tuple[bytes, Any]]:
         """Yield the items in ``[low, high)``. Each step finds the next key as of that moment."""
 
-    def cleared(self) -> Table:
+    def cleared(self) -> SortedTable:
         """Return an empty table to use in place of this one."""
 
 
@@ -78,7 +78,7 @@ class MemoryTable:
             yield key, self._values[key]
             low, high = (low, key) if reverse else (key + b"\0", high)
 
-    def cleared(self) -> Table:
+    def cleared(self) -> SortedTable:
         self._values.clear()
         return self
 
@@ -203,7 +203,7 @@ class StoredTable:
                 return
             low, high = (low, end) if reverse else (end + b"\0", high)
 
-    def cleared(self) -> Table:
+    def cleared(self) -> SortedTable:
         if not self._rows.is_writable:
             raise BadCall(_READ_ONLY_MESSAGE)
         opened = self._rows.open_values
