@@ -18,6 +18,7 @@ nav:
       - workflows.md
       - workflow-workers.md
       - upgrades.md
+      - disk.md
       - shards.md
       - applications.md
       - testing.md
