@@ -529,6 +529,24 @@ def resharded() -> None:
     group.keep("a group of a spread object, from which keys have gone and come back", "resharded")
 
 
+def crawl() -> None:
+    """A state on disk, with its backup and its archive. `test_disk_and_archive.py` opens it."""
+    from crawl import Crawl
+
+    group = Group("crawl", Crawl, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
+    group("fill")
+    group("visit", "before the snapshot")
+    group.snapshot()
+    group.start(nodes=1, archive=group.home / "archive")
+    group("visit", "after the snapshot")
+    cluster = group.handle.cluster
+    cluster.backup(group.home / "backup")
+    expected = {"everything": shown(group.handle.everything()), "digest": cluster.wait_until_equal()[1][1]}
+    cluster.flush_archive()
+    keep("crawl", "crawl", "a state on disk, with its backup and its archive", expected)
+    (OUT / "crawl.tar.xz").rename(OUT / "crawl.txz")
+
+
 def told(group: Group) -> list[Any]:
     return [report for report in group.handle.cluster.reports().values() if not isinstance(report, Exception)]
 
@@ -554,6 +572,7 @@ GROUPS = (
     worker_pools,
     spread,
     resharded,
+    crawl,
 )
 
 
@@ -563,7 +582,7 @@ def main(wanted: Iterable[str]) -> None:
     modules = WORK / "modules"
     modules.mkdir(parents=True)
     OUT.mkdir(exist_ok=True)
-    for program in ("ledger", "pictures", "offers", "board", "orders"):
+    for program in ("ledger", "pictures", "offers", "board", "orders", "crawl"):
         shutil.copy(PROGRAMS / program / f"{program}.py", modules)
     os.environ["PYTHONPATH"] = str(modules)  # of Ray's workers
     sys.path.insert(0, str(modules))

@@ -99,6 +99,8 @@ NAMES = {
 # Names that processes of two versions exchange during an upgrade: of actors, tasks, records and handles. And those that
 # the stored text of `KeyValue` imports, or that are stored without being in a sample.
 BETWEEN_VERSIONS = {
+    "rayraft.archive.restoring": ["RestorePoint"],
+    "rayraft.archive.source": ["ArchiveStatus"],
     "rayraft.client.leader": ["View"],
     "rayraft.client.sharded": ["ShardedHandle", "ShardedObject", "_rebuild"],
     "rayraft.coordination.flow": ["Flow", "continue_as_new"],
@@ -112,6 +114,11 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.attributes": ["NewAttributes"],
     "rayraft.machine.class_state": ["WithClassState"],
     "rayraft.machine.code": ["Code"],
+    "rayraft.machine.disk.disk_dict": ["DiskDict", "_attach"],
+    "rayraft.machine.disk.rows": ["SavedRows"],
+    "rayraft.machine.disk.tables": ["SavedTable"],
+    "rayraft.machine.disk.values": ["_class_at"],
+    "rayraft.machine.keyvalue_disk": ["DiskKeyValue"],
     "rayraft.machine.sealed": ["number", "same"],
     "rayraft.machine.shards": ["Elsewhere"],
     "rayraft.machine.travelling": ["make_cached"],
@@ -127,10 +134,10 @@ BETWEEN_VERSIONS = {
     "rayraft.ray.placement": ["Place", "Placement"],
     "rayraft.ray.registry": ["GroupRecord"],
     "rayraft.ray.sharding": ["ShardedCluster", "_connect_group"],
-    "rayraft.ray.spec": ["NodeReport", "NodeSpec", "NodeState"],
+    "rayraft.ray.spec": ["ArchiveSeed", "NodeReport", "NodeSpec", "NodeState"],
     "rayraft.ray.supervision": ["Rules", "Supervision"],
     "rayraft.ray.supervisor": ["Supervisor", "create_supervisor", "replace_supervisor"],
-    "rayraft.ray.survey": ["Answer", "Found", "_retire", "examine", "examine_machine"],
+    "rayraft.ray.survey": ["Answer", "Found", "_retire", "_set_aside", "examine", "examine_machine"],
     "rayraft.replica.status": ["Counters", "ReplicaStatus", "Stuck"],
 }
 # The methods of actors that a released version has created. Ray starts such an actor again with the code that is

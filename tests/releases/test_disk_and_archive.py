@@ -1,0 +1,68 @@
+"""A stored group with state on disk opens from its disks, from its backup and from its archive."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+import tarfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.archive.chain import Chain
+from rayraft.archive.urls import open_bucket
+from rayraft.archive.verification import verify_archive
+from tests.releases.calls import HERE, PROGRAMS, shown
+
+SAMPLES = sorted(HERE.glob("*/crawl.txz"))
+stored = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.parent.name)
+
+
+def unpack(sample: Path, target: Path) -> dict[str, Any]:
+    with tarfile.open(sample) as archive:
+        archive.extractall(target, **({"filter": "fully_trusted"} if hasattr(tarfile, "data_filter") else {}))
+    expected: dict[str, Any] = json.loads(sample.with_suffix(".json").read_text())
+    return expected
+
+
+def test_there_is_a_sample() -> None:
+    assert SAMPLES
+
+
+@stored
+def test_a_stored_archive_is_intact(sample: Path, tmp_path: Path) -> None:
+    unpack(sample, tmp_path)
+    chain = Chain(open_bucket(str(tmp_path / "archive")))
+    verdict = verify_archive(chain)
+    assert (verdict.damage, verdict.latest_restorable) == ([], True)
+    head = chain.head()
+    assert head.base.has_part_list
+    assert head.first_segment
+
+
+@stored
+@pytest.mark.cluster
+@pytest.mark.long
+@pytest.mark.parametrize("source", ["data", "backup", "archive"])
+def test_a_stored_state_on_disk_opens_whole_and_goes_on(
+    sample: Path, source: str, start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = unpack(sample, tmp_path)
+    monkeypatch.syspath_prepend(str(PROGRAMS / "crawl"))
+    cls = importlib.import_module("crawl").Crawl
+    monkeypatch.setitem(sys.modules, "crawl", sys.modules.pop("crawl"))  # so that it is removed after the test
+    if source == "data":
+        crawl = start_group(cls, "crawl", nodes=1, data_dir=tmp_path / "data", archive=False)
+    elif source == "archive":
+        crawl = start_group(cls, "crawl", nodes=1, archive=tmp_path / "archive", takeover=True)
+    else:
+        start_group.names.append("crawl")  # type: ignore[attr-defined]
+        crawl = rayraft.restore(tmp_path / "backup", name="crawl", nodes=1, data_dir=tmp_path / "new", supervise=False)
+    assert shown(crawl.everything()) == expected["everything"]
+    assert crawl.cluster.wait_until_equal()[1][1] == expected["digest"]
+    crawl.visit("today")
+    assert "'today'" in crawl.everything()[0]
