@@ -79,8 +79,8 @@ def parse_restore_time(at: object) -> float:
         shown = format_time(seconds)
     except (ValueError, OverflowError, OSError):
         raise BadConfiguration(
-            f'the restore time must be a datetime, a Unix time, or a string such as "2026-12-24 09:00" (local time) or '
-            f'"2026-12-24 09:00:30 UTC", not {at!r}'
+            f'the restore time must be a datetime, a Unix time, or a string such as "2026-12-24 09:00" (local time), '
+            f'"2026-12-24 09:00:30 UTC" or "2026-12-24 10:00+01:00", not {at!r}'
         ) from None
     if seconds > time.time() + MAX_CLOCK_SKEW_SECONDS:
         raise BadConfiguration(

@@ -23,7 +23,9 @@ class WriterTuning:
     min_replay_bytes: int = 16 << 20
     changed_file_bytes: int = 512 << 20  # the assumed upload for a snapshot of a state on disk
     replay_fraction: float = 0.25
-    base_check_records: int = 30  # between checks that nobody has deleted the archive
+    # Between checks that nobody has deleted the archive. The time applies only while there is something to upload.
+    base_check_records: int = 100
+    base_check_seconds: float = 30.0
     cleanups_per_retention: int = 24
     idle_cleanup_records: int = 300  # an idle group's heartbeats between two passes, which keeps its request rate low
     min_backoff: float = 0.5

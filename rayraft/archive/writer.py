@@ -22,6 +22,7 @@ from rayraft.archive.records import (
     command_identity,
     encode_record,
     last_command_of,
+    record_name,
 )
 from rayraft.archive.retention import Cleanup
 from rayraft.archive.snapshot_upload import ReadSnapshot, SnapshotPolicy, SnapshotUpload
@@ -120,7 +121,7 @@ class WriterSession:
         self._cleanup: Cleanup | None = None
         self._next_cleanup_at = -inf
         self._last_cleanup_record: int | None = None  # the head when the last pass began
-        self._next_base_check, self._has_checked_final_base = 0, False
+        self._next_base_check, self._next_base_check_at, self._has_checked_final_base = 0, -inf, False
         self._background_is_next = False  # segments must not starve snapshots and retention
 
     def is_for(self, position: LogPosition) -> bool:
@@ -132,9 +133,10 @@ class WriterSession:
             return self._send_pending()
         if head is None:
             return self._advance_claim(position)
-        if head.number >= self._next_base_check or (position.is_final and not self._has_checked_final_base):
-            self._check_base(head, position)
         is_behind = position.last_index > head.last_index
+        is_check_due = head.number >= self._next_base_check or (is_behind and now >= self._next_base_check_at)
+        if is_check_due or (position.is_final and not self._has_checked_final_base):
+            self._check_base(head, position)
         is_blocked = self._snapshots.is_blocking(head, position)
         interval = position.attachment.settings.interval
         is_large = position.log_bytes - self._archived_bytes >= self._tuning.segment_bytes
@@ -339,9 +341,12 @@ class WriterSession:
         return True
 
     def _check_base(self, head: RecordHeader, position: LogPosition) -> None:
-        """Start over from a snapshot if the archive's was deleted, as by a lifecycle rule. Appends would not notice."""
-        if head.base is not None and self._chain.bucket.read(head.base.class_name, 1) is None:
+        """Start over from a snapshot if the oldest objects that a restore needs are gone. Appends do not notice."""
+        names = [] if head.base is None else [head.base.class_name]
+        names += [record_name(head.first_segment)] if head.first_segment else []
+        if any(self._chain.bucket.read(name, 1) is None for name in names):
             self._snapshots.on_base_lost(head)
+        self._next_base_check_at = self._writer.clock() + self._tuning.base_check_seconds
         self._next_base_check = head.number + self._tuning.base_check_records
         self._has_checked_final_base = position.is_final
 

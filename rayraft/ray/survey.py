@@ -6,6 +6,7 @@ import contextlib
 import enum
 import os
 import re
+import shutil
 import time
 import zlib
 from collections import Counter
@@ -365,10 +366,18 @@ def _retire(directory: str, node: NodeId, cluster_id: str) -> None:
 
 
 def _set_aside(directory: str, disk_id: str) -> str:
-    """Move a node's directory to where no survey finds it. Return the new path, or "" if it is no longer there."""
+    """Move a node's directory to where no survey finds it. Return the new path, or "" if there is none.
+
+    The directory of a node that never started, as after an interrupted restore, has nothing to keep and is deleted.
+    """
     identity, path = read_identity(directory), Path(directory)
     if identity is None or identity.disk_id != disk_id:
         return ""
+    if not identity.sealed and not path.is_symlink():
+        with contextlib.suppress(OSError):  # then it is moved
+            for content in sorted(path.iterdir(), key=lambda each: each.name == IDENTITY_FILE):
+                shutil.rmtree(content) if content.is_dir() else content.unlink()
+            return ""
     target = path.with_name(f"{STALE_DIRECTORY_PREFIX}{identity.cluster_id}") / path.name
     if os.path.lexists(target):
         target = target.with_name(f"{path.name}-{time.time_ns()}")

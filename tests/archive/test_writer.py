@@ -121,7 +121,7 @@ def test_a_deleted_archive_starts_again_from_a_snapshot(is_busy: bool) -> None:
     leader.run(10)
     leader.bucket.objects.clear()
     leader.may_fail_cleanup = True
-    leader.run(60 if is_busy else HOUR, leader.commit if is_busy else None)
+    leader.run(60 if is_busy else 2 * HOUR, leader.commit if is_busy else None)
     leader.run(8 * HOUR)
     assert not leader.cleanup_error
     assert leader.restore().last_index() == len(leader.log) + 1

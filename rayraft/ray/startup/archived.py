@@ -18,6 +18,7 @@ from rayraft.errors import (
     ClassNotLoadable,
     DamagedArchive,
     NoQuorum,
+    NoSuchGroup,
     WrongArchive,
 )
 from rayraft.machine.archive_state import Attachment
@@ -64,7 +65,7 @@ def _has_records(url: str) -> bool:
 
 
 def plan_with_archive(options: StartOptions, disks: DiskSurvey) -> tuple[StartOptions, DiskSurvey]:
-    """Return the options and the survey to launch with. Stale disks are moved aside, never deleted.
+    """Return the options and the survey to launch with. Stale disks are moved aside, not deleted.
 
     Raises an ArchiveError, BadConfiguration or ClassNotLoadable.
     """
@@ -83,6 +84,11 @@ def plan_with_archive(options: StartOptions, disks: DiskSurvey) -> tuple[StartOp
             raise DamagedArchive(
                 f"{options.name!r} has no local data, and its archive {chain.url} is missing. Recover it. If the "
                 "object's first start never finished, delete the whole archive instead"
+            )
+        if not options.create and not disks.preferred_disks:
+            raise NoSuchGroup(
+                f"{options.name!r} has no data in {options.data_dir}, its archive {chain.url} is empty, and "
+                "create=False forbids a new group. Check the archive's URL and endpoint, and data_dir and its volumes"
             )
         chain.probe()  # before a group is bootstrapped for an unusable store
         return options, disks

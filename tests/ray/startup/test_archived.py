@@ -234,6 +234,9 @@ def test_other_groups_archives_and_damage_are_refused(
         start(data_dir=tmp_path / "new")
     (tmp_path / "segment").rename(segment)
     assert start(data_dir=tmp_path / "new", takeover=True).finished() == [0, "a"], "a failed restore can be retried"
+    assert not list((tmp_path / "new").glob("stale-*"))
+    with pytest.raises(rayraft.NoSuchGroup, match="mistyped is empty"):
+        start_group(Jobs, "other", archive=tmp_path / "mistyped", nodes=1, create=False)
 
 
 def test_a_skipped_command_stays_skipped(start: Start, tmp_path: Path) -> None:
