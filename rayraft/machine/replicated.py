@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from collections.abc import Callable
 from itertools import count, repeat
 from typing import BinaryIO
 
@@ -14,7 +15,7 @@ from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.query_guard import QueryGuard
+from rayraft.machine.protocol import CommandTarget, MachineDescription, QueryTarget
 from rayraft.machine.recursion import set_recursion_headroom
 from rayraft.machine.requests import (
     ARCHIVE_SESSION,
@@ -41,21 +42,33 @@ _LENGTH_PREFIX = struct.Struct("<Q")
 
 
 class ReplicatedMachine:
-    """Applies log entries in order."""
+    """The `StateMachine` of a user's object: applies log entries in order, and each request at most once."""
 
-    __slots__ = ("_reject_calls", "archive", "machine", "rows", "services", "sessions", "upgrade_proposed")
+    __slots__ = ("_commands", "archive", "machine", "queries", "rows", "services", "sessions", "upgrade_proposed")
 
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
         self.machine, self.services, self.rows = machine, machine.services, machine.rows
         self.sessions = SessionTable() if sessions is None else sessions
         self.archive = ArchiveState()
-        self._reject_calls = machine.reject_calls  # ``machine`` is wrapped while an entry is applied call by call
+        self.queries: QueryTarget = machine
+        self._commands: CommandTarget = machine
         self.upgrade_proposed = False  # a class upgrade has been proposed
 
     @property
     def time(self) -> int:
         """The latest log time in ms, which is the same on every replica."""
         return self.sessions.time
+
+    @property
+    def description(self) -> MachineDescription:
+        return MachineDescription(self.machine.cls, self.machine.version, self.machine.methods)
+
+    @property
+    def is_in_memory(self) -> bool:
+        return not self.rows.in_use
+
+    def raise_fault(self) -> None:
+        self.rows.raise_fault()
 
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         """Apply one entry, and return the reply to each request in it."""
@@ -76,6 +89,16 @@ class ReplicatedMachine:
         set_recursion_headroom()
         return list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
 
+    def apply_through(self, target: CommandTarget, entry: Entry) -> list[tuple[RequestKey, bytes]]:
+        self._commands = target
+        try:
+            return self.apply(entry)
+        finally:
+            self._commands = self.machine
+
+    def run_commands(self, packet: bytes) -> tuple[bytes, dict[int, str]]:
+        return self.machine.apply(packet), self.machine.tracebacks
+
     def _apply_request(self, index: int, position: int, request: bytes) -> tuple[RequestKey, bytes]:
         header = request_header(request)
         if header.session == NEW_SESSION:
@@ -83,7 +106,7 @@ class ReplicatedMachine:
             self.sessions.open(session, ttl=header.last_reply_received)
             return header[:2], reply(Status.OK, session.to_bytes(8, "little"))
         if header.session == TIMER_SESSION:
-            self.machine.apply(request_packet(request))
+            self._commands.apply(request_packet(request))
             return header[:2], reply(Status.OK)
         if header.number == CLOSE_SESSION:
             return header[:2], reply(Status.OK if self.sessions.close(header.session) else Status.SESSION_EXPIRED)
@@ -92,8 +115,8 @@ class ReplicatedMachine:
             return header[:2], self._control_archive(request) if header.session == ARCHIVE_SESSION else answer
         tracebacks: dict[int, str] = {}
         try:
-            answer = _OK_REPLY + self.machine.apply(request_packet(request))
-            tracebacks = self.machine.tracebacks
+            answer = _OK_REPLY + self._commands.apply(request_packet(request))
+            tracebacks = self._commands.tracebacks
         except Elsewhere:
             return header[:2], self.sessions.reject_wrong_shard(header.session)
         # The entry is committed, so raising would crash every node on every restart.
@@ -111,7 +134,7 @@ class ReplicatedMachine:
             # The end of the log may be lost, so no old client's request numbers can be trusted.
             self.sessions.close_all()
         self.archive.apply(control)
-        self._reject_calls(self.archive.fenced)
+        self.machine.reject_calls(self.archive.fenced)
         return _OK_REPLY
 
     def reject_unloadable_calls(self, request: bytes) -> bytes:
@@ -122,18 +145,32 @@ class ReplicatedMachine:
         self.upgrade_proposed = self.upgrade_proposed or UPGRADE_COMMAND.encode() in request
         return replace_request_commands(request, self.machine.reject_unloadable_calls(request_packet(request)))
 
+    def encode_timer_call(self, number: int) -> bytes:
+        return self.machine.encode_timer_call(number)
+
+    def collect_garbage(self) -> None:
+        self.rows.drop_unused_tables()
+
     def save(self, stream: BinaryIO) -> None:
         sessions = self.sessions.dump(self.archive.dump())
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
 
+    def backup_view(self) -> Callable[[BinaryIO], None]:
+        sessions = SessionTable()
+        sessions.advance_time(self.time)
+        return ReplicatedMachine(self.machine, sessions).save
+
+    def discard_state(self) -> None:
+        self.machine.discard_state()
+
     def restore(self, stream: BinaryIO) -> None:
         (length,) = _LENGTH_PREFIX.unpack(stream.read(_LENGTH_PREFIX.size))
         self.archive = ArchiveState.load(self.sessions.load(stream.read(length)))
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
-        self._reject_calls(self.archive.fenced)
+        self.machine.reject_calls(self.archive.fenced)
 
     def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:
         """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none.
@@ -146,10 +183,8 @@ class ReplicatedMachine:
         args = (prefix, 1) if exact and is_sorted else (prefix,)
         return pack_calls([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
 
-    @property
-    def guard(self) -> QueryGuard | None:
-        """The `QueryGuard` that undoes changes made by queries, or None if the queries are known to be read-only."""
-        return self.machine.guard
+    def object_digest(self) -> bytes:
+        return self.machine.digest()
 
     def digest(self) -> bytes:
         """Return a hash of the state and the sessions, both of which are replicated."""

@@ -358,7 +358,7 @@ def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, ForkedChild
 
     A million keys take a second, and a leader that stalls for that long is deposed.
     """
-    index, digest = replica.raft.log.applied, replica.machine.machine.digest
+    index, digest = replica.raft.log.applied, replica.machine.object_digest
     if replica.raft.is_witness:
         return index, None
     if may_fork and has_memory_to_fork():

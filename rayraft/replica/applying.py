@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import BinaryIO, TypeAlias
 
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import RequestKey
 from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
@@ -35,7 +35,7 @@ class EntryApplier:
     def __init__(
         self,
         log: RaftLog,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         crash_marker: CrashMarker,
         health: StateHealth,
         state_check: DivergenceCheck,
@@ -93,7 +93,7 @@ class EntryApplier:
                 return HaltReason.STUCK
         for repair in repairs:
             if repair.upgrade:
-                upgrade_class(self._machine.machine, repair.upgrade)
+                upgrade_class(self._machine, repair.upgrade)
         skipped = {repair.skipped for repair in repairs if repair.skipped is not None}
         replies = apply_call_by_call(self._machine, entry, skipped, self._crash_marker.begin_call)
         self._crash_marker.clear_current_call()

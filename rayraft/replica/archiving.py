@@ -11,7 +11,7 @@ from rayraft.archive.source import ArchiveStatus, LogPosition, UploadProgress
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration
 from rayraft.machine.archive_state import Attachment, Control, Fence, RecordProgress, encode_control
 from rayraft.machine.calls import encode_node_error
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import Status, not_leader_reply, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import Entry, SnapshotMeta
@@ -46,7 +46,7 @@ class Archiving:
     def __init__(
         self,
         raft: Raft,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         store: LogStore,
         snapshots: SnapshotStore,
         compaction: Compaction,
@@ -175,7 +175,7 @@ class Archiving:
         return last
 
     def position(self) -> LogPosition | None:
-        raft, state, machine = self._raft, self._machine.archive, self._machine.machine
+        raft, state, machine = self._raft, self._machine.archive, self._machine.description
         self.is_draining = self.is_draining and self._clock() < self._drain_until
         last, now = self._last_archivable_index(), self._wall_clock()
         if not raft.serves or not last or self._refusal() is not None:
@@ -202,7 +202,7 @@ class Archiving:
             snapshot_has_files=self._snapshots.has_files(snapshot),
             machine_name=machine.cls.__name__,
             machine_version=machine.version,
-            last_token=machine.services.last_token,
+            last_token=self._machine.services.last_token,
             is_awaited=bool(self._held_replies),
             is_final=self.is_draining and last == raft.log.last,
         )

@@ -6,13 +6,13 @@ import io
 import pickle
 import pickletools
 from collections.abc import Callable, Collection
-from typing import Any, cast
+from typing import Any
 
 from rayraft.errors import CommandFailed
 from rayraft.machine.calls import Raised, decode_msgpack_call, decode_results, encode_call, encode_results
 from rayraft.machine.determinism import describe_command
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import (
     RequestKey,
     decode_batch,
@@ -27,14 +27,14 @@ CallPosition = tuple[int, int]  # zero-based (request, call) within an entry
 
 
 class CallByCallMachine:
-    """Wraps the state machine to apply an entry's calls one at a time, so a crashing call can be found or skipped.
+    """A `CommandTarget` that applies an entry's calls one at a time, so a crashing call can be found or skipped.
 
     ``begin`` receives the position of each call before it is made. The calls at ``skipped`` are not made, and their
     callers get a CommandFailed that explains why.
     """
 
     def __init__(
-        self, machine: ObjectMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
+        self, machine: StateMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
     ) -> None:
         self._machine = machine
         self._packets = [request_packet(request) for request in decode_batch(entry.data).requests]
@@ -48,7 +48,7 @@ class CallByCallMachine:
     def apply(self, packet: bytes) -> bytes:
         request = self._packets.index(packet, self._next_request_position)
         self._next_request_position = request + 1
-        self._machine.decode_packet_calls(packet)  # raises if `apply` would
+        self._machine.queries.decode_packet_calls(packet)  # raises if `apply` would
         results: list[Any] = []
         self.tracebacks = {}
         for number, call in enumerate(unpack_calls(packet)):
@@ -57,27 +57,23 @@ class CallByCallMachine:
                 _cancel_skipped_scheduled_call(self._machine, call)
                 continue
             self._before_call(request, number)
-            results += decode_results(self._machine.apply(pack_calls([call])))
-            if self._machine.tracebacks:
-                self.tracebacks[number] = self._machine.tracebacks[0]
+            encoded, tracebacks = self._machine.run_commands(pack_calls([call]))
+            results += decode_results(encoded)
+            if tracebacks:
+                self.tracebacks[number] = tracebacks[0]
         return encode_results(results)
 
 
 def apply_call_by_call(
-    machine: ReplicatedMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
+    machine: StateMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
 ) -> list[tuple[RequestKey, bytes]]:
     """Apply ``entry`` as ``machine.apply`` would, but through `CallByCallMachine`."""
-    whole = machine.machine
-    machine.machine = cast(ObjectMachine, CallByCallMachine(whole, entry, skipped, begin))
-    try:
-        return machine.apply(entry)
-    finally:
-        machine.machine = whole
+    return machine.apply_through(CallByCallMachine(machine, entry, skipped, begin), entry)
 
 
-def upgrade_class(machine: ObjectMachine, packed: bytes) -> None:
+def upgrade_class(machine: StateMachine, packed: bytes) -> None:
     """Replace the object's class with the one in ``packed``, as an upgrade entry would."""
-    machine.apply(pack_calls([encode_call(UPGRADE_COMMAND, (machine.version, packed), {})]))
+    machine.run_commands(pack_calls([encode_call(UPGRADE_COMMAND, (machine.description.version, packed), {})]))
 
 
 def encoded_call_at(entry: Entry, position: CallPosition) -> bytes:
@@ -106,7 +102,7 @@ class _PlainValueUnpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"{module}.{name} is not a plain value")
 
 
-def _cancel_skipped_scheduled_call(machine: ObjectMachine, call: bytes) -> None:
+def _cancel_skipped_scheduled_call(machine: StateMachine, call: bytes) -> None:
     """Cancel a skipped `rayraft.after` call, which every leader would otherwise propose again."""
     item = decode_msgpack_call(call)
     if type(item) is list and item[0] == FIRE_TIMER_COMMAND:

@@ -7,7 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Sequence
 
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotMeta
@@ -46,7 +46,7 @@ class Compaction:
         self,
         config: ReplicaConfig,
         raft: Raft,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         store: LogStore,
         snapshots: SnapshotStore,
         snapshotter: Snapshotter,
@@ -125,7 +125,7 @@ class Compaction:
             state = self._snapshots.load(snapshot)
             self._apply_pause.wait()
             if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:
-                self._machine.machine.discard_state()
+                self._machine.discard_state()
                 gc.collect()
             if self._disk is not None:
                 self._disk.load(snapshot)
@@ -239,9 +239,9 @@ class Compaction:
         if not members.voters:  # a node that has just joined must first learn the membership from the log
             return
         self._pending_snapshot = None
-        if self._machine.rows.in_use:
+        if not self._machine.is_in_memory:
             self._interval_bytes[index] = self._bytes_since_snapshot
-            self._machine.rows.drop_unused_tables()
+            self._machine.collect_garbage()
         self._bytes_since_snapshot, self._last_snapshot_attempt_index = 0, index
         self._entries_between_snapshots = self._config.snapshot_entries
         self._first_index_to_keep = index + 1 - self._trailing_entry_count()

@@ -23,7 +23,7 @@ class DiskState:
     """
 
     def __init__(self, rows: RowStore, database: StateDatabase, snapshots: FileSnapshotStore) -> None:
-        self._rows, self.database, self._snapshots = rows, database, snapshots
+        self.rows, self.database, self._snapshots = rows, database, snapshots
         rows.engine = database
 
     def load(self, snapshot: SnapshotMeta) -> None:
@@ -36,7 +36,7 @@ class DiskState:
 
     def throttle(self, raft: Raft, pause: ApplyPause) -> None:
         """Call this between turns while the buffer is over its limit. Raises a StorageError."""
-        if not pause.readers and not self._rows.flush():
+        if not pause.readers and not self.rows.flush():
             pause.pause_for_reader(StateReaderThread(self._wait_until_idle), raft.log.applied)
 
     def _wait_until_idle(self) -> bytes:

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from rayraft.machine.determinism import Evidence
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.query_guard import CHECKS_AFTER_DIVERGENCE
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -74,7 +74,7 @@ class DivergenceCheck:
         self,
         config: ReplicaConfig,
         raft: Raft,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         store: LogStore,
         snapshots: SnapshotStore,
         digester: Digester,
@@ -220,7 +220,7 @@ class DivergenceCheck:
                 self._evaluate_verdict(*waiting)
 
     def _on_mutating_query_search_done(self, result: bytes) -> None:
-        guard = self._machine.guard
+        guard = self._machine.queries.guard
         cause = guard.flag_mutating_queries(result) if result and guard is not None else ""
         if cause and self._health.divergence is not None:
             self._health.divergence = replace(self._health.divergence, culprit=cause, by_query=True)
@@ -237,8 +237,8 @@ class DivergenceCheck:
         agreed = verdict.majority_digest()
         suspects = verdict.suspects() if len(set(verdict.digests.values())) > 1 else ()
         is_wrong = own is not None and agreed is not None and own != agreed
-        if (is_wrong or suspects) and self._machine.guard is not None:
-            self._machine.guard.check_upcoming_calls(CHECKS_AFTER_DIVERGENCE)
+        if (is_wrong or suspects) and self._machine.queries.guard is not None:
+            self._machine.queries.guard.check_upcoming_calls(CHECKS_AFTER_DIVERGENCE)
         if is_wrong:
             self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, id})), True)
             self._halt(HaltReason.DIVERGED, index)
@@ -267,8 +267,8 @@ class DivergenceCheck:
         else:
             newest.digests[self._raft.id] = newest.early_verdict = None
         self.verified_index = max(self.verified_index, index)
-        if self._health.halted is not None and self._machine.guard is not None:
-            self.digester.begin(MUTATING_QUERY_SEARCH_ID, self._machine.guard.find_mutating_queries)
+        if self._health.halted is not None and self._machine.queries.guard is not None:
+            self.digester.begin(MUTATING_QUERY_SEARCH_ID, self._machine.queries.guard.find_mutating_queries)
         self.has_work = True
 
     # --- finding the cause --------------------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import CommandBatch, encode_batch, encode_timer_request
 from rayraft.machine.timers import Timers
 from rayraft.raft.raft import Raft
@@ -26,7 +26,7 @@ class ScheduledCallProposer:
     """
 
     def __init__(
-        self, raft: Raft, machine: ReplicatedMachine, clock: TurnClock, log_time: LogTime, liveness: Liveness
+        self, raft: Raft, machine: StateMachine, clock: TurnClock, log_time: LogTime, liveness: Liveness
     ) -> None:
         self._raft, self._machine, self._clock = raft, machine, clock
         self._log_time, self._liveness = log_time, liveness
@@ -66,7 +66,7 @@ class ScheduledCallProposer:
                 return
         elif not numbers:
             return
-        calls = list(map(self._machine.machine.encode_timer_call, numbers))
+        calls = list(map(self._machine.encode_timer_call, numbers))
         batch = CommandBatch(
             time, [encode_timer_request(calls)] if calls else [], self._log_time.bootstrap_time, opened=True
         )

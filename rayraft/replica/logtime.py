@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
 from rayraft.replica.health import StateHealth
@@ -26,7 +26,7 @@ class LogTime:
     def __init__(
         self,
         raft: Raft,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         health: StateHealth,
         clock: Callable[[], float],
         time_of_day: Callable[[], float],

@@ -20,7 +20,7 @@ from rayraft.machine.calls import Raised, decode_msgpack_call, encode_results
 from rayraft.machine.interrupter import QueryTimeLimitExceeded
 from rayraft.machine.oversized import PAGINATION_ADVICE, ResultSizeBudget, ResultsTooLarge, write_results
 from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, REPLY_CHUNK_BYTES, decode_chunk_request, encode_reply_chunk
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import Status, reply, unpack_calls
 from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
 from rayraft.raft.raft import Raft
@@ -102,7 +102,7 @@ class QueryRunner:
     def __init__(
         self,
         raft: Raft,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         clock: TurnClock,
         health: StateHealth,
         pause: ApplyPause,
@@ -153,7 +153,7 @@ class QueryRunner:
         question = job.query_factory()
         if isinstance(question, bytes):
             return question
-        machine, results = self._machine.machine, None
+        queries, results = self._machine.queries, None
         try:
             # Searching the bytes is far cheaper than decoding each call.
             if job.resent_by_client or (
@@ -161,15 +161,15 @@ class QueryRunner:
             ):
                 job.method_names = job.method_names or _method_names_in_packet(question.packet)
             if job.method_names and self._may_be_slow(job):
-                machine.decode_packet_calls(question.packet)
+                queries.decode_packet_calls(question.packet)
             elif self._may_fork:
                 return question.reply(
-                    machine.interrupter.run_with_time_limit(
-                        self._inline_time_limit, machine.query, question.packet, ResultSizeBudget()
+                    queries.interrupter.run_with_time_limit(
+                        self._inline_time_limit, queries.query, question.packet, ResultSizeBudget()
                     )
                 )
             else:
-                return question.reply(machine.query(question.packet, ResultSizeBudget()))
+                return question.reply(queries.query(question.packet, ResultSizeBudget()))
         except Elsewhere:
             return reply(question.wrong_shard_status)
         except msgspec.DecodeError as error:
@@ -189,10 +189,10 @@ class QueryRunner:
     def _may_be_slow(self, job: DeferredQuery) -> bool:
         if job.slow or not self._slow_methods.isdisjoint(job.method_names):
             return True
-        if not (job.resent_by_client and self._may_fork) or self._machine.guard is None:
+        if not (job.resent_by_client and self._may_fork) or self._machine.queries.guard is None:
             return False
         now = self._clock.read()
-        methods = job.method_names.intersection(self._machine.machine.methods)
+        methods = job.method_names.intersection(self._machine.description.methods)
         return any(self._trusted_fast_until.get(method, now) <= now for method in methods)
 
     def _has_free_background_slot(self) -> bool:
@@ -205,10 +205,11 @@ class QueryRunner:
         if not self._has_free_background_slot():
             return
         is_safe = (
-            results is not None or self._machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE_MODULES)
+            results is not None
+            or self._machine.queries.guard is None
+            or sys.modules.keys().isdisjoint(FORK_UNSAFE_MODULES)
         )
-        # A child cannot read the database behind a DiskDict.
-        forks = self._may_fork and is_safe and not self._machine.rows.in_use and has_memory_to_fork()
+        forks = self._may_fork and is_safe and self._machine.is_in_memory and has_memory_to_fork()
         if not (forks or may_pause):  # in the middle of a turn, the applied index lags behind the state
             return
         job.query, job.reply_spool = question, Spool()
@@ -224,23 +225,23 @@ class QueryRunner:
         self, question: PreparedQuery, results: list[Any] | None, seconds: float | None, stream: BinaryIO
     ) -> bytes:
         """Write the reply body and report whether the queries were slow. This runs off the node's thread."""
-        machine, report = self._machine.machine, _NOT_RUN
+        queries, report = self._machine.queries, _NOT_RUN
         if results is None:
             began = time.monotonic()
-            run = partial(machine.query_results, question.packet)
+            run = partial(queries.query_results, question.packet)
             try:
-                results = run() if seconds is None else machine.interrupter.run_with_time_limit(seconds, run)
+                results = run() if seconds is None else queries.interrupter.run_with_time_limit(seconds, run)
             except QueryTimeLimitExceeded:
                 raise TimeoutError(
                     f"it blocked commands for {seconds} s and could not run in a forked process"
                 ) from None
             report = _SLOW if time.monotonic() - began > self._inline_time_limit else _QUICK
         if question.reply_prefix_and_suffix is None:
-            write_results(results, machine.tracebacks, stream)
+            write_results(results, queries.tracebacks, stream)
             return report
         head, tail = question.reply_prefix_and_suffix
         start = stream.write(head + _LENGTH_PREFIX.pack(0))
-        write_results(results, machine.tracebacks, stream)
+        write_results(results, queries.tracebacks, stream)
         size = stream.tell() - start
         stream.write(tail)
         stream.seek(len(head))
@@ -293,13 +294,13 @@ class QueryRunner:
                 if not job.fetched_in_chunks:
                     spool.read_in_thread(_OK_REPLY)
         except ChildFailed as error:
-            self._machine.rows.raise_fault()
+            self._machine.raise_fault()
             self._record_method_speed(job.method_names, _SLOW)
             job.reply = _aborted_query_reply(job.query, str(error))
             self._close_spool(job)
 
     def _record_method_speed(self, methods: frozenset[str], report: bytes) -> None:
-        methods = methods.intersection(self._machine.machine.methods)
+        methods = methods.intersection(self._machine.description.methods)
         if report == _SLOW and len(methods) == 1:  # with several methods, a fast one might be blamed
             self._slow_methods |= methods
         elif report == _QUICK:

@@ -15,7 +15,7 @@ from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
 from rayraft.machine.pieces import is_chunk_request
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, not_leader_reply, reply
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
@@ -92,7 +92,7 @@ class Replica:
         store: LogStore,
         snapshots: SnapshotStore,
         snapshotter: Snapshotter,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         transport: Transport,
         *,
         rng: random.Random,
@@ -540,7 +540,7 @@ class Replica:
         if self.apply_pause.readers and self.apply_pause.resume_if_readers_done(check.apply_limit):
             self._read_handler.serve_confirmed()
             self._process_pending_work()
-        if self.machine.rows.buffered_bytes >= MAX_BUFFER_BYTES and self.disk is not None:
+        if self.disk is not None and self.disk.rows.buffered_bytes >= MAX_BUFFER_BYTES:
             self.disk.throttle(raft, self.apply_pause)
         if self.query_runner.deferred_queries:
             self.query_runner.advance()

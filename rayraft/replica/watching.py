@@ -19,7 +19,7 @@ from rayraft.machine.feed import (
     encode,
     response_envelope,
 )
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.machine.spare_polls import decode_any_poll
 from rayraft.raft.raft import Raft
@@ -57,7 +57,7 @@ class WatchHandler:
     def __init__(
         self,
         raft: Raft,
-        machine: ReplicatedMachine,
+        machine: StateMachine,
         clock: TurnClock,
         querying: QueryRunner,
         due_timers: ScheduledCallProposer,

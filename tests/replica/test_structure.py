@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import re
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from rayraft.replica import Replica
 from tests.replica.support import Group
 
 PACKAGE = Path(rayraft.replica.__file__).parent
+THROUGH_THE_MACHINE = re.compile(r"machine\.machine\b")
 PARTS = sorted(file for file in PACKAGE.glob("*.py") if file.stem not in ("__init__", "replica"))
 
 
@@ -63,6 +65,19 @@ def test_no_part_holds_the_replica() -> None:
             assert not any(isinstance(value, Replica) for value in getattr(part, "__dict__", {}).values()), part
 
 
+def test_the_replica_knows_the_state_only_by_its_protocol() -> None:
+    for file in PACKAGE.glob("*.py"):
+        source = file.read_text()
+        assert not re.search(r"\b(Replicated|Object)Machine\b", source), file
+        assert file.stem in ("checkpointer", "disk_state") or not re.search(r"machine\.rows\b|\.in_use", source), file
+
+
+def test_nothing_reaches_through_the_state_machine() -> None:
+    files = [*PACKAGE.glob("*.py"), *(PACKAGE.parent / "ray").rglob("*.py")]
+    assert not [file for file in files if THROUGH_THE_MACHINE.search(file.read_text())]
+
+
 def test_violations_are_detected() -> None:
+    assert all(map(THROUGH_THE_MACHINE.search, ["replica.machine.machine.cls", "self._machine.machine, None"]))
     assert imports("if TYPE_CHECKING:\n    from rayraft.replica.replica import Replica") == {"rayraft.replica.replica"}
     assert leaks_of_self("def turn(self): Part(self, self.raft, then=self.turn)") == ["self", "self.turn"]

@@ -10,9 +10,7 @@ from pathlib import Path
 
 from rayraft.errors import StorageError
 from rayraft.machine.code.unpickling import qualified_class_name
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
-from rayraft.machine.sessions import SessionTable
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import NodeSpec
@@ -82,10 +80,8 @@ class BackupSource:
         if replica.halted is not None or term is None:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
-        self._class_name = qualified_class_name(replica.machine.machine.cls)  # may differ from the initial class
-        sessions = SessionTable()
-        sessions.advance_time(replica.machine.time)
-        reader = self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
+        self._class_name = qualified_class_name(replica.machine.description.cls)  # an upgrade may have changed it
+        reader = self._snapshotter.begin(meta, replica.machine.backup_view())
         replica.apply_pause.pause_for_reader(reader, index)
         return meta
 

@@ -90,7 +90,7 @@ class Observer:
 
 def _read_status(replica: Replica) -> tuple[ReplicaStatus, int]:
     """Return the node's status and its class version."""
-    return replica.status(), replica.machine.machine.version
+    return replica.status(), replica.machine.description.version
 
 
 def vitals_of(status: ReplicaStatus, *, well: bool) -> Vitals:

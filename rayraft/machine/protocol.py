@@ -1,0 +1,119 @@
+"""The interface between a node and its replicated state. `ReplicatedMachine` implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, BinaryIO, NamedTuple, Protocol
+
+from rayraft.machine.archive_state import ArchiveState
+from rayraft.machine.interrupter import Interrupter
+from rayraft.machine.oversized import ResultSizeBudget
+from rayraft.machine.query_guard import QueryGuard
+from rayraft.machine.requests import RequestKey
+from rayraft.machine.services import Services
+from rayraft.machine.sessions import SessionTable
+from rayraft.raft.types import Entry
+
+
+class MachineDescription(NamedTuple):
+    """The current class of the replicated object."""
+
+    cls: type
+    version: int  # the number of upgrades that led to it
+    methods: dict[str, bool]  # whether each marked method is a command
+
+
+class CommandTarget(Protocol):
+    """Runs the commands of a request that its session has admitted."""
+
+    tracebacks: dict[int, str]  # by call index in the last packet
+
+    def apply(self, packet: bytes) -> bytes: ...
+
+
+class QueryTarget(Protocol):
+    """Runs queries. It is a separate object, so that a read needs no forwarding call."""
+
+    tracebacks: dict[int, str]  # by call index in the last packet
+    interrupter: Interrupter
+    guard: QueryGuard | None  # None if the queries are known to be read-only
+
+    def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
+        """Return the encoded results."""
+
+    def query_results(self, packet: bytes) -> list[Any]:
+        """Return the results without encoding or copying them."""
+
+    def decode_packet_calls(self, packet: bytes) -> list[Any]:
+        """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
+
+
+class StateMachine(Protocol):
+    """The replicated state of one node, in memory or on disk.
+
+    1. The object, ``sessions``, ``services`` and ``archive`` are all at the last applied entry.
+    2. A fault of this node's disk raises a StorageError. It never becomes the result of a call.
+    """
+
+    sessions: SessionTable
+    services: Services
+    archive: ArchiveState
+    queries: QueryTarget
+    upgrade_proposed: bool  # set by `reject_unloadable_calls` when it sees a class upgrade
+
+    @property
+    def time(self) -> int:
+        """The latest log time in ms, which is the same on every replica."""
+
+    @property
+    def description(self) -> MachineDescription: ...
+
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether all of the state is in memory. Otherwise a forked child can save and hash it, but not query it."""
+
+    def raise_fault(self) -> None:
+        """Raise the StorageError that a call has met, even if it ran on another thread."""
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
+        """Apply one entry, and return the reply to each request in it."""
+
+    def apply_through(self, target: CommandTarget, entry: Entry) -> list[tuple[RequestKey, bytes]]:
+        """Like `apply`, but pass the commands to ``target``, which runs those it chooses with `run_commands`."""
+
+    def run_commands(self, packet: bytes) -> tuple[bytes, dict[int, str]]:
+        """Run commands without a session, and return the encoded results and the tracebacks."""
+
+    def reject_unloadable_calls(self, request: bytes) -> bytes:
+        """Return the request to log, with a rejection in place of each call that this node cannot unpickle."""
+
+    def encode_timer_call(self, number: int) -> bytes:
+        """Return the command that fires timer ``number``."""
+
+    def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:
+        """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none."""
+
+    # --- snapshots and digests ----------------------------------------------------------------------------------------
+
+    def collect_garbage(self) -> None:
+        """Delete the data on disk that the object no longer refers to."""
+
+    def save(self, stream: BinaryIO) -> None:
+        """Write the state, except for the part that a checkpoint of the disk covers."""
+
+    def backup_view(self) -> Callable[[BinaryIO], None]:
+        """Return a function like `save` that leaves out the sessions and the archive, which belong to this group."""
+
+    def discard_state(self) -> None:
+        """Free the object's memory. `restore` must follow."""
+
+    def restore(self, stream: BinaryIO) -> None:
+        """Replace the state with the result of `save`. The disk must already be at the same entry."""
+
+    def digest(self) -> bytes:
+        """Return a hash of the object and the sessions."""
+
+    def object_digest(self) -> bytes:
+        """Return a hash of the object alone, which a group restored from a backup shares."""
