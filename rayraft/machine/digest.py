@@ -18,6 +18,8 @@ DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash for an object that ma
 _DIGEST_SIZE = 16
 _TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
 _STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
+_NO_STATE_OR_ITEMS = b"NoneType:None;" * 3
+_bytes_wrapper_headers: dict[int, bytes] = {}  # by class ID, because a metaclass can make a class unhashable
 
 
 class _StreamedList(NamedTuple):
@@ -47,6 +49,11 @@ def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes
     hash in its place.
     """
     return with_deep_stack(lambda: _digest(value, {} if stand_in is None else _AncestorsWithSubstitution(stand_in)))
+
+
+def register_bytes_wrapper(cls: type) -> None:
+    """Speed up hashing for a class that always reduces to ``cls(self.data)``. Its digests stay the same."""
+    _bytes_wrapper_headers[id(cls)] = f"o{cls.__module__}.{cls.__qualname__}:tuple1:".encode()
 
 
 def _digest(value: Any, ancestors: dict[int, int]) -> bytes:
@@ -115,6 +122,11 @@ def _hash_set(hasher: Any, items: Iterable[Any], ancestors: dict[int, int]) -> N
 
 def _hash_object(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     """Hash any other object by its class and the state that pickle would store."""
+    if (header := _bytes_wrapper_headers.get(id(type(value)))) is not None and type(value.data) is bytes:
+        hasher.update(b"%bb%d:" % (header, len(value.data)))
+        hasher.update(value.data)
+        hasher.update(_NO_STATE_OR_ITEMS)
+        return
     hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
     if (summarize := getattr(type(value), DIGEST_HOOK, None)) is not None:
         _hash_value(hasher, summarize(value), ancestors)

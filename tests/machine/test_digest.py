@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import hashlib
 import os
 import pickle
 import subprocess
@@ -16,7 +17,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rayraft.machine import digest as digest_module
 from rayraft.machine.digest import digest_of
+from rayraft.machine.sealed import Sealed
 from tests.machine import gallery
 from tests.machine.support import QUICK
 
@@ -42,6 +45,25 @@ def check_different_states_have_different_digests(digest: Digest = digest_of) ->
 def check_equal_states_have_equal_digests(digest: Digest = digest_of) -> None:
     for one, other in gallery.twins():
         assert digest(one) == digest(other), one
+
+
+@QUICK
+@given(states, st.lists(st.builds(Sealed, st.binary() | atoms)))
+def test_the_fast_path_for_sealed_values_changes_no_digest(state: Any, sealed: list[Sealed]) -> None:
+    whole = [state, sealed, dict(enumerate(sealed)), {*sealed}]
+    fast = digest_of(whole)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(digest_module, "_bytes_wrapper_headers", {})
+        assert digest_of(whole) == fast
+
+
+def test_the_hashed_bytes_are_those_that_logs_have_digests_of() -> None:
+    hashed = b"d2:s1:ab1:xi1f;orayraft.machine.sealed.Sealed:tuple1:b1:y" + b"NoneType:None;" * 3
+    assert digest_of({"a": b"x", 31: Sealed(b"y")}) == hashlib.blake2b(hashed, digest_size=16).digest()
+
+
+def test_a_stand_in_replaces_a_sealed_value() -> None:
+    assert digest_of([Sealed(b"y")], lambda _: 1) == digest_of([1])
 
 
 def test_different_states_have_different_digests() -> None:

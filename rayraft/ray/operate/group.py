@@ -24,6 +24,7 @@ from rayraft.replica.divergence import Divergence
 
 MAX_CAUGHT_UP_LAG = 100  # log entries by which a node under load may lag and still count as caught up
 STATE_COMPARISON_INTERVAL_SECONDS = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
+CATCH_UP_STALL_SECONDS = 1.0  # nodes that apply nothing for this long are compared as they are
 UNKNOWN_DIVERGENCE_CAUSE_HINT = (
     "the command that caused it is not known yet: `rayraft status` shows it once it is identified. A command must "
     "depend only on the state and its arguments"
@@ -131,10 +132,21 @@ class GroupActors:
         CommandTimeout if nodes are unreachable or have not converged after ``timeout_s`` seconds.
         """
         compared = False
+        digests: dict[NodeId, tuple[int, str]] = {}
+        answers: dict[NodeId, Any] = {}
         for _ in poll():
-            answers = self._call_nodes("digest", seconds_left())
+            # A digest is a pass over the whole state, so a node computes one only for an index that it has none for.
+            applied = self._applied_after_catching_up()
+            known = {} if _diverged_nodes(digests) else digests
+            stale = {
+                node: handle
+                for node, handle in self._handles.items()
+                if node not in known or known[node][0] != applied.get(node)
+            }
+            answers |= call_all(stale, "digest", seconds_left())
+            answers = {node: answers[node] for node in self._handles}
             digests = _digests_from_reports(answers)
-            if len(answers) < len(self._handles) or errors_by_node(answers):
+            if errors_by_node(answers):
                 self.look_again()
             elif len(set(digests.values())) <= 1:
                 return digests
@@ -146,6 +158,22 @@ class GroupActors:
                     break  # no majority agrees on a state, so no replica will be rebuilt
                 time.sleep(STATE_COMPARISON_INTERVAL_SECONDS)
         raise self._convergence_error(answers, timeout_s)
+
+    def _applied_after_catching_up(self) -> dict[NodeId, int]:
+        """Return the nodes' applied indexes once they are equal or stall, or after half of the remaining time.
+
+        Even in an idle group, followers apply the last entry only after the next heartbeat.
+        """
+        applied: dict[NodeId, int] = {}
+        changed_at = time.monotonic()
+        for _ in poll(seconds_left() / 2):
+            before = applied
+            applied = {node: status.applied for node, status in running_replicas(self.quick_reports()).items()}
+            if applied != before:
+                changed_at = time.monotonic()
+            if len(set(applied.values())) <= 1 or time.monotonic() - changed_at >= CATCH_UP_STALL_SECONDS:
+                break
+        return applied
 
     def _trigger_state_comparison(self) -> None:
         """Make the leader take a snapshot, which causes the replicas to compare their state hashes."""

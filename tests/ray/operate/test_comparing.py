@@ -1,0 +1,68 @@
+"""`wait_until_equal` asks for as few digests as it can, because each is a pass over the whole state."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from rayraft.ray.operate import group
+from rayraft.ray.spec import NodeState
+from tests.test_cli import replica, report
+
+
+class ScriptedGroup(group.GroupActors):
+    """Three nodes whose applied indexes move to the next row of ``script`` with each report."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *script: tuple[int, int, int]) -> None:
+        super().__init__("kv", dict.fromkeys((1, 2, 3)))
+        self.script, self.applied = iter(script), script[0]
+        self.asked: list[list[int]] = []
+        self.wrong_answers: list[Any] = []  # node 3 gives these first
+        monkeypatch.setattr(group, "call_all", self.call_all)
+        monkeypatch.setattr(group, "STATE_COMPARISON_INTERVAL_SECONDS", 0.0)
+
+    def quick_reports(self) -> dict[int, Any]:
+        self.applied = next(self.script, self.applied)
+        statuses = (replace(replica("follower", 9, 0), applied=index) for index in self.applied)
+        return {node: report(node, NodeState.RUNNING, None, status) for node, status in enumerate(statuses, 1)}
+
+    def look_again(self) -> None:
+        """The membership never changes."""
+
+    def call_all(self, nodes: Mapping[int, Any], method: str, timeout_s: float) -> dict[int, Any]:
+        self.asked.append(sorted(nodes))
+        answers = {node: (self.applied[node - 1], b"\x01") for node in nodes}
+        return answers | {3: self.wrong_answers.pop()} if self.wrong_answers else answers
+
+
+EQUAL = dict.fromkeys((1, 2, 3), (9, "01"))
+
+
+def test_no_digest_is_computed_while_followers_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = ScriptedGroup(monkeypatch, (9, 7, 7), (9, 9, 8), (9, 9, 9))
+    assert nodes.wait_until_equal() == EQUAL
+    assert nodes.asked == [[1, 2, 3]]
+
+
+def test_only_a_node_that_has_moved_computes_another_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group, "CATCH_UP_STALL_SECONDS", 0.0)
+    nodes = ScriptedGroup(monkeypatch, (9, 9, 8), (9, 9, 8), (9, 9, 9))
+    assert nodes.wait_until_equal() == EQUAL
+    assert nodes.asked == [[1, 2, 3], [], [3]]
+
+
+def test_only_the_node_that_failed_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = ScriptedGroup(monkeypatch, (9, 9, 9))
+    nodes.wrong_answers.append(TimeoutError())
+    assert nodes.wait_until_equal() == EQUAL
+    assert nodes.asked == [[1, 2, 3], [3]]
+
+
+def test_a_replica_that_is_rebuilt_at_the_same_index_is_compared_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = ScriptedGroup(monkeypatch, (9, 9, 9))
+    nodes.wrong_answers.append((9, b"\x02"))
+    assert nodes.wait_until_equal() == EQUAL
+    assert nodes.asked == [[1, 2, 3], [1, 2, 3]]
