@@ -161,6 +161,11 @@ class GroupStatus:
                 by_error.setdefault((error, 0 if node in self._replica_reports else node), []).append(node)
         return [*self._describe_divergence(), *((nodes, error) for (error, _), nodes in by_error.items())]
 
+    def memory_warnings(self, prefix: str = "") -> list[str]:
+        """Return a warning for each node whose object is too large for its machine."""
+        reports = sorted(self._reports.items())
+        return [f"{prefix}node {node}: {report.memory_warning}" for node, report in reports if report.memory_warning]
+
     def _describe_divergence(self) -> list[tuple[list[int], str]]:
         """Describe the latest divergence between replicas, merging what the individual nodes report about it."""
         known = [replica.divergence for replica in self._replica_reports.values() if replica.divergence is not None]
@@ -188,6 +193,14 @@ class GroupStatus:
             f"{escape(prefix)}[red]node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}:[/] {escape(problem)}"
             for nodes, problem in self.problems()
         ]
+
+    def disk_state_lines(self, prefix: str = "") -> list[Text]:
+        """Return a line with the size of the object's DiskDicts, if it has any. Compactions make the nodes differ."""
+        sizes = [size for row in self.rows_by_node.values() if (size := row["disk_state"])]
+        if not sizes:
+            return []
+        span = " to ".join(dict.fromkeys(map(format_size, (min(sizes), max(sizes)))))
+        return [Text(f"{prefix}state on disk: {span} per node")]
 
     def archive_lines(self, prefix: str = "") -> list[Text]:
         styles = {"": "", "warn": "yellow", "bad": "red"}
@@ -240,7 +253,10 @@ def _replica_reports(reports: ReportsByNode) -> dict[int, ReplicaStatus]:
 
 
 def _status_row(node: int, report: NodeReport | Exception | None, committed: int) -> dict[str, Any]:
-    row: dict[str, Any] = {**dict.fromkeys((*MEMBER_COLUMNS, *LOG_COLUMNS, *PROCESS_COLUMNS, "error")), "node": node}
+    row: dict[str, Any] = {
+        **dict.fromkeys((*MEMBER_COLUMNS, *LOG_COLUMNS, *PROCESS_COLUMNS, "disk_state", "error")),
+        "node": node,
+    }
     if report is None:
         return {
             **row,
@@ -270,6 +286,7 @@ def _status_row(node: int, report: NodeReport | Exception | None, committed: int
             "first": replica.first_index,
             "last": replica.last_index,
             "snapshot": replica.snapshot,
+            "disk_state": replica.disk_state_bytes,
         }
     return row
 

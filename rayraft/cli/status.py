@@ -66,13 +66,13 @@ def status(name: GroupNameArgument, address: RayAddressOption = None, as_json: J
         if len(groups) > 1:
             shards = ShardedCluster(name).table().groups
             statuses = {group: GroupStatus(find_cluster(group).status()) for group in groups}
-            _show_sharded_object(name, statuses, shards, _zone_failure_warnings(statuses), as_json)
+            warnings = [warning for part, group in statuses.items() for warning in group.memory_warnings(f"{part}: ")]
+            _show_sharded_object(name, statuses, shards, _zone_failure_warnings(statuses) + warnings, as_json)
         else:
             cluster = find_cluster(groups[0])
             group_status = GroupStatus(cluster.status())
-            _show_group(
-                name, group_status, cluster.supervision(), _zone_failure_warnings({name: group_status}), as_json
-            )
+            warnings = _zone_failure_warnings({name: group_status}) + group_status.memory_warnings()
+            _show_group(name, group_status, cluster.supervision(), warnings, as_json)
 
 
 def _zone_failure_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
@@ -113,7 +113,7 @@ def _show_group(
         for row in group.rows_by_node.values():
             add_node_row(output, columns, row)
         make_console().print(output)
-    for line in (*group.archive_lines(), *group.problem_lines()):
+    for line in (*group.disk_state_lines(), *group.archive_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
     for line in _supervisor_activity_lines(supervision, group.running_nodes):
@@ -140,7 +140,8 @@ def _show_sharded_object(
         group.add_summary_row(output, part, leader["machine"], leader["applied"], group.total_size("disk"))
     make_console().print(output)
     for part, group in groups.items():
-        for line in (*group.archive_lines(f"{part}: "), *group.problem_lines(f"{part}: ")):
+        prefix = f"{part}: "
+        for line in (*group.disk_state_lines(prefix), *group.archive_lines(prefix), *group.problem_lines(prefix)):
             stdout_console.print(line)
     _print_warnings(warnings)
     for part in groups:

@@ -110,8 +110,13 @@ def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str
     headline = f"{name}: {len(now)} shards, writes {format_rate(commands)}, reads {format_rate(reads)}"
     if leaderless := [part for part, group in now.items() if group.leader is None]:
         headline += f"; unavailable (no leader): {', '.join(leaderless)}"
-    archives = [line for part, group in now.items() for line in group.archive_lines(f"{part}: ")]
-    return Lines(_timestamped_line(headline), output, *archives, *map(Text.from_markup, problems))
+    notes = [line for part, group in now.items() for line in _storage_lines(group, f"{part}: ")]
+    return Lines(_timestamped_line(headline), output, *notes, *map(Text.from_markup, problems))
+
+
+def _storage_lines(group: GroupStatus, prefix: str = "") -> list[Text]:
+    warnings = [Text(warning, "yellow") for warning in group.memory_warnings(prefix)]
+    return [*group.disk_state_lines(prefix), *group.archive_lines(prefix), *warnings]
 
 
 def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
@@ -132,7 +137,7 @@ def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
             for phase in LEADER_SPANS
         )
         head.append(Text(f"mean latency by phase: {phases}"))
-    return Lines(*head, output, *now.archive_lines(), *map(Text.from_markup, now.problem_lines()))
+    return Lines(*head, output, *_storage_lines(now), *map(Text.from_markup, now.problem_lines()))
 
 
 def _group_summary_line(before: GroupStatus, now: GroupStatus) -> str:

@@ -30,7 +30,7 @@ from rayraft.ray.founding import (
 )
 from rayraft.ray.offers import Offer
 from rayraft.ray.process.backup_source import BackupSource
-from rayraft.ray.process.lifecycle import Lifecycle
+from rayraft.ray.process.lifecycle import Lifecycle, replicas_on_machine
 from rayraft.ray.process.runtime import RayRuntime, Runtime
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.wire import join
@@ -47,6 +47,7 @@ LEADER_WATCH_TIMEOUT_SECONDS = 30.0
 LIVENESS_LONG_POLL_SECONDS = 60.0
 SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
 DIGEST_TIMEOUT_SECONDS = 120.0  # a forked child may queue for up to `forked.MAX_LOCK_WAIT_SECONDS`
+BYTES_PER_DIGEST_TIMEOUT = 512 << 20  # a larger state gets proportionally more time, since a retry starts over
 
 
 def concurrency_groups(links: bool) -> dict[str, int]:
@@ -318,11 +319,9 @@ def _check_memory_for_upgrade(node: Node, pickled: int) -> None:
     size = state_bytes() - pickled
     if size < SMALL_STATE_BYTES:
         return
-    witnesses = node._identity.witnesses if node._identity is not None else ()
-    here = sum(place == node._spec.home and other not in witnesses for other, place in node._locations.items())
     # Until the pickle exists, use the object's size as an estimate for both pickles.
     needed, free = (
-        max(1, here) * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes()),
+        replicas_on_machine(node) * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes()),
         headroom() + pickled,
     )
     if needed > free:
@@ -350,7 +349,8 @@ def _run_when_state_is_idle(node: Node, function: Callable[[Replica], Result]) -
 
 def _digest(node: Node, *, may_fork: bool) -> tuple[int, bytes]:
     index, worker = node._running().run(lambda replica: _begin_digest(replica, may_fork=may_fork))
-    return index, b"" if worker is None else worker.wait(DIGEST_TIMEOUT_SECONDS)
+    seconds = DIGEST_TIMEOUT_SECONDS * (1 + state_bytes() // BYTES_PER_DIGEST_TIMEOUT)
+    return index, b"" if worker is None else worker.wait(seconds)
 
 
 def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, ForkedChild | StateReaderThread | None]:

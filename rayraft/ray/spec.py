@@ -110,3 +110,4 @@ class NodeReport:
     initial: bytes = b""  # the digest of the initial object, during bootstrap
     oldest_protocol: int = OLDEST_PROTOCOL
     sealed: SealedArguments = field(default_factory=dict)  # the sealed arguments of each method
+    memory_warning: str = ""  # set while the object is too large for its machine; the node is healthy nonetheless

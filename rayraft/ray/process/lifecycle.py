@@ -58,7 +58,7 @@ from rayraft.ray.process.disk_monitor import DiskMonitor, damaged_snapshot_error
 from rayraft.ray.process.loop import EXIT_AFTER_FAILURE_SECONDS, RaftLoop
 from rayraft.ray.process.metrics import DiskOutageMetrics, Metrics, resident_bytes
 from rayraft.ray.process.observer import Observer
-from rayraft.ray.process.oom import MemoryPressureMonitor, record_clean_exit, record_oom_kill
+from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine, record_clean_exit, record_oom_kill
 from rayraft.ray.process.priority import limit_malloc_arenas, lower_oom_score, set_niceness
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec, NodeState
@@ -99,6 +99,7 @@ class Lifecycle:
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
         self._spec = spec
         self._runtime = runtime
+        self._memory_monitor: MemoryPressureMonitor | None = None
         self._machine: NodeMachine | None = None
         self._initial_machine: NodeMachine | None = None  # the initial object, during bootstrap
         self._unloadable_reason = ""  # why the initial class cannot run here
@@ -205,7 +206,11 @@ class Lifecycle:
         Metrics(self._spec, loop, self._runtime).start()
         self._event_log = EventLog(self._spec.directory)
         self._event_log.record(f"started on {os.uname().nodename} as process {os.getpid()}")
-        MemoryPressureMonitor(self._event_log).start(loop.stopped)
+        self._memory_monitor = MemoryPressureMonitor(
+            self._event_log,
+            lambda: object_bytes_on_machine(replicas_on_machine(self), has_disk_state=loop.database.has_files),
+        )
+        self._memory_monitor.start(loop.stopped)
         Observer(loop, self._event_log, self._warning, self._runtime.report_vitals).start()
 
     def _may_recover(self) -> bool:
@@ -386,6 +391,7 @@ class Lifecycle:
             recovery=self._loop.recovery_seconds if self._loop is not None else None,
             niceness=os.getpriority(os.PRIO_PROCESS, 0),
             callers=self._loop.link_count if self._loop is not None else 0,
+            memory_warning=self._memory_monitor.object_warning if running and self._memory_monitor is not None else "",
         )
 
     def note_places(self, places: Mapping[NodeId, Place]) -> None:
@@ -498,3 +504,11 @@ def _directory_bytes(directory: str) -> int:
                 info = os.stat(os.path.join(folder, name))
                 total += min(info.st_size, 512 * info.st_blocks)  # the tail of a write-ahead log is sparse
     return total
+
+
+def replicas_on_machine(node: Lifecycle) -> int:
+    """Return how many of the group's replicas are on the machine of ``node``."""
+    members = node._loop.view.members if node._loop is not None else ()
+    witnesses = node._identity.witnesses if node._identity is not None else ()
+    homes = [node._locations.get(member) for member in members if member not in witnesses]
+    return max(1, homes.count(node._spec.home))

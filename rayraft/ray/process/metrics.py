@@ -40,6 +40,7 @@ GAUGES: Final = {
     "rayraft_watchers": "number of watch long polls waiting for a change",
     "rayraft_connections": "number of processes with a link to the node",
     "rayraft_memory_bytes": "resident memory of the node process",
+    "rayraft_disk_state_bytes": "size of the object's DiskDicts on the node's disk",
     DISK_AVAILABLE_METRIC: "disk space available to the node; the node stops at 0",
     "rayraft_diverged": "1 if the replica has diverged and is being rebuilt",
     "rayraft_stuck": "1 if the node is stuck on a poison command",
@@ -136,6 +137,7 @@ class Metrics:
             "rayraft_log_entries": status.last_index - status.first_index + 1,
             "rayraft_open_requests": replica.pending_requests,
             "rayraft_watchers": replica.pending_polls,
+            "rayraft_disk_state_bytes": status.disk_state_bytes,
             "rayraft_diverged": status.diverged,
             "rayraft_stuck": status.stuck is not None,
         }

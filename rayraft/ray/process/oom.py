@@ -8,13 +8,14 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import ray
 
-from rayraft.replica.headroom import MemoryUsage, format_megabytes, heap_bytes, oom_kills, usage
+from rayraft.replica.headroom import MemoryUsage, format_megabytes, heap_bytes, oom_kills, state_bytes, usage
 from rayraft.storage.event_log import EventLog
 
 LAST_PROCESS_FILE: Final = "last-process"
@@ -23,6 +24,12 @@ WARN_BELOW_FREE_FRACTION: Final = 0.10  # free memory below Ray's threshold, as 
 REARM_ABOVE_FREE_FRACTION: Final = 0.15
 ASSUMED_ALLOCATION_BYTES_PER_SECOND: Final = 2 << 30  # bytes per second that another process may allocate
 MEMORY_CHECK_INTERVAL_RANGE: Final = (0.1, 3.0)  # the minimum and maximum interval
+LARGE_OBJECT_FRACTION: Final = (
+    0.40  # of the limit; a snapshot in a forked child needs up to 2.5 times the object's size
+)
+REARM_BELOW_OBJECT_FRACTION: Final = 0.35
+MIN_LARGE_OBJECT_BYTES: Final = 64 << 20  # below this, buffers and caches dominate the estimate
+DISK_STATE_CACHE_BYTES: Final = 500_000_000  # what the database behind DiskDicts may use, whatever its size
 OOM_ADVICE: Final = (
     "Ray kills restartable actors such as nodes first, regardless of which process uses the memory. See docs/memory.md"
 )
@@ -90,12 +97,23 @@ def _killed_by_ray(worker: str) -> bool:
         return False
 
 
-class MemoryPressureMonitor:
-    """Records one event when memory usage nears Ray's threshold, and rearms after usage drops."""
+def object_bytes_on_machine(replicas: int, *, has_disk_state: bool) -> int:
+    """Estimate the memory that ``replicas`` copies of this node's object use, or return 0 if the object is small."""
+    size = state_bytes() - (DISK_STATE_CACHE_BYTES if has_disk_state else 0)
+    return size * replicas if size >= MIN_LARGE_OBJECT_BYTES else 0
 
-    def __init__(self, event_log: EventLog) -> None:
-        self._event_log = event_log
+
+class MemoryPressureMonitor:
+    """Records one event when memory usage nears Ray's threshold, and one when the object is too large for the machine.
+
+    Each rearms after usage drops. The second depends only on ``object_bytes`` and the limit, so the object is never
+    blamed for what other processes use.
+    """
+
+    def __init__(self, event_log: EventLog, object_bytes: Callable[[], int] = lambda: 0) -> None:
+        self._event_log, self._object_bytes = event_log, object_bytes
         self._warned = False
+        self.object_warning = ""
 
     def start(self, stopped: threading.Event) -> None:
         def watch() -> None:
@@ -109,11 +127,27 @@ class MemoryPressureMonitor:
         shortest, longest = MEMORY_CHECK_INTERVAL_RANGE
         if (memory := usage()) is None:
             return longest
+        self._check_object_size(memory.limit)
         free = memory.ray_kill_threshold - memory.used
         if free < WARN_BELOW_FREE_FRACTION * memory.limit and not self._warned:
             self._event_log.record(_describe_pressure(memory))
         self._warned = free < (REARM_ABOVE_FREE_FRACTION if self._warned else WARN_BELOW_FREE_FRACTION) * memory.limit
         return longest if self._warned else min(max(free / ASSUMED_ALLOCATION_BYTES_PER_SECOND, shortest), longest)
+
+    def _check_object_size(self, limit: int) -> None:
+        size, had_warning = self._object_bytes(), bool(self.object_warning)
+        is_large = size >= (REARM_BELOW_OBJECT_FRACTION if had_warning else LARGE_OBJECT_FRACTION) * limit
+        self.object_warning = _describe_large_object(size, limit) if is_large else ""
+        if is_large and not had_warning:
+            self._event_log.record(self.object_warning)
+
+
+def _describe_large_object(size: int, limit: int) -> str:
+    return (
+        f"the object uses about {format_megabytes(size)} of this machine's {format_megabytes(limit)} of memory, and "
+        "snapshots need up to 2.5 times the object's size. Keep large data in a rayraft.DiskDict or "
+        "rayraft.DiskKeyValue, or add memory. See docs/memory.md"
+    )
 
 
 def _describe_pressure(memory: MemoryUsage) -> str:
