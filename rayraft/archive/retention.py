@@ -7,6 +7,7 @@ from itertools import islice
 
 from rayraft.archive.chain import Chain, last_record_before
 from rayraft.archive.records import SNAPSHOT_DIRECTORY, RecordHeader, record_name, snapshot_index
+from rayraft.errors import DamagedArchive
 
 DELETE_BATCH_OBJECTS = 200  # few enough that the next segment is not delayed for long
 
@@ -27,11 +28,14 @@ def expired_objects(chain: Chain, head: RecordHeader, oldest: RecordHeader) -> I
     Later records never refer to an older snapshot or segment than ``oldest`` does, so deleting these is safe at any
     later time, even for a writer that has been replaced.
     """
-    claims, claim = set(), oldest.claim
-    while claim >= head.deleted_below and claim not in claims:
+    claims, claim, first = set(), oldest.claim, head.deleted_below
+    while claim >= first and claim not in claims:
         claims.add(claim)
-        claim = chain.header(claim).previous_claim
-    numbers = range(head.deleted_below, first_needed_record(oldest))
+        try:
+            claim = chain.header(claim).previous_claim
+        except DamagedArchive:  # the earlier claims are unknown, so the records before this one are kept
+            first = claim
+    numbers = range(first, first_needed_record(oldest))
     yield from _batches(record_name(number) for number in numbers if number not in claims)
     needed = oldest.base.index if oldest.base else 0
     shared = shared_part_names(chain, oldest)
