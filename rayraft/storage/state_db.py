@@ -49,6 +49,8 @@ def _options() -> Options:
     o.create_if_missing(True)
     o.set_write_buffer_size(32 * MIB)
     o.set_max_write_buffer_number(3)
+    o.set_memtable_prefix_bloom_ratio(0.02)  # every write first looks its key up, and most keys are not in a memtable
+    o.set_memtable_whole_key_filtering(True)
     o.set_compression_type(DBCompressionType.lz4())
     o.set_enable_blob_files(True)
     o.set_min_blob_size(MIN_BLOB_BYTES)
@@ -107,6 +109,9 @@ class RowReader:
             if str(error) == "key not found":
                 return None
             raise self._error(error) from None
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        return list(map(self.get, keys))
 
     def scan(self, low: bytes, high: bytes, reverse: bool, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
         if self._source is None:
@@ -215,6 +220,12 @@ class StateDatabase(RowReader):
     def get(self, key: bytes) -> bytes | None:
         try:
             return None if self._source is None else self._source.get(key)
+        except Exception as error:
+            raise self._error(error) from None
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        try:
+            return [None] * len(keys) if self._source is None else self._source.get(keys)
         except Exception as error:
             raise self._error(error) from None
 
