@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from rayraft.machine.disk.disk_dict import DiskDict, untracked_disk_dict
-from rayraft.machine.disk.keys import encode_key
+from rayraft.machine.disk.disk_dict import DiskDict, check_items
 from rayraft.machine.keyvalue import KeyValue, Notes
 
 _STATE_TAG = "disk"  # makes the state unreadable for `KeyValue`, which would otherwise misuse the DiskDict
@@ -34,7 +33,7 @@ class DiskKeyValue(KeyValue):
     __rayraft_sealed__ = KeyValue.__rayraft_sealed__
 
     def __init__(self) -> None:
-        self.__setstate__({})
+        self._use_state({}, None)
 
     def __getstate__(self) -> Any:
         return _STATE_TAG, self._data, None if self._notes is None else vars(self._notes)
@@ -42,6 +41,9 @@ class DiskKeyValue(KeyValue):
     def __setstate__(self, state: Any) -> None:
         """Also accept the state of a `KeyValue`."""
         data, notes = state[-2:] if isinstance(state, tuple) else (state, None)
+        self._use_state(data, notes)
+
+    def _use_state(self, data: Mapping[str, Any], notes: dict[str, Any] | None) -> None:
         self._data = _on_disk(data)
         self._keys = SortedKeys(self._data)
         self._notes = None if notes is None else _notes_on_disk(**notes)
@@ -60,13 +62,13 @@ class DiskKeyValue(KeyValue):
         ends: dict[str, tuple[float | None, str | bool] | None] | None = None,
     ) -> bool:
         """See `KeyValue.commit`."""
-        for key in put:
-            encode_key(key)  # a key that is too long must fail before any write
+        if ends and None in ends.values():  # these keys are written one by one, so check all the limits first
+            check_items(put)
         return super().commit(read, scanned, put, gone, ends)
 
 
 def _on_disk(items: Mapping[str, Any]) -> Any:
-    return items if isinstance(items, DiskDict) else untracked_disk_dict(items)
+    return items if isinstance(items, DiskDict) else DiskDict(items)
 
 
 def _notes_on_disk(count: int, versions: Mapping[str, int], ends: dict[str, list[int]]) -> Notes:

@@ -38,12 +38,13 @@ from rayraft.machine.code.classes import (
     shipped_sources,
     unpack_class,
 )
-from rayraft.machine.code.migration import migrate
+from rayraft.machine.code.migration import check_state_is_readable, migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.unpicklable import explain_pickle_error
 from rayraft.machine.code.unpickling import ShippedClasses, class_names_in_pickle, load_with_class_mapping
 from rayraft.machine.digest import digest_of
-from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows
+from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes, has_disk_dict_in_memory
+from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows, current_rows
 from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
 from rayraft.machine.marks import command as command
@@ -86,6 +87,7 @@ class ObjectMachine:
         kwargs: dict[str, Any] | None = None,
         names: ShippedClasses | None = None,
     ) -> None:
+        check_class_attributes(cls)
         self._initial_class = LoadedClass(cls, ShippedClasses() if names is None else names)
         self._class_state_by_class: dict[type, ClassState] = {}
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
@@ -99,7 +101,14 @@ class ObjectMachine:
         self._use_class(self._initial_class, _NOT_UPGRADED)
         with APPLY_CONTEXT.during_init(), self.rows.writable():
             self._object = cls(*args, **(kwargs or {}))
+            self._move_disk_dicts_to_disk()
         self._bind_methods()
+
+    def _move_disk_dicts_to_disk(self) -> None:
+        """Reload the state if it has a DiskDict from an argument or a default, as a node that restores it would."""
+        if has_disk_dict_in_memory(lambda: object_state(self._object)):
+            self.rows.store_open_values()
+            self._object = object_from_state(self.cls, cloudpickle.loads(dumps(object_state(self._object))))
 
     @property
     def cls(self) -> type:
@@ -135,7 +144,7 @@ class ObjectMachine:
         self._key_argument_positions = {name: route.key_position for name, route in self.routes.items() if route.key}
         ours = loaded.cls.__module__.startswith("rayraft.")  # rayraft's own queries never mutate the object
         self._class_state = self._class_state_by_class.setdefault(loaded.cls, ClassState(loaded.cls, empty=ours))
-        self.guard = None if ours else QueryGuard(loaded, self._queries, self._replace_object, self.interrupter)
+        self.guard = None if ours else QueryGuard(loaded, self._queries, self._roll_back_to, self.interrupter)
         self._loaded_class = loaded
         self._last_upgrade = upgraded
 
@@ -181,9 +190,14 @@ class ObjectMachine:
             with self.rows.transaction():
                 return getattr(self._object, name)(*args, **kwargs)
         except BaseException:
-            self._replace_object(cloudpickle.loads(before))
+            self._roll_back_to(before)
             self.services.roll_back(checkpoint)
             raise
+
+    def _roll_back_to(self, pickled_state: bytes) -> None:
+        """Replace the object with one from `dumps`. The rows must be the same as they were then."""
+        with self.rows.writable():
+            self._replace_object(cloudpickle.loads(pickled_state))
 
     def apply(self, packet: bytes) -> bytes:
         """Run a packet of commands and return the encoded results and errors. Raise msgspec.DecodeError if
@@ -198,6 +212,8 @@ class ObjectMachine:
             return encode_results(self._run(self._commands, self.decode_packet_calls(packet), freeze_result))
         finally:
             APPLY_CONTEXT.services, rows.is_writable = None, False
+            if rows.open_values:  # from the arguments of a packet that was rejected
+                rows.open_values.clear()
             if rows.fault is not None:
                 raise rows.fault
             if services.feed.events:
@@ -232,6 +248,7 @@ class ObjectMachine:
             raise msgspec.DecodeError(str(error)) from error
         if self.services.shard.owned_slots is not None:
             held = keys() if (keys := getattr(self._object, "__rayraft_keys__", None)) is not None else ()
+            held = () if type(held) is DiskDict else held  # a lookup on disk is slower than hashing to slots
             self.services.shard.check_ownership(
                 calls, self._key_argument_positions, self.routes, self._loaded_class.names, held
             )
@@ -303,7 +320,9 @@ class ObjectMachine:
         """Store what the last command has changed in place. If that fails, the error replaces the command's result."""
         try:
             self.rows.store_open_values()
-        except Exception as error:
+        except RowFault:
+            raise
+        except BaseException as error:
             results[-1] = Raised.of(error)
 
     def _unknown_method_message(self, name: str) -> str:
@@ -327,8 +346,11 @@ class ObjectMachine:
             if refused:
                 raise BadCall(refused)
             name, args, kwargs = self._load_call(decode_msgpack_call(later.call))
-            getattr(self._object, name)(*args, **kwargs)
-        except ClassNotLoadable:
+            try:
+                getattr(self._object, name)(*args, **kwargs)
+            finally:
+                self.rows.store_open_values()
+        except (ClassNotLoadable, RowFault):
             raise
         except BaseException as error:  # there is no caller to receive it
             text = "the call of %s.%s scheduled by rayraft.after raised %s: %s"
@@ -366,11 +388,12 @@ class ObjectMachine:
                 "Nothing was changed. Keep the method until these calls have run"
             )
         with self.rows.transaction():
-            new = migrate(self.cls, self.pickled_state(), loaded)
+            new = migrate(self.cls, self.pickled_state(), loaded, self.rows.store_open_values)
         class_attributes = self._class_state.changed_attributes()
         self._use_class(loaded, Upgraded(self.version + 1, packed))
         self._class_state.inherit_values(class_attributes)
         self._object = new
+        self._move_disk_dicts_to_disk()
         self._bind_methods()
         return self.version
 
@@ -387,8 +410,8 @@ class ObjectMachine:
 
         With a `RowStore.scratch_copy` from the same moment as ``state``, this is safe to call from any thread.
         """
-        with (rows or self.rows.scratch_copy()).writable():
-            migrate(self.cls, state, self._load_packed_class(packed))
+        with (rows := rows or self.rows.scratch_copy()).writable():
+            migrate(self.cls, state, self._load_packed_class(packed), rows.store_open_values)
 
     def classes_lost_by_upgrade(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects whose modules were shipped with the old class but not with
@@ -399,13 +422,15 @@ class ObjectMachine:
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
 
     def _load_packed_class(self, packed: bytes) -> LoadedClass:
-        loaded = load_class(packed, self._initial_class.cls)
+        with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state
+            loaded = load_class(packed, self._initial_class.cls)
         return replace(self._initial_class, values=loaded.values) if loaded.cls is self._initial_class.cls else loaded
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def save(self, stream: BinaryIO) -> None:
         """Write the whole state, except for the rows that are in the engine. This may run in a forked child."""
+        self.rows.raise_fault()
         if self.rows.in_use:
             dump(self.rows.saved(), stream)
         if self.version:
@@ -454,6 +479,7 @@ class ObjectMachine:
     def _restore(self, saved: Any) -> None:
         saved = self.services.unwrap_snapshot(saved)
         attributes, state = saved if isinstance(saved, WithClassState) else ({}, saved)
+        check_state_is_readable(self.cls, state, ClassNotLoadable)
         self._class_state.restore_attributes(attributes)
         self._replace_object(state)
 
@@ -464,6 +490,7 @@ class ObjectMachine:
 
     def digest(self) -> bytes:
         """Return a hash of the state. Do not change the format: logs contain these digests."""
+        self.rows.raise_fault()
         state = object_state(self._object)
         used = self.services.summary()
         return digest_of((*self._last_upgrade, *used, state) if self.version or used else state)

@@ -91,5 +91,5 @@ def _partitioned_attributes(obj: Any) -> tuple[str, ...]:
     names: tuple[str, ...] = getattr(type(obj), _BY_KEY_ATTRIBUTE, ())
     for name in names:
         if not isinstance(getattr(obj, name, None), (dict, set, DiskDict)):
-            raise BadCall(f"{type(obj).__name__}.{name} is listed in by_key but is neither a dict nor a set")
+            raise BadCall(f"{type(obj).__name__}.{name} is listed in by_key but is not a dict, a set or a DiskDict")
     return names

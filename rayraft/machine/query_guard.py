@@ -92,9 +92,13 @@ class QueryGuard:
     """
 
     def __init__(
-        self, loaded: LoadedClass, methods: dict[str, Method], replace: Callable[[Any], None], interrupter: Interrupter
+        self,
+        loaded: LoadedClass,
+        methods: dict[str, Method],
+        replace: Callable[[bytes], None],
+        interrupter: Interrupter,
     ) -> None:
-        """``methods`` maps names to queries. ``replace`` builds an object from a state and calls `bind`."""
+        """``methods`` maps names to queries. ``replace`` builds an object from a pickled state and calls `bind`."""
         self.mutating_queries: dict[str, str] = {}  # query -> the attributes that it mutated
         self._methods = methods
         self._replace_object = replace
@@ -251,7 +255,7 @@ class QueryGuard:
             old = cloudpickle.loads(copy)
             changed = _changed_keys(_attribute_digests(old), _attribute_digests(object_state(self._object)))
             if changed:
-                self._replace_object(old)
+                self._replace_object(copy)
         return changed
 
     def _flag_mutating_query(self, query: str, changed: list[str]) -> None:
@@ -285,7 +289,7 @@ class QueryGuard:
             return msgspec.msgpack.encode(self.mutations_by_query(self._recent_packets))
         finally:
             if copy is not None:
-                self._replace_object(cloudpickle.loads(copy))
+                self._replace_object(copy)
 
     def flag_mutating_queries(self, encoded: bytes) -> str:
         """Check all future calls of the queries from `find_mutating_queries`. Return their warning, if any."""

@@ -17,14 +17,15 @@ ITEMS = [(key, key.upper()) for key in ("", "a", "a/1", "a/2", "a/3", "b", "b/1"
 BOUNDS = [("", None), ("a/1", "b"), ("a/15", "a/3"), ("b", None), ("c", "a"), ("z", None), ("", "")]
 
 
-@pytest.fixture(params=["current", "first", "sharded"])
+@pytest.fixture(params=["current", "first", "disk", "sharded"])
 def kv(request: pytest.FixtureRequest) -> Iterator[Any]:
     if request.param == "sharded":
         with spread(1, 3, rayraft.KeyValue) as groups, groups.handle() as handle:
             handle.options(in_parts=True).put_many(dict(ITEMS))
             yield handle
         return
-    with solo(keyvalue_1.KeyValue if request.param == "first" else rayraft.KeyValue) as group, group.connect() as one:
+    classes = {"current": rayraft.KeyValue, "first": keyvalue_1.KeyValue, "disk": rayraft.DiskKeyValue}
+    with solo(classes[request.param]) as group, group.connect() as one:
         one.put_many(dict(ITEMS))
         yield one
 

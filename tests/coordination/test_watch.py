@@ -17,9 +17,9 @@ from tests.client.test_waiting import interrupted
 from tests.coordination.support import PATIENCE, Solo, Thread, solo, until
 
 
-@pytest.fixture
-def store() -> Iterator[Solo]:
-    with solo(KeyValue, "kv") as found:
+@pytest.fixture(params=[KeyValue, pytest.param(rayraft.DiskKeyValue, marks=pytest.mark.long)])
+def store(request: pytest.FixtureRequest) -> Iterator[Solo]:
+    with solo(request.param, "kv") as found:
         yield found
         found.do(lambda: found.replica.machine.services.check())
         found.do(lambda: found.replica._watch_handler.check())

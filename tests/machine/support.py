@@ -5,10 +5,13 @@ from __future__ import annotations
 import io
 from typing import Any
 
+import pytest
 from hypothesis import settings
 
 from rayraft.machine import recursion
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.keyvalue import KeyValue
+from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.marks import command, query
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -24,6 +27,7 @@ from rayraft.machine.requests import (
 from rayraft.raft.types import Entry, EntryKind
 
 QUICK = settings(max_examples=40, deadline=None)  # a busy machine must not fail a test
+for_both_stores = pytest.mark.parametrize("store_class", [KeyValue, DiskKeyValue])
 
 
 def run(machine: ObjectMachine, method: str, *args: Any, **kwargs: Any) -> Any:

@@ -12,17 +12,20 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from rayraft.machine.keyvalue import KeyValue
+from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.objects import ObjectMachine
-from tests.machine.support import QUICK, ask, run, saved
+from tests.machine.support import QUICK, ask, for_both_stores, run, saved
 
 keys = st.text("ab\x00é\U0010ffff", max_size=4)
 values = st.integers(-3, 3) | st.none() | st.text("xy", max_size=2)
 
 
 class StoreStory(RuleBasedStateMachine):
+    store_class: type = KeyValue
+
     def __init__(self) -> None:
         super().__init__()
-        self.store = ObjectMachine(KeyValue)
+        self.store = ObjectMachine(self.store_class)
         self.model: dict[str, Any] = {}
 
     @rule(key=keys, value=values)
@@ -61,7 +64,7 @@ class StoreStory(RuleBasedStateMachine):
     def start_from_a_snapshot(self) -> None:
         data = saved(self.store)
         digest = self.store.digest()
-        self.store = ObjectMachine(KeyValue)
+        self.store = ObjectMachine(self.store_class)
         self.store.restore(io.BytesIO(data))
         assert self.store.digest() == digest
 
@@ -84,14 +87,21 @@ class StoreStory(RuleBasedStateMachine):
         assert ask(self.store, "count") == len(self.model)
 
 
+class DiskStoreStory(StoreStory):
+    store_class = DiskKeyValue
+
+
+TestDiskStoreStory: Any = DiskStoreStory.TestCase
+TestDiskStoreStory.settings = settings(max_examples=15, stateful_step_count=20, deadline=None)
 TestStoreStory: Any = StoreStory.TestCase
 TestStoreStory.settings = settings(max_examples=30, stateful_step_count=20, deadline=None)
 
 
+@for_both_stores
 @QUICK
 @given(st.one_of(st.integers(), st.binary(), st.none(), st.tuples(st.text())))
-def test_a_key_that_is_no_string_is_refused_and_changes_nothing(key: Any) -> None:
-    store = ObjectMachine(KeyValue)
+def test_a_key_that_is_no_string_is_refused_and_changes_nothing(store_class: type, key: Any) -> None:
+    store = ObjectMachine(store_class)
     calls = (
         ("put", key, 1),
         ("put_many", {"before": 1, key: 2}),
@@ -115,8 +125,9 @@ class Name(str):
 
 
 @pytest.mark.parametrize("key", [Colour.RED, Name("red one")])
-def test_a_string_of_another_class_is_the_plain_string_wherever_a_key_is_taken(key: Any) -> None:
-    store = KeyValue()
+@for_both_stores
+def test_a_string_of_another_class_is_the_plain_string_wherever_a_key_is_taken(store_class: type, key: Any) -> None:
+    store = store_class()
     store.put(key, 1)
     store.put_many({key: 2, "blue": 3})
     assert store.increment(key) == 3
@@ -126,7 +137,7 @@ def test_a_string_of_another_class_is_the_plain_string_wherever_a_key_is_taken(k
     found = store.get_many([key, "blue"]) | store.get_many(["green", key]) | store.get_many([5])
     assert found == {"blue": 3, "red one": 4}
     assert store.scan(Name("red")) == store.scan(start=Name("blue")) == [("red one", 4)]
-    assert {type(name) for name in (*found, *store._data, *store._keys)} == {str}
+    assert {type(name) for name in (*found, *store._data, *store._keys.irange())} == {str}
     assert store.delete(key)
     assert store.count() == 1
 
@@ -180,8 +191,9 @@ def test_what_numpy_gives_can_be_compared_and_swapped() -> None:
     assert ask(store, "scan") == [("a", 1)]
 
 
-def test_a_scan_goes_on_page_by_page() -> None:
-    store = ObjectMachine(KeyValue)
+@for_both_stores
+def test_a_scan_goes_on_page_by_page(store_class: type) -> None:
+    store = ObjectMachine(store_class)
     run(store, "put_many", {"before": 0, **{f"item {number}": number for number in range(7)}, "later": 0})
     pages, last = [], None
     while page := ask(store, "scan", "item", 3, start=last):
@@ -190,11 +202,13 @@ def test_a_scan_goes_on_page_by_page() -> None:
     assert pages == [[0, 1, 2], [3, 4, 5], [6]]
 
 
-def test_a_negative_limit_is_refused() -> None:
+@for_both_stores
+def test_a_negative_limit_is_refused(store_class: type) -> None:
     with pytest.raises(ValueError, match="limit"):
-        ask(ObjectMachine(KeyValue), "scan", limit=-1)
+        ask(ObjectMachine(store_class), "scan", limit=-1)
 
 
-def test_get_many_refuses_one_key_in_place_of_a_list() -> None:
+@for_both_stores
+def test_get_many_refuses_one_key_in_place_of_a_list(store_class: type) -> None:
     with pytest.raises(TypeError, match="use get for one key"):
-        KeyValue().get_many("ab")
+        store_class().get_many("ab")

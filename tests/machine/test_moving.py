@@ -27,7 +27,7 @@ from rayraft.machine.shard_commands import (
     is_exported_data,
 )
 from rayraft.machine.shards import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
-from tests.machine.support import ask, restored, run, saved
+from tests.machine.support import ask, for_both_stores, restored, run, saved
 
 KEYS = [f"key-{number}" for number in range(30)]
 
@@ -50,8 +50,9 @@ def here(machine: ObjectMachine, method: str, *args: Any) -> Any:
     )
 
 
-def test_a_part_goes_once_however_often_it_is_ordered() -> None:
-    old, new = group(0), group(1)
+@for_both_stores
+def test_a_part_goes_once_however_often_it_is_ordered(store_class: type) -> None:
+    old, new = group(0, store_class), group(1, store_class)
     run(old, "put_many", dict.fromkeys(KEYS, 1))
     slots = [slot_for_key(key) for key in KEYS[:10]]
     part = run(old, EXPORT_SLOTS, 1, slots)
@@ -83,24 +84,26 @@ def test_who_watches_all_keys_is_refused_by_a_group_that_has_some() -> None:
     assert watched("{b}/", whole=True) == [False, True]
 
 
-def test_a_part_is_kept_until_its_move_is_over() -> None:
-    old = group(0)
+@for_both_stores
+def test_a_part_is_kept_until_its_move_is_over(store_class: type) -> None:
+    old = group(0, store_class)
     run(old, "put_many", dict.fromkeys(KEYS, 1))
     slots = [slot_for_key(KEYS[0])]
     part = run(old, EXPORT_SLOTS, 4, slots)
     run(old, FINISH_MOVES, 3)  # from somebody who has not seen this move
-    old = restored(KeyValue, saved(old))
+    old = restored(store_class, saved(old))
     assert run(old, EXPORT_SLOTS, 4, slots) == part
     run(old, FINISH_MOVES, 4)
     with pytest.raises(BadCall, match="move 4 has already completed"):
         run(old, EXPORT_SLOTS, 4, slots)
 
 
-def test_a_node_that_was_restored_in_the_middle_gives_the_same() -> None:
-    first = group(0)
+@for_both_stores
+def test_a_node_that_was_restored_in_the_middle_gives_the_same(store_class: type) -> None:
+    first = group(0, store_class)
     run(first, "put_many", dict.fromkeys(KEYS, 1))
     assert run(first, INDEX_KEYS, 7), "there are more"
-    second = restored(KeyValue, saved(first))
+    second = restored(store_class, saved(first))
     for machine in (first, second):
         run(machine, "put", "later", 1)
         run(machine, "delete", KEYS[3])
@@ -109,8 +112,9 @@ def test_a_node_that_was_restored_in_the_middle_gives_the_same() -> None:
     assert here(first, "scan") == here(second, "scan")
 
 
-def test_keys_take_their_ends_and_versions_along() -> None:
-    old, new = group(0), group(1)
+@for_both_stores
+def test_keys_take_their_ends_and_versions_along(store_class: type) -> None:
+    old, new = group(0, store_class), group(1, store_class)
     run(old, "put", "a", 1, ttl=3.0)
     run(old, "put", "b", 1, owned="host/1/x")
     version = run(old, "version", "a")
@@ -161,6 +165,26 @@ def test_what_cannot_go_stays() -> None:
     assert run(machine, EXPORT_SLOTS, 2, [slot_for_key("a")]) == reason, "who repeats the move gets the same answer"
     run(machine, "add", "a", 2)
     assert is_exported_data(run(machine, EXPORT_SLOTS, 3, [slot_for_key("a")]))
+
+
+class ThingsOnDisk(Things):
+    def __init__(self) -> None:
+        super().__init__()
+        self.things = rayraft.DiskDict()  # type: ignore[assignment]
+
+
+def test_a_disk_dict_moves_while_commands_change_it() -> None:
+    old, new = group(0, ThingsOnDisk), group(1, ThingsOnDisk)
+    for key in KEYS:
+        run(old, "add", key, [key])
+    old._object.names.clear()  # leaves the DiskDict as the only source of keys
+    assert run(old, INDEX_KEYS, 7)
+    run(old, "add", "a key before those that were read", [])
+    slots = list(range(0, HASH_SLOT_COUNT, 2))
+    run(new, IMPORT_SLOTS, 1, slots, run(old, EXPORT_SLOTS, 1, slots))
+    expected = {**{key: [key] for key in KEYS}, "a key before those that were read": []}
+    for parity, machine in enumerate((new, old)):
+        assert machine._object.things == {key: v for key, v in expected.items() if slot_for_key(key) % 2 == parity}
 
 
 def test_a_class_is_told_what_to_add() -> None:

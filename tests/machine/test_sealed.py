@@ -20,7 +20,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack_calls
 from rayraft.machine.sealed import Sealed, number, same
-from tests.machine.support import restored, saved
+from tests.machine.support import for_both_stores, restored, saved
 
 
 @dataclass
@@ -36,8 +36,8 @@ def seal(value: Any) -> Sealed:
 class Store:
     """A `KeyValue` as its callers see it: they seal what is not plain."""
 
-    def __init__(self) -> None:
-        self.machine = ObjectMachine(KeyValue)
+    def __init__(self, store_class: type = KeyValue) -> None:
+        self.machine = ObjectMachine(store_class)
 
     def __call__(self, method: str, *args: Any, **kwargs: Any) -> Any:
         packet = pack_calls([encode_call(method, args, kwargs, self.machine.sealed.get(method, {}))])
@@ -70,15 +70,16 @@ def test_equal_values_are_the_same_though_nobody_opens_them(one: Any, other: Any
     assert same(seal(one), other) is equal
 
 
-def test_the_class_of_a_value_need_not_exist_on_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+@for_both_stores
+def test_the_class_of_a_value_need_not_exist_on_a_node(store_class: type, monkeypatch: pytest.MonkeyPatch) -> None:
     module = ModuleType("of_the_caller")
     exec("class Thing:\n    def __init__(self, x):\n        self.x = x", module.__dict__)
     monkeypatch.setitem(sys.modules, "of_the_caller", module)
-    store, thing = Store(), module.Thing(7)
+    store, thing = Store(store_class), module.Thing(7)
     store("put", "a", thing)
     store("put_many", {"b": thing, "c": 1, "d": {"deep": [thing]}})
     monkeypatch.delitem(sys.modules, "of_the_caller")
-    store.machine = restored(KeyValue, saved(store.machine))
+    store.machine = restored(store_class, saved(store.machine))
     assert store("count") == 4
     assert store("get", "c") == 1
     assert store("compare_and_swap", "a", 5, 6) is False
@@ -92,23 +93,26 @@ def test_the_class_of_a_value_need_not_exist_on_a_node(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("first", [Decimal("0.5"), Fraction(1, 3), numpy.int64(3), datetime.timedelta(1)])
-def test_what_is_sealed_counts(first: Any) -> None:
-    store = Store()
+@for_both_stores
+def test_what_is_sealed_counts(store_class: type, first: Any) -> None:
+    store = Store(store_class)
     store("put", "n", first)
     assert store("increment", "n", first) == first + first == store("get", "n")
 
 
-def test_arrays_count() -> None:
-    store = Store()
+@for_both_stores
+def test_arrays_count(store_class: type) -> None:
+    store = Store(store_class)
     store("put", "sum", numpy.ones(3))
     store("increment", "sum", numpy.ones(3))
     assert store("get", "sum").tolist() == [2, 2, 2]
     assert number(seal(numpy.ones(2))).sum() == 2
 
 
-def test_a_class_that_is_derived_from_it_sees_the_values() -> None:
-    class Points(KeyValue):
+@for_both_stores
+def test_a_class_that_is_derived_from_it_sees_the_values(store_class: type) -> None:
+    class Points(store_class):  # type: ignore[misc]
         pass
 
-    assert ObjectMachine(KeyValue).sealed
+    assert ObjectMachine(store_class).sealed
     assert not ObjectMachine(Points).sealed

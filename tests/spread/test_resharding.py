@@ -18,6 +18,7 @@ from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT
 from rayraft.machine.timers import Timer
 from rayraft.spread.router import Router, Routing
+from tests.machine.support import for_both_stores
 from tests.ray.support import wait_until
 from tests.spread.support import Spread, side_by_side, spread
 
@@ -268,7 +269,8 @@ def test_keys_that_cannot_go_stay_and_are_served() -> None:
         check_groups(diary)
 
 
-def test_one_group_that_is_left_is_a_group_as_any_other() -> None:
+@for_both_stores
+def test_one_group_that_is_left_is_a_group_as_any_other(store_class: type) -> None:
     """What needs all keys in one group works again, also a transaction over all keys."""
 
     @rayraft.transaction
@@ -276,7 +278,7 @@ def test_one_group_that_is_left_is_a_group_as_any_other() -> None:
         kv["keys"] = len(kv.scan())
         return int(kv["keys"])
 
-    with spread(7, 2, rayraft.KeyValue) as store:
+    with spread(7, 2, store_class) as store:
         kv: Any = store.handle()
         for who in PEOPLE:
             kv.put(who, 0)

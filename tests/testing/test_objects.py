@@ -24,6 +24,7 @@ from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.testing import Sandbox, blueprint
 from tests.coordination.support import PATIENCE, Thread, until
 from tests.docs.pages import ROOT, blocks
+from tests.machine.support import for_both_stores
 
 numbers = itertools.count()
 
@@ -192,8 +193,9 @@ def test_commands_in_flight_are_applied_once_across_restarts(sandbox: Sandbox) -
     assert [result.result() for result in results] == [*range(1, 21)]
 
 
-def test_a_ttl_ends_when_the_clock_says_so(sandbox: Sandbox) -> None:
-    kv = sandbox.start(rayraft.KeyValue)
+@for_both_stores
+def test_a_ttl_ends_when_the_clock_says_so(store_class: type, sandbox: Sandbox) -> None:
+    kv = sandbox.start(store_class)
     kv.put("key", 1, ttl=7200)
     sandbox.advance(hours=1)
     sandbox.restart()
@@ -236,8 +238,9 @@ def test_a_delayed_job_becomes_available(sandbox: Sandbox) -> None:
     assert queue.get(timeout=0) == "reminder"
 
 
-def test_a_watch_goes_on_across_a_restart(sandbox: Sandbox) -> None:
-    kv = sandbox.start(rayraft.KeyValue)
+@for_both_stores
+def test_a_watch_goes_on_across_a_restart(store_class: type, sandbox: Sandbox) -> None:
+    kv = sandbox.start(store_class)
     kv.put("a", 1)
     changes = iter(rayraft.watch(kv, "a"))
     assert next(changes).value == 1

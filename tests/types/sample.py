@@ -132,6 +132,15 @@ def classes_of_rayraft() -> None:
     rayraft.Lock(rayraft.start(rayraft.Coordinator, name="coord", data_dir="data"), "a")
 
 
+def state_on_disk() -> None:
+    counts = rayraft.DiskDict[str, int]()
+    assert_type(counts.get("a"), int | None)
+    assert_type(counts.pop("a", 0) + counts["b"], int)
+    assert_type(next(counts.irange("a")), str)
+    counts["a"] = "one"  # wrong
+    assert_type(rayraft.start(rayraft.DiskKeyValue, name="kv", data_dir="data").contains("a"), bool)
+
+
 def without_a_class(result: rayraft.Result) -> None:
     handle = rayraft.connect("jobs")
     assert_type(handle.anything(1), Any)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import ast
 import inspect
 import textwrap
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -30,7 +30,9 @@ from rayraft.machine.code.layout import (
     set_attribute,
     slots_of,
 )
+from rayraft.machine.code.modules import KEYVALUE_MODULE
 from rayraft.machine.code.unpickling import ShippedClasses, loads, qualified_class_name
+from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dumping_state, dumps
 from rayraft.machine.state import object_from_state, object_state
@@ -128,19 +130,25 @@ def _is_constant_or_empty_container(value: Any) -> bool:
         return False
 
 
-def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
-    """Build an instance of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable."""
+def migrate(old: type, state: bytes, loaded: LoadedClass, store_values: Callable[[], None]) -> Any:
+    """Build an instance of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable.
+
+    ``store_values`` stores the values of DiskDicts that the migration has changed in place.
+    """
     try:
         marked_methods(loaded.cls)
+        check_class_attributes(loaded.cls)
         content = loads(state, loaded.names)
         if MIGRATE_HOOK in vars(loaded.cls):  # an inherited hook was written for an earlier upgrade
             new = getattr(loaded.cls, MIGRATE_HOOK)(object_from_state(old, content))
             if type(new) is not loaded.cls:
                 raise TypeError(f"{MIGRATE_HOOK} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
         else:
+            check_state_is_readable(loaded.cls, content, TypeError)
             new = object_from_state(loaded.cls, content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
+        store_values()
         _check_picklable(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # the problem may be specific to this node
         raise not_loadable_error(
@@ -152,6 +160,16 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
             f"{type(error).__name__}: {error}"
         ) from error
     return new
+
+
+def check_state_is_readable(cls: type, state: Any, error: type[Exception]) -> None:
+    """Raise ``error`` if a `KeyValue` is about to load the state of a `DiskKeyValue`."""
+    reader = getattr(getattr(cls, "__setstate__", None), "__module__", "")
+    if reader == KEYVALUE_MODULE and type(state) is tuple and any(type(part) is DiskDict for part in state):
+        raise error(
+            f"the state is that of a DiskKeyValue, which {cls.__name__} cannot load. Use rayraft.DiskKeyValue, or copy "
+            "the items to a new KeyValue with rayraft.iterate"
+        )
 
 
 def _check_picklable(value: Any, names: ShippedClasses) -> None:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from itertools import islice
-from typing import Any, TypeVar, final
+from typing import Any, TypeVar, final, overload
 
+from rayraft.errors import BadConfiguration
+from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.disk.keys import decode_key, encode_key
 from rayraft.machine.disk.rows import CURRENT, RowStore
-from rayraft.machine.disk.tables import MISSING, MemoryTable, SavedTable, SortedTable, StoredTable
-from rayraft.machine.recursion import is_dumping_state
+from rayraft.machine.disk.tables import MEMORY_TABLES, MISSING, MemoryTable, SavedTable, SortedTable, StoredTable
+from rayraft.machine.disk.values import encode_record
+from rayraft.machine.recursion import dumping_state, is_dumping_state
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
+Default = TypeVar("Default")
 MAX_ITEMS_IN_REPR = 10
+COPY_BATCH_ITEMS = 64
 
 
 @final
@@ -34,7 +39,8 @@ class DiskDict(MutableMapping[Key, Value]):
     to 64 MiB. Other keys and values raise TypeError or ValueError.
 
     A value that a command changes in place, as in ``self.seen[url].append(x)``, is stored when the command ends. After
-    that, other references to the value are independent copies. A query that writes raises BadCall.
+    that, other references to the value are independent copies, so keep a key in an attribute rather than its value. A
+    query that writes raises BadCall. Create a DiskDict in ``__init__`` or in a command, not as a class attribute.
 
     Outside a group, such as in a test of the plain class, the items are in memory.
     """
@@ -45,8 +51,9 @@ class DiskDict(MutableMapping[Key, Value]):
     def __init__(self, items: Mapping[Key, Value] | Iterable[tuple[Key, Value]] = (), /, **named: Value) -> None:
         rows = CURRENT.rows
         self._table = StoredTable.new(rows) if rows is not None and rows.is_writable else MemoryTable()
-        for key, value in _pairs(items, named):  # one at a time, so that a copy need not fit in memory
-            self[key] = value
+        pairs = _pairs(items, named)
+        while batch := list(islice(pairs, COPY_BATCH_ITEMS)):  # a copy need not fit in memory
+            self.update(batch)
 
     def __init_subclass__(cls) -> None:
         raise TypeError(f"DiskDict cannot be subclassed. Give {cls.__name__} a DiskDict attribute instead")
@@ -71,20 +78,29 @@ class DiskDict(MutableMapping[Key, Value]):
             raise KeyError(key)
         return value
 
-    def get(self, key: Key, default: Any = None) -> Any:
+    @overload
+    def get(self, key: Key, /) -> Value | None: ...
+    @overload
+    def get(self, key: Key, /, default: Value | Default) -> Value | Default: ...
+    def get(self, key: Key, /, default: Any = None) -> Any:
         """Return the value of ``key``, or ``default`` if it is missing."""
         encoded = _encode_for_lookup(key)
         value = MISSING if encoded is None else self._table.get(encoded)
         return default if value is MISSING else value
 
     def __setitem__(self, key: Key, value: Value) -> None:
-        table, encoded = self._table, encode_key(key)
-        table.put(encoded, value, table.prepare(encoded, value))
+        self._table.put(encode_key(key), value)
 
     def __delitem__(self, key: Key) -> None:
-        self.pop(key)
+        encoded = _encode_for_lookup(key)
+        if encoded is None or not self._table.remove(encoded):
+            raise KeyError(key)
 
-    def pop(self, key: Key, default: Any = MISSING) -> Any:
+    @overload
+    def pop(self, key: Key, /) -> Value: ...
+    @overload
+    def pop(self, key: Key, /, default: Value | Default) -> Value | Default: ...
+    def pop(self, key: Key, /, default: Any = MISSING) -> Any:
         """Remove ``key`` and return its value. If it is missing, return ``default`` or raise KeyError."""
         encoded = _encode_for_lookup(key)
         value = MISSING if encoded is None else self._table.pop(encoded)
@@ -102,14 +118,14 @@ class DiskDict(MutableMapping[Key, Value]):
 
     def update(self, items: Any = (), /, **named: Value) -> None:
         """Set many items. If a key or value is invalid, none is set."""
-        table, prepared = self._table, []
-        for key, value in _pairs(items, named):
-            encoded = encode_key(key)
-            prepared.append((encoded, value, table.prepare(encoded, value)))
-        for encoded, value, record in prepared:
-            table.put(encoded, value, record)
+        pairs = items.items() if type(items) is dict and not named else _pairs(items, named)
+        encoded = {encode_key(key): value for key, value in pairs}
+        self._table.put_many(encoded)
 
-    def __ior__(self, items: Any) -> DiskDict[Key, Value]:
+    def __or__(self, other: Mapping[Key, Value]) -> DiskDict[Key, Value]:
+        return self.copy().__ior__(other) if isinstance(other, Mapping) else NotImplemented
+
+    def __ior__(self, items: Mapping[Key, Value] | Iterable[tuple[Key, Value]]) -> DiskDict[Key, Value]:
         self.update(items)
         return self
 
@@ -248,15 +264,35 @@ def keys_across_commands(disk_dict: DiskDict[Any, Any]) -> Iterator[Any]:
     return (decode_key(key) for key, _ in table.items(b"", None, False, False))
 
 
-def untracked_disk_dict(items: Mapping[Any, Any]) -> DiskDict[Any, Any]:
-    """Return a DiskDict for an owner that never changes a value in place, which saves encoding values twice.
-
-    The stored source of `DiskKeyValue` imports this function.
-    """
-    disk_dict: DiskDict[Any, Any] = DiskDict.__new__(DiskDict)
-    rows = CURRENT.rows
-    is_stored = rows is not None and rows.is_writable
-    disk_dict._table = StoredTable.new(rows, tracks_changes=False) if rows and is_stored else MemoryTable()
+def check_items(items: Mapping[Any, Any]) -> None:
+    """Raise TypeError or ValueError unless a DiskDict accepts these. The source of `DiskKeyValue` imports this."""
     for key, value in items.items():
-        disk_dict[key] = value
-    return disk_dict
+        encode_record(encode_key(key), value, [])
+
+
+def check_class_attributes(cls: type) -> None:
+    """Raise BadConfiguration if a class attribute is a DiskDict, which would belong to no replica's disk."""
+    for base in cls.__mro__:
+        for name, value in vars(base).items():
+            if type(value) is DiskDict:
+                raise BadConfiguration(
+                    f"{base.__name__}.{name} is a DiskDict in a class attribute, which cannot be on disk. Create it in "
+                    f"__init__ instead: self.{name} = rayraft.DiskDict()"
+                )
+
+
+def has_disk_dict_in_memory(get_state: Callable[[], Any]) -> bool:
+    """Return whether a state contains a DiskDict that was created outside its node, such as an argument of `start`."""
+    found = []
+
+    def visit(obj: Any) -> tuple[Any, ...] | None:
+        if type(obj) is DiskDict and isinstance(obj._table, MemoryTable):
+            found.append(obj)
+            return dict, ()
+        return None
+
+    try:
+        with dumping_state():
+            return bool(MEMORY_TABLES and pickle_with_visitor(get_state(), visit) and found)
+    except Exception:  # an unpicklable state is reported with its cause elsewhere
+        return False

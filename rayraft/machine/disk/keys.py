@@ -24,9 +24,9 @@ _ALLOWED = "a str, bytes, int, float, None or a tuple of those"
 def encode_key(key: Any) -> bytes:
     """Raise TypeError for an unsupported type, and ValueError for NaN or a key beyond the limits."""
     data = _STRING + key.encode("utf-8", "surrogatepass") if type(key) is str else _encode(key, 0)
-    if len(data) > MAX_KEY_BYTES:
+    if (size := len(data) - 1) > MAX_KEY_BYTES:
         raise ValueError(
-            f"a key of {len(data):,} bytes exceeds the limit of {MAX_KEY_BYTES:,} for a key on disk: use a hash of it"
+            f"a key of {size:,} bytes exceeds the limit of {MAX_KEY_BYTES:,} for a key on disk: use a hash of it"
         )
     return data
 

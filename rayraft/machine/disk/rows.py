@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from itertools import islice
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import groupby, islice
 from typing import Any, NamedTuple, Protocol
 
 from sortedcontainers import SortedList
 
 from rayraft.errors import StorageError
+from rayraft.machine.disk.references import AliasWatch, is_shared
 
 FLUSH_BYTES = 256 << 10  # the engine takes this much in about a millisecond
 MAX_BUFFER_BYTES = 32 << 20  # beyond this, the node stops applying entries until the engine has caught up
+MAX_OPEN_BYTES = 4 << 20  # beyond this, a command stores the values that it can no longer reach, and lets them go
 ROW_OVERHEAD_BYTES = 120
 TABLE_PREFIX_BYTES = 6
 _NOT_BUFFERED: Any = object()
@@ -28,6 +30,8 @@ class RowEngine(Protocol):
     """Sorted rows on disk. Every method raises a StorageError if the disk fails or the data is damaged."""
 
     def get(self, key: bytes) -> bytes | None: ...
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]: ...
 
     def scan(self, low: bytes, high: bytes, reverse: bool, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
         """Return up to ``limit`` rows from one end of ``[low, high)``, and whether more may follow."""
@@ -61,6 +65,16 @@ class _Current(threading.local):
 CURRENT = _Current()  # the rows of the replica that this thread last ran
 
 
+@contextmanager
+def current_rows(rows: RowStore | None) -> Iterator[None]:
+    """Bind the DiskDicts that this thread creates or unpickles to ``rows``. With None, they are in memory."""
+    before, CURRENT.rows = CURRENT.rows, rows
+    try:
+        yield
+    finally:
+        CURRENT.rows = before
+
+
 def table_prefix(number: int) -> bytes:
     return number.to_bytes(TABLE_PREFIX_BYTES, "big")
 
@@ -71,7 +85,7 @@ class RowStore:
     1. A row in the buffer overrides the engine's, and None there is a deletion. When the buffer is flushed is never
        visible to a command.
     2. Rows change only while ``is_writable``.
-    3. ``open_values`` is empty between commands.
+    3. ``open_values`` is empty between commands. A value leaves it earlier only if the command cannot reach it.
     4. Once ``fault`` is set, the state is unreliable: no result may leave the node.
     """
 
@@ -82,11 +96,13 @@ class RowStore:
         self.version = 0  # grows with every write
         # The mutable values that the running command holds, by row, each with the function that stores it.
         self.open_values: dict[bytes, tuple[Any, Callable[[bytes, Any], None]]] = {}
+        self.aliases = AliasWatch()
         self.buffered_bytes = 0
         self.next_table = 0
         self._buffer: dict[bytes, bytes | None] = {}
         self._sorted_keys: SortedList | None = None  # those of the buffer; built by the first scan after a flush
         self._flush_at = FLUSH_BYTES
+        self._open_bytes_left = MAX_OPEN_BYTES
         self._tables: set[int] = set()  # those that may have rows
         self._table_users: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
         self._undo: dict[bytes, bytes | None] | None = None
@@ -130,10 +146,13 @@ class RowStore:
 
     def drop_unused_tables(self) -> None:
         """Delete the rows of DiskDicts that no longer exist. Call this between commands. Raises a StorageError."""
-        unused = self._tables - set(self._table_users.values())
-        if self.engine is not None:
-            delete = self.engine.delete_range
-            unused = {number for number in sorted(unused) if delete(table_prefix(number), table_prefix(number + 1))}
+        used, unused = set(self._table_users.values()), set[int]()
+        # Commands may create many temporary tables, and each range deletion slows reads down until it is compacted.
+        for is_used, group in groupby(sorted(self._tables), used.__contains__):
+            numbers = list(group)
+            low, high = table_prefix(numbers[0]), table_prefix(numbers[-1] + 1)
+            if not is_used and (self.engine is None or self.engine.delete_range(low, high)):
+                unused.update(numbers)
         if unused:
             prefixes = set(map(table_prefix, unused))
             self._tables -= unused
@@ -149,6 +168,30 @@ class RowStore:
             return None if self.engine is None else self.engine.get(key)
         except StorageError as error:
             raise self._failed(error) from error
+
+    def get_many(self, keys: list[bytes]) -> Sequence[bytes | None]:
+        if self.engine is None:
+            return list(map(self._buffer.get, keys))
+        try:
+            stored = self.engine.get_many(keys)
+        except StorageError as error:
+            raise self._failed(error) from error
+        return list(map(self._buffer.get, keys, stored)) if self._buffer else stored
+
+    def put_many(self, rows: dict[bytes, bytes], old_rows: Sequence[bytes | None]) -> None:
+        """Like `put` for each row."""
+        if self._undo is not None:
+            for key, old in zip(rows, old_rows, strict=True):
+                if key < self._undo_below:
+                    self._undo.setdefault(key, old)
+        self.version += 1
+        if self._sorted_keys is not None:
+            self._sorted_keys.update([key for key in rows if key not in self._buffer])
+        self._buffer.update(rows)
+        if self.engine is not None:
+            self.buffered_bytes += sum(map(len, rows)) + sum(map(len, rows.values())) + len(rows) * ROW_OVERHEAD_BYTES
+            if self.buffered_bytes >= self._flush_at:
+                self._flush_in_command()
 
     def put(self, key: bytes, row: bytes | None, old: bytes | None) -> None:
         """Replace the row ``old`` with ``row``, or with None delete it."""
@@ -167,10 +210,13 @@ class RowStore:
         if self.engine is not None:
             self.buffered_bytes += len(key) + len(row or b"") + ROW_OVERHEAD_BYTES
             if self.buffered_bytes >= self._flush_at:
-                try:
-                    self.flush()
-                except StorageError as error:
-                    raise self._failed(error) from error
+                self._flush_in_command()
+
+    def _flush_in_command(self) -> None:
+        try:
+            self.flush()
+        except StorageError as error:
+            raise self._failed(error) from error
 
     def flush(self) -> bool:
         """Move the buffer to the engine unless that is busy, and return whether it was moved. Raises a StorageError."""
@@ -204,14 +250,34 @@ class RowStore:
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
+    def open_value(self, key: bytes, value: Any, store: Callable[[bytes, Any], None], size: int) -> None:
+        """Call ``store`` with a mutable value once the command can no longer change it."""
+        self.open_values[key] = value, store
+        self._open_bytes_left -= size + ROW_OVERHEAD_BYTES
+        if self._open_bytes_left < 0:
+            self._release_unreachable_values()
+
+    def _release_unreachable_values(self) -> None:
+        """Let one command visit more values than fit in memory."""
+        self._open_bytes_left = MAX_OPEN_BYTES
+        for key, opened in list(self.open_values.items()):
+            if not is_shared(opened):
+                with suppress(Exception):  # the command may still repair the value, and otherwise fails when it ends
+                    opened[1](key, opened[0])
+                    del self.open_values[key]
+        self._open_bytes_left += 8 * ROW_OVERHEAD_BYTES * len(self.open_values)  # keeps the total time linear
+
     def store_open_values(self) -> None:
         """Store the values that the command may have changed in place. Raise the first error after storing the rest."""
         opened, first_error = list(self.open_values.items()), None
         self.open_values.clear()
+        self._open_bytes_left = MAX_OPEN_BYTES
         for key, (value, store) in opened:
             try:
                 store(key, value)
-            except Exception as error:
+            except RowFault:
+                raise
+            except BaseException as error:  # pickling runs the value's own methods, which may raise anything
                 first_error = first_error or error
         if first_error is not None:
             raise first_error
@@ -246,6 +312,7 @@ class RowStore:
         self.next_table, self._tables = max(self.next_table, saved.next_table), set(saved.tables)
         self._replace_buffer(saved.buffer)
         self.version += 1
+        self.aliases = AliasWatch()
 
     def scratch_copy(self) -> RowStore:
         """Return a copy for another thread. Changes to it stay in memory."""

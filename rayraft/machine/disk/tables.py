@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol
 
 from sortedcontainers import SortedDict
 
 from rayraft.errors import BadCall
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore, table_prefix
-from rayraft.machine.disk.values import HASH_BYTES, IMMUTABLE_TYPES, decode_record, encode_record, record_hash
+from rayraft.machine.disk.values import (
+    HASH_BYTES,
+    IMMUTABLE_TYPES,
+    decode_record,
+    encode_record,
+    is_pickled_in,
+    record_hash,
+    sum_of_hashes,
+)
 
 MISSING: Any = object()
 FIRST_PAGE_ROWS, MAX_PAGE_ROWS = 2, 1024
@@ -30,10 +39,14 @@ class SortedTable(Protocol):
 
     def get(self, key: bytes) -> Any: ...
 
-    def prepare(self, key: bytes, value: Any) -> bytes:
-        """Return the record for `put` without changing anything. Raises TypeError or ValueError."""
+    def put(self, key: bytes, value: Any) -> None:
+        """Raises TypeError or ValueError."""
 
-    def put(self, key: bytes, value: Any, record: bytes) -> None: ...
+    def put_many(self, items: dict[bytes, Any]) -> None:
+        """Set all items, or raise TypeError or ValueError and set none."""
+
+    def remove(self, key: bytes) -> bool:
+        """Return whether the key existed. Unlike `pop`, this works even if the value cannot be unpickled."""
 
     def pop(self, key: bytes) -> Any: ...
 
@@ -44,11 +57,15 @@ class SortedTable(Protocol):
         """Return an empty table to use in place of this one."""
 
 
+MEMORY_TABLES: weakref.WeakSet[MemoryTable] = weakref.WeakSet()
+
+
 class MemoryTable:
     """Holds the values themselves, so it needs no command boundaries. It rejects the same values as a node does."""
 
     def __init__(self) -> None:
         self._values: SortedDict = SortedDict()
+        MEMORY_TABLES.add(self)
 
     @property
     def length(self) -> int:
@@ -56,7 +73,7 @@ class MemoryTable:
 
     @property
     def hash(self) -> int:
-        return sum(record_hash(self.prepare(key, value)) for key, value in self._values.items()) % _HASH_MODULUS
+        return sum_of_hashes(encode_record(key, value, []) for key, value in self._values.items()) % _HASH_MODULUS
 
     def contains(self, key: bytes) -> bool:
         return key in self._values
@@ -64,11 +81,16 @@ class MemoryTable:
     def get(self, key: bytes) -> Any:
         return self._values.get(key, MISSING)
 
-    def prepare(self, key: bytes, value: Any) -> bytes:
-        return encode_record(key, value, [])
+    def put(self, key: bytes, value: Any) -> None:
+        self.put_many({key: value})
 
-    def put(self, key: bytes, value: Any, record: bytes) -> None:
-        self._values[key] = value
+    def put_many(self, items: dict[bytes, Any]) -> None:
+        for key, value in items.items():
+            encode_record(key, value, [])
+        self._values.update(items)
+
+    def remove(self, key: bytes) -> bool:
+        return self.pop(key) is not MISSING
 
     def pop(self, key: bytes) -> Any:
         return self._values.pop(key, MISSING)
@@ -79,8 +101,7 @@ class MemoryTable:
             low, high = (low, key) if reverse else (key + b"\0", high)
 
     def cleared(self) -> SortedTable:
-        self._values.clear()
-        return self
+        return MemoryTable()
 
 
 class SavedTable(NamedTuple):
@@ -90,7 +111,6 @@ class SavedTable(NamedTuple):
     length: int
     hash: int
     classes: list[type]
-    tracks_changes: bool
 
 
 class StoredTable:
@@ -102,22 +122,22 @@ class StoredTable:
     3. There are no rows outside ``[_low, _high)``. Scans start there, to skip the deletions at the ends of a queue.
     """
 
-    __slots__ = ("__weakref__", "_classes", "_high", "_low", "_number", "_prefix", "_rows", "_tracks", "hash", "length")
+    __slots__ = ("__weakref__", "_classes", "_high", "_low", "_number", "_prefix", "_rows", "_seen", "hash", "length")
 
     def __init__(self, rows: RowStore, saved: SavedTable) -> None:
         self._rows = rows
-        self._number, self.length, self.hash, self._classes, self._tracks = saved
+        self._number, self.length, self.hash, self._classes = saved
         self._prefix = self._low = table_prefix(saved.number)
         self._high = table_prefix(saved.number + 1)
+        self._seen = b"", b"", -1  # the row that a scan last yielded: its key, its record and the store's version
         rows.add_table_user(self, saved.number)
 
     @classmethod
-    def new(cls, rows: RowStore, *, tracks_changes: bool = True) -> StoredTable:
-        """Without ``tracks_changes``, the owner promises not to change a value in place."""
-        return cls(rows, SavedTable(rows.new_table(), 0, 0, [], tracks_changes))
+    def new(cls, rows: RowStore) -> StoredTable:
+        return cls(rows, SavedTable(rows.new_table(), 0, 0, []))
 
     def saved(self) -> SavedTable:
-        return SavedTable(self._number, self.length, self.hash, self._classes, self._tracks)
+        return SavedTable(self._number, self.length, self.hash, self._classes)
 
     def alias(self) -> StoredTable:
         """Return a table for scanning the same rows, which does not share this one's length and bounds."""
@@ -127,8 +147,8 @@ class StoredTable:
         return self._rows.get(self._prefix + key) is not None
 
     def get(self, key: bytes) -> Any:
-        row_key = self._prefix + key
-        record = self._rows.get(row_key)
+        rows, row_key, seen = self._rows, self._prefix + key, self._seen
+        record = seen[1] if seen[0] == row_key and seen[2] == rows.version else rows.get(row_key)
         return MISSING if record is None else self._open(row_key, record)
 
     def _open(self, row_key: bytes, record: bytes) -> Any:
@@ -136,30 +156,70 @@ class StoredTable:
         if row_key in rows.open_values:
             return rows.open_values[row_key][0]
         value = decode_record(record, self._classes)
-        if type(value) not in IMMUTABLE_TYPES and rows.is_writable and self._tracks:
-            rows.open_values[row_key] = value, self._store_changes
+        if type(value) not in IMMUTABLE_TYPES:
+            rows.aliases.check(row_key, record, self._has_changed)
+            if rows.is_writable:
+                rows.open_value(row_key, value, self._store_changes, len(record))
         return value
 
-    def _store_changes(self, row_key: bytes, value: Any) -> None:
+    def _has_changed(self, row_key: bytes, value: Any, record: bytes) -> bool:
+        classes = list(self._classes)
         try:
-            record = encode_record(row_key[TABLE_PREFIX_BYTES:], value, self._classes)
+            return not is_pickled_in(record, value, classes) and record_hash(record) != record_hash(
+                encode_record(row_key[TABLE_PREFIX_BYTES:], value, classes)
+            )
+        except Exception:
+            return True
+
+    def _store_changes(self, row_key: bytes, value: Any, *, is_new: bool = False) -> None:
+        """Store an open value again. ``is_new`` means that the running command has assigned it.
+
+        Only then may equal pickles stand for equal hashes. An older hash can differ after a class is renamed, and
+        whether two pickles are equal can differ between nodes.
+        """
+        record = old = self._rows.get(row_key)
+        try:
+            if not (is_new and record and is_pickled_in(record, value, self._classes)):
+                record = encode_record(row_key[TABLE_PREFIX_BYTES:], value, self._classes)
         except (TypeError, ValueError) as error:
-            raise type(error)(f"a value was changed in place, but keeps its previous content: {error}") from error
-        if record != (old := self._rows.get(row_key)):
+            kind = TypeError if isinstance(error, TypeError) else ValueError
+            raise kind(f"a value was changed in place, but keeps its previous content: {error}") from error
+        if record != old:
             self._write(row_key, record, old)
+        self._rows.aliases.add(row_key, value, record)
 
-    def prepare(self, key: bytes, value: Any) -> bytes:
-        if not self._rows.is_writable:
-            raise BadCall(_READ_ONLY_MESSAGE)
-        return encode_record(key, value, self._classes)
+    def _store_new(self, row_key: bytes, value: Any) -> None:
+        self._store_changes(row_key, value, is_new=True)
 
-    def put(self, key: bytes, value: Any, record: bytes) -> None:
+    def put(self, key: bytes, value: Any) -> None:
         rows, row_key = self._rows, self._prefix + key
+        if not rows.is_writable:
+            raise BadCall(_READ_ONLY_MESSAGE)
+        record = encode_record(key, value, self._classes)
         self._write(row_key, record, rows.get(row_key))
-        if type(value) not in IMMUTABLE_TYPES and self._tracks:
-            rows.open_values[row_key] = value, self._store_changes
+        if type(value) not in IMMUTABLE_TYPES:
+            rows.open_value(row_key, value, self._store_new, len(record))
         elif rows.open_values:
             rows.open_values.pop(row_key, None)
+
+    def put_many(self, items: dict[bytes, Any]) -> None:
+        rows, prefix, classes = self._rows, self._prefix, self._classes
+        if not rows.is_writable:
+            raise BadCall(_READ_ONLY_MESSAGE)
+        if not items:
+            return
+        records = {prefix + key: encode_record(key, value, classes) for key, value in items.items()}
+        old = rows.get_many(list(records))
+        self.length += old.count(None)
+        self.hash = (self.hash + sum_of_hashes(records.values()) - sum_of_hashes(filter(None, old))) % _HASH_MODULUS
+        self._low, self._high = min(self._low, min(records)), max(self._high, max(records) + b"\0")
+        rows.put_many(records, old)
+        for row_key in records if rows.open_values else ():  # all at once, since opening a value may store the others
+            rows.open_values.pop(row_key, None)
+        if not IMMUTABLE_TYPES.issuperset(map(type, items.values())):
+            for (row_key, record), value in zip(records.items(), items.values(), strict=True):
+                if type(value) not in IMMUTABLE_TYPES:
+                    rows.open_value(row_key, value, self._store_new, len(record))
 
     def _write(self, row_key: bytes, record: bytes, old: bytes | None) -> None:
         if old is None:
@@ -174,12 +234,18 @@ class StoredTable:
         self._rows.put(row_key, record, old)
 
     def pop(self, key: bytes) -> Any:
-        rows, row_key = self._rows, self._prefix + key
+        return self._delete(self._prefix + key, self._open)
+
+    def remove(self, key: bytes) -> bool:
+        return self._delete(self._prefix + key, lambda row_key, record: None) is not MISSING
+
+    def _delete(self, row_key: bytes, read: Callable[[bytes, bytes], Any]) -> Any:
+        rows = self._rows
         if not rows.is_writable:
             raise BadCall(_READ_ONLY_MESSAGE)
         if (old := rows.get(row_key)) is None:
             return MISSING
-        value = self._open(row_key, old)
+        value = read(row_key, old)
         rows.open_values.pop(row_key, None)
         self.length, self.hash = self.length - 1, (self.hash - record_hash(old)) % _HASH_MODULUS
         rows.put(row_key, None, old)
@@ -191,10 +257,13 @@ class StoredTable:
         while self.length and max(low, self._low) < min(high, self._high):
             version = rows.version
             page, end = rows.page(max(low, self._low), min(high, self._high), reverse, limit)
-            if page and (high >= self._high if reverse else low <= self._low):
-                self._low, self._high = (self._low, page[0][0] + b"\0") if reverse else (page[0][0], self._high)
+            if reverse and high >= self._high:
+                self._high = page[0][0] + b"\0" if page else end or self._high
+            elif not reverse and low <= self._low:
+                self._low = page[0][0] if page else end + b"\0" if end else self._low
             limit = min(4 * limit, MAX_PAGE_ROWS)
             for row_key, record in page:
+                self._seen = row_key, record, version
                 yield row_key[TABLE_PREFIX_BYTES:], self._open(row_key, record) if with_values else None
                 if rows.version != version:  # the rest of the page may be stale
                     end, limit = row_key, FIRST_PAGE_ROWS
@@ -209,4 +278,4 @@ class StoredTable:
         opened = self._rows.open_values
         for row_key in [row_key for row_key in opened if row_key.startswith(self._prefix)]:
             del opened[row_key]
-        return StoredTable.new(self._rows, tracks_changes=self._tracks)  # the next snapshot deletes the old rows
+        return StoredTable.new(self._rows)  # the next snapshot deletes the old rows

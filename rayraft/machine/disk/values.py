@@ -1,17 +1,21 @@
 """Encode `DiskDict` values as records: an 8-byte hash of the key and value, a type tag, and the data.
 
 This format is stored on disk. A table's digest is the sum of its records' hashes, so each write updates it in constant
-time. Equal values may pickle to different bytes on different nodes, so a pickled value is hashed by its digest.
+time. Equal values may pickle to different bytes on different nodes, so a pickled value is hashed by its digest. The
+hash detects divergence, not tampering, so it covers only a CRC of the value, which is several times faster.
 """
 
 from __future__ import annotations
 
 import io
 import pickle
+import struct
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any
 
 import cloudpickle
+import google_crc32c
 
 from rayraft.machine.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.recursion import PICKLE_PROTOCOL
@@ -23,6 +27,10 @@ _DATA_START = HASH_BYTES + 1
 _BYTES, _STRING, _SEALED, _SCALAR, _PICKLE = b"b", b"s", b"z", b"v", b"p"
 _SCALAR_TYPES = frozenset({int, float, bool, type(None)})
 IMMUTABLE_TYPES = _SCALAR_TYPES | {bytes, str, Sealed}
+_HASH = struct.Struct("<Q")
+_EMPTY_HASHER = blake2b(digest_size=HASH_BYTES)  # a copy is cheaper than a new one
+_TAG_AND_CRC = struct.Struct("<cI")
+_crc = google_crc32c.value
 
 
 def _class_at(position: int) -> type:
@@ -64,22 +72,29 @@ def encode_record(key: bytes, value: Any, classes: list[type]) -> bytes:
     """Raise TypeError if the value cannot be pickled, and ValueError if it is too large."""
     kind = type(value)
     if kind is bytes:
-        body = hashed = _BYTES + value
+        tag, data = _BYTES, value
     elif kind is str:
-        body = hashed = _STRING + value.encode("utf-8", "surrogatepass")
+        tag, data = _STRING, value.encode("utf-8", "surrogatepass")
     elif kind is Sealed:
-        body = hashed = _SEALED + value.data
+        tag, data = _SEALED, value.data
     elif kind in _SCALAR_TYPES:
-        body = hashed = _SCALAR + pickle.dumps(value, 3)  # this protocol has no frames, so it is the shortest
+        tag, data = _SCALAR, pickle.dumps(value, 3)  # this protocol has no frames, so it is the shortest
     else:
-        body, hashed = _PICKLE + _pickle(value, classes), _PICKLE + digest_of(value)
-    if len(body) > MAX_VALUE_BYTES + 1:
+        tag, data = _PICKLE, _pickle(value, classes)
+    if len(data) > MAX_VALUE_BYTES:
         raise ValueError(
-            f"a value of {len(body) - 1:,} bytes exceeds the limit of {MAX_VALUE_BYTES:,} for a value on disk: split "
-            "it across several keys"
+            f"a value of {len(data):,} bytes exceeds the limit of {MAX_VALUE_BYTES:,} for a value on disk: split it "
+            "across several keys"
         )
-    record: bytes = blake2b(b"%d:%s%s" % (len(key), key, hashed), digest_size=HASH_BYTES).digest() + body
+    hasher = _EMPTY_HASHER.copy()
+    hasher.update(key + _TAG_AND_CRC.pack(tag, _crc(digest_of(value) if tag is _PICKLE else data)))
+    record: bytes = hasher.digest() + tag + data
     return record
+
+
+def is_pickled_in(record: bytes, value: Any, classes: list[type]) -> bool:
+    """Return whether a mutable value pickles to exactly this record's data. This is much cheaper than its digest."""
+    return _pickle(value, classes) == record[_DATA_START:]
 
 
 def _pickle(value: Any, classes: list[type]) -> bytes:
@@ -105,4 +120,9 @@ def decode_record(record: bytes, classes: list[type]) -> Any:
 
 
 def record_hash(record: bytes) -> int:
-    return int.from_bytes(record[:HASH_BYTES], "little")
+    value: int = _HASH.unpack_from(record)[0]
+    return value
+
+
+def sum_of_hashes(records: Iterable[bytes]) -> int:
+    return sum(value for (value,) in map(_HASH.unpack_from, records))

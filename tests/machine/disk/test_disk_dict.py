@@ -1,0 +1,290 @@
+"""Limits, aliases, and the places where a `DiskDict` can appear."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import pickle
+import threading
+from functools import reduce
+from typing import Any
+
+import numpy
+import pydantic
+import pytest
+
+import rayraft
+from rayraft import DiskDict
+from rayraft.errors import BadConfiguration, StateDiverged
+from rayraft.machine.code.lint import determinism_warning
+from rayraft.machine.disk import rows, values
+from rayraft.machine.disk.keys import MAX_KEY_BYTES
+from rayraft.machine.disk.references import is_shared
+from rayraft.machine.disk.tables import StoredTable
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.requests import pack_calls
+from rayraft.testing import Sandbox
+from tests.machine.disk.support import FlakyEngine, on_engine, restarted
+from tests.machine.support import ask, run
+
+
+class Crawl:
+    def __init__(self) -> None:
+        self.seen: DiskDict[Any, Any] = DiskDict[Any, Any]()
+        self.last: Any = None
+
+    @rayraft.command
+    def visit(self, url: str, info: Any) -> None:
+        self.last = self.seen[url] = info
+        rayraft.emit("all", self.seen)
+
+    @rayraft.command
+    def do(self, work: Any) -> Any:
+        return work(self)
+
+    @rayraft.command
+    def do_later(self, work: Any) -> None:
+        rayraft.after(1, self.do, work)
+
+    @rayraft.query
+    def look(self, work: Any) -> Any:
+        return work(self)
+
+    @rayraft.query
+    def all(self) -> DiskDict[Any, Any]:
+        return self.seen
+
+
+@pytest.fixture
+def machine(monkeypatch: pytest.MonkeyPatch) -> ObjectMachine:
+    monkeypatch.setattr(APPLY_CONTEXT, "time", 0)
+    machine = on_engine(Crawl)
+    run(machine, "visit", "a", [1])
+    return machine
+
+
+def is_on_disk(disk_dict: DiskDict[Any, Any]) -> bool:
+    return isinstance(disk_dict._table, StoredTable)
+
+
+REFUSED = {
+    "long key": (lambda: ("k" * (MAX_KEY_BYTES + 1), 1), ValueError, "65,537 bytes exceeds the limit of 65,536"),
+    "huge integer": (lambda: (1 << 1000, 1), ValueError, "at most 1000 bits"),
+    "deep tuple": (lambda: (reduce(lambda key, _: (key,), range(16), ()), 1), ValueError, "at most 16 tuples"),
+    "NaN": (lambda: (float("nan"), 1), ValueError, "NaN"),
+    "frozenset": (lambda: (frozenset(), 1), TypeError, "not frozenset"),
+    "large value": (lambda: ("a", bytes(1001)), ValueError, "1,001 bytes exceeds the limit of 1,000"),
+    "lock": (lambda: ("a", [threading.Lock()]), TypeError, "cannot be stored"),
+    "nested": (lambda: ("a", {"x": DiskDict()}), TypeError, "contains a DiskDict"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_refused_item_changes_nothing(case: str, machine: ObjectMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(values, "MAX_VALUE_BYTES", 1000)
+    (item, error, message), before, standalone = REFUSED[case], machine.digest(), Crawl()
+    for work in (lambda self: self.seen.__setitem__(*item()), lambda self: self.seen.update([("b", 1), item()])):
+        with pytest.raises(error, match=message):
+            run(machine, "do", work)
+        with pytest.raises(error, match=message):
+            standalone.do(work)
+    assert (machine.digest(), ask(machine, "all"), standalone.seen) == (before, {"a": [1]}, {})
+
+
+def test_the_longest_key_is_accepted() -> None:
+    assert list(DiskDict({"k" * MAX_KEY_BYTES: 1})) == ["k" * MAX_KEY_BYTES]
+
+
+def test_a_change_in_place_that_cannot_be_stored_is_reported(
+    machine: ObjectMachine, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Exits:
+        def __reduce__(self) -> Any:
+            raise SystemExit
+
+    with pytest.raises(TypeError, match="keeps its previous content"):
+        run(machine, "do", lambda self: self.seen["a"].append(threading.Lock()))
+    with pytest.raises(SystemExit):
+        run(machine, "do", lambda self: self.seen["a"].append(Exits()))
+    run(machine, "do_later", lambda self: self.seen["a"].append(threading.Lock()))
+    machine.apply(pack_calls([machine.encode_timer_call(1)]))
+    assert "keeps its previous content" in caplog.text
+    assert ask(machine, "all") == {"a": [1]}
+
+
+class Unloadable(Exception):
+    def __init__(self, first: int, second: int) -> None:
+        super().__init__(first + second)
+
+
+def test_a_value_that_cannot_be_unpickled_can_be_deleted(machine: ObjectMachine) -> None:
+    run(machine, "do", lambda self: self.seen.update(bad=Unloadable(1, 2)))
+    run(machine, "do", lambda self: self.seen.__delitem__("bad"))
+    assert ask(machine, "all") == {"a": [1]}
+
+
+def test_a_change_through_an_old_reference_is_reported(
+    machine: ObjectMachine, caplog: pytest.LogCaptureFixture
+) -> None:
+    for number in range(300):
+        run(machine, "do", lambda self, number=number: self.seen.update({number: [number]}))
+    assert ask(machine, "look", lambda self: self.seen["a"]) == [1]
+    assert not caplog.text, "keeping a reference is harmless"
+    other = restarted(machine, Crawl)
+    for each in (machine, other):
+        run(each, "do", lambda self: self.last.append(2))
+        assert ask(each, "look", lambda self: (self.seen["a"], self.last)) == ([1], [1, 2])
+    assert caplog.text.count("the DiskDict does not have the change") == 1
+    assert machine.digest() == other.digest()
+
+
+def test_a_command_holds_only_the_values_that_it_can_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rows, "MAX_OPEN_BYTES", 2000)
+    machine = on_engine(Crawl)
+
+    def rewrite(self: Crawl) -> int:
+        most, held = 0, self.seen.setdefault("a", [1])
+        self.seen["array"] = numpy.zeros(2)
+        for number in range(300):
+            self.seen[number] = Settings(number)
+        for number in self.seen.irange(0, 300):
+            self.seen[number].tags.append(number)
+            most = max(most, len(rows.CURRENT.rows.open_values))  # type: ignore[union-attr]
+        held.append(2)
+        return most
+
+    assert run(machine, "do", rewrite) < 50
+    found = ask(machine, "all")
+    assert found["a"] == [1, 2]
+    assert [found[number].tags for number in range(300)] == [[number] for number in range(300)]
+
+
+@dataclasses.dataclass
+class Settings:
+    size: int
+    tags: list[int] = dataclasses.field(default_factory=list)
+
+
+def test_references_to_any_part_of_a_value_are_found() -> None:
+    holder = (pickle.loads(pickle.dumps({"a": (Settings(1), [[]] * 2), "b": "text"})),)
+    holder[0]["cycle"] = holder[0]
+    assert not is_shared(holder)
+    for reach in (lambda v: v, lambda v: v["a"], lambda v: v["a"][0].tags, lambda v: vars(v["a"][0]), dict.items):
+        part = reach(holder[0])
+        assert is_shared(holder)
+        del part
+        assert not is_shared(holder)
+    assert is_shared(([numpy.zeros(2)],)), "a view would not be noticed"
+
+
+def test_results_arguments_and_copies_have_their_own_items(machine: ObjectMachine) -> None:
+    def copy_and_change(self: Crawl) -> list[Any]:
+        copies = [self.seen.copy(), copy.copy(self.seen), copy.deepcopy(self.seen), self.seen | {}]
+        copies.append(pickle.loads(pickle.dumps(self.seen)))
+        for each in copies:
+            each["b"] = 2
+        return copies
+
+    for copies in (run(machine, "do", copy_and_change), ask(machine, "look", copy_and_change)):
+        assert copies == [{"a": [1], "b": 2}] * 5
+        assert not any(map(is_on_disk, copies))
+    argument = DiskDict(x=[1])
+    run(machine, "do", lambda self: setattr(self, "last", argument))
+    assert is_on_disk(machine._object.last)
+    assert ask(restarted(machine, Crawl), "look", lambda self: (self.seen, self.last)) == ({"a": [1]}, {"x": [1]})
+
+
+def test_the_rows_of_temporary_disk_dicts_are_deleted_together(machine: ObjectMachine) -> None:
+    for _ in range(20):
+        run(machine, "do", lambda self: len(DiskDict(x=1)))
+    machine.rows.flush()
+    machine.rows.drop_unused_tables()
+    assert isinstance(engine := machine.rows.engine, FlakyEngine)
+    assert (len(engine.rows), engine.range_deletions) == (1, 1)
+
+
+@dataclasses.dataclass
+class WithFactory:
+    seen: DiskDict[str, int] = dataclasses.field(default_factory=DiskDict)
+
+    @rayraft.command
+    def add(self, key: str) -> int:
+        self.seen[key] = 1
+        return len(self.seen)
+
+
+class WithDefault(WithFactory):
+    def __init__(self, seen: DiskDict[str, int] = DiskDict()) -> None:  # noqa: B008
+        self.seen = seen
+
+
+class WithPydantic(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    seen: DiskDict[str, int] = DiskDict()
+    made: DiskDict[str, int] = pydantic.Field(default_factory=DiskDict)
+
+    @rayraft.command
+    def add(self, key: str) -> int:
+        self.seen[key] = 1
+        return len(self.seen)
+
+
+@pytest.mark.parametrize(
+    ("cls", "kwargs"),
+    [
+        (WithFactory, {}),
+        (WithFactory, {"seen": DiskDict()}),
+        (WithDefault, {}),
+        (WithPydantic, {}),
+        (WithPydantic, {"seen": DiskDict()}),
+    ],
+)
+def test_defaults_and_arguments_end_up_on_disk(cls: type, kwargs: dict[str, Any]) -> None:
+    for key in "ab":
+        machine = ObjectMachine(cls, (), kwargs)
+        assert is_on_disk(machine._object.seen)
+        assert run(machine, "add", key) == 1, "replicas share nothing"
+
+
+def test_a_class_attribute_is_refused() -> None:
+    class Shared(Crawl):
+        index: DiskDict[str, int] = DiskDict()
+
+    with pytest.raises(BadConfiguration, match=r"self\.index = rayraft\.DiskDict\(\)"):
+        ObjectMachine(Shared)
+
+
+def test_in_a_sandbox() -> None:
+    with Sandbox() as sandbox:
+        crawl = sandbox.start(Crawl)
+        crawl.visit("a", [1])
+        changes = rayraft.watch(crawl, "all")
+        crawl.visit("b", [2])
+        assert changes.next(10).value == {"a": [1], "b": [2]}
+        sandbox.restart()
+        assert crawl.all() == {"a": [1], "b": [2]}
+        assert not is_on_disk(DiskDict())
+
+
+class Tags:
+    def __init__(self) -> None:
+        self.tags: DiskDict[str, Any] = DiskDict()
+
+    @rayraft.command
+    def tag(self, key: str, names: str) -> None:
+        self.tags.setdefault(key, set()).update(names)
+        self.tags["all"] = list(self.tags)
+
+    @rayraft.command
+    def order(self, key: str) -> None:
+        self.tags[key] = list(self.tags[key])
+
+
+@pytest.mark.long
+def test_digests_depend_on_the_hash_seed_only_if_the_values_do() -> None:
+    calls = [("tag", ("a", "abcdefgh")), ("tag", ("a", "ijkl"))]
+    assert determinism_warning(Tags) == ""
+    rayraft.check_determinism(Tags, calls)
+    with pytest.raises(StateDiverged, match="order"):
+        rayraft.check_determinism(Tags, [*calls, ("order", ("a",))])
