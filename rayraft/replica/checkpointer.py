@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from rayraft.machine.disk.rows import RowStore
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.forked import ChildFailed
 from rayraft.replica.pausing import StateReaderThread
@@ -23,14 +22,15 @@ class Checkpointer(ForkSnapshotter):
 
     1. The database is frozen in the same turn in which the memory is captured, so both are at the same entry. Later
        commands write to the buffer in memory, so the node does not pause.
-    2. The snapshot exists only once both parts are durable and its manifest is written.
+    2. The buffer is saved with the memory and is not flushed here, because a thread may be saving it for a backup.
+    3. The snapshot exists only once both parts are durable and its manifest is written.
     """
 
     def __init__(
-        self, store: FileSnapshotStore, rows: RowStore, database: StateDatabase, timeout: float = 300.0
+        self, store: FileSnapshotStore, database: StateDatabase, timeout: float = 300.0, *, is_backup: bool = False
     ) -> None:
         super().__init__(store, timeout=timeout)
-        self._final_store, self._rows, self._database = store, rows, database
+        self._final_store, self._database, self._is_backup = store, database, is_backup
         self._staging: Path | None = None
         self._worker: StateReaderThread | None = None  # creates the checkpoint, and then commits the snapshot
         self._saved_memory: SnapshotMeta | None = None
@@ -45,9 +45,8 @@ class Checkpointer(ForkSnapshotter):
         self._store = self._final_store
         if not self._database.has_files:
             return super().begin(meta, save)
-        self._rows.flush()
         try:
-            staging = self._final_store.new_staging_directory(meta)
+            staging = self._final_store.new_staging_directory()
             self._store = FileSnapshotStore(staging)
         except Exception as error:
             raise SnapshotNotSaved(snapshot_not_saved_error(meta, str(error))) from error
@@ -57,7 +56,8 @@ class Checkpointer(ForkSnapshotter):
             remove_in_background([staging])
             raise
         self._staging, self._meta, self._saved_memory, self._is_committing = staging, meta, None, False
-        self._known_files = self._database.known_files  # the database may be replaced before the commit
+        known = self._database.known_files  # the database may be replaced before the commit
+        self._known_files = dict(known) if self._is_backup else known  # a slow backup would forget newer files
         self._database.freeze()
         thaw = _once(self._database.thaw)
         self._worker = StateReaderThread(lambda: self._create_checkpoint(staging, thaw))

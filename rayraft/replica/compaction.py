@@ -128,6 +128,7 @@ class Compaction:
                 self._machine.discard_state()
                 gc.collect()
             if self._disk is not None:
+                self._snapshotter.close()  # a snapshot of the old state must not be committed after the cleanup below
                 self._disk.load(snapshot)
             self._applier.restore(state, snapshot.index)
         self._snapshots.discard_except(snapshot)
@@ -306,16 +307,18 @@ class Compaction:
         A large state takes longer to transfer than the interval between snapshots, so without this the follower would
         need another snapshot each time that it has received one.
         """
-        transfers = self._snapshot_sender.transfers_by_follower
+        transfers, first = self._snapshot_sender.transfers_by_follower, self._store.first_index()
         positions = [
-            transfers[node].request.snapshot.index if node in transfers else progress.match
+            transfers[node].request.snapshot.index
+            if node in transfers
+            else (progress.match if progress.match + 1 >= first else progress.next - 1)  # it may be installing one
             for node, progress in self._raft.progress.items()
             if node != self._raft.id and not progress.witness
         ]
         affordable = [
             position + 1
             for position in positions
-            if position + 1 >= self._store.first_index()
+            if position + 1 >= first
             and sum(size for index, size in self._interval_bytes.items() if index > position) <= limit
         ]
         return min(affordable, default=UNBOUNDED_INDEX)

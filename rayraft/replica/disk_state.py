@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 from rayraft.machine.disk.rows import RowStore
-from rayraft.raft.raft import Raft
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.pausing import ApplyPause, StateReaderThread
 from rayraft.storage.snapshots import FileSnapshotStore
@@ -28,16 +27,17 @@ class DiskState:
 
     def load(self, snapshot: SnapshotMeta) -> None:
         """Switch to a snapshot's files. Call this before restoring its memory. Raises a StorageError."""
-        if self.database.is_suspect:
-            self._snapshots.verify(snapshot)
+        if is_suspect := self.database.is_suspect:
             self._snapshots.verify_files(snapshot)
-            self.database.clear_suspicion()
         self.database.reset(*self._snapshots.files(snapshot))
+        if is_suspect:
+            self.database.verify_rows()  # a file damaged before its first snapshot matches the manifest
+            self.database.clear_suspicion()
 
-    def throttle(self, raft: Raft, pause: ApplyPause) -> None:
-        """Call this between turns while the buffer is over its limit. Raises a StorageError."""
+    def throttle(self, pause: ApplyPause, applied: int) -> None:
+        """Call this after entry ``applied`` while the buffer is over its limit. Raises a StorageError."""
         if not pause.readers and not self.rows.flush():
-            pause.pause_for_reader(StateReaderThread(self._wait_until_idle), raft.log.applied)
+            pause.pause_for_reader(StateReaderThread(self._wait_until_idle), applied)
 
     def _wait_until_idle(self) -> bytes:
         deadline = time.monotonic() + MAX_PAUSE_SECONDS

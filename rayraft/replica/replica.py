@@ -464,6 +464,8 @@ class Replica:
         if self._watch_handler.waiting_polls:
             self._watch_handler.publish()
         self.latencies.on_applied(entries[-1].index, begin)
+        if self.disk is not None and self.disk.rows.buffered_bytes >= MAX_BUFFER_BYTES:
+            self.disk.throttle(self.apply_pause, entries[-1].index)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------
 
@@ -539,9 +541,8 @@ class Replica:
         raft, check, compaction = self.raft, self.divergence_check, self.compaction
         if self.apply_pause.readers and self.apply_pause.resume_if_readers_done(check.apply_limit):
             self._read_handler.serve_confirmed()
+            self._throttle(raft.log.applied)
             self._process_pending_work()
-        if self.disk is not None and self.disk.rows.buffered_bytes >= MAX_BUFFER_BYTES:
-            self.disk.throttle(raft, self.apply_pause)
         if self.query_runner.deferred_queries:
             self.query_runner.advance()
         compares = (
@@ -564,10 +565,12 @@ class Replica:
                 self._watch_handler.reject_all(self.archiving.fenced_reply())
         if compares:
             check.send_digest()
-        if (halt := self._health.halted) is not None and not self.apply_pause.readers and self._recovery.advance(halt):
-            self.on_state_replaced(
-                check.verified_index if halt.rebuild_snapshot is None else halt.rebuild_snapshot.index
-            )
+        if (halt := self._health.halted) is not None:
+            self._throttle(raft.log.applied)
+            if not self.apply_pause.readers and self._recovery.advance(halt):
+                self.on_state_replaced(
+                    check.verified_index if halt.rebuild_snapshot is None else halt.rebuild_snapshot.index
+                )
         if (compaction.has_work or self.snapshot_sender.transfers_by_follower) and self.applier.may_snapshot:
             compaction.compact_if_due()
         if self.snapshot_sender.transfers_by_follower:
@@ -576,6 +579,11 @@ class Replica:
             self._watch_handler.expire_polls(self._turn_clock.turn_start)
         if self.clock() - self._turn_clock.turn_start > self._watchdog.slow_turn_seconds or self._watchdog.slow_turns:
             self._run_watchdog()
+
+    def _throttle(self, applied: int) -> None:
+        """Pause applying entries if too many rows are waiting for the disk."""
+        if self.disk is not None and self.disk.rows.buffered_bytes >= MAX_BUFFER_BYTES:
+            self.disk.throttle(self.apply_pause, applied)
 
     def _on_role_change(self) -> None:
         """Handle a role change. Losing leadership rejects all callers, though their entries may still commit."""

@@ -17,10 +17,12 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import tempfile
 import threading
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 TEMPORARY_SUFFIX = ".tmp"  # suffix of a file that is being written, or whose writer crashed
 PRIVATE_DIRECTORY_MODE = 0o700
@@ -36,6 +38,24 @@ def sync_directory(directory: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def sync_file(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def file_size(path: Path) -> int | None:
+    """Return the size of a file, or None if it does not exist. Raises OSError."""
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return None
+
+
+def make_temporary_directory(parent: Path) -> Path:
+    """Return a new, empty directory whose name marks it as safe to remove after a crash. Raises OSError."""
+    return Path(tempfile.mkdtemp(TEMPORARY_SUFFIX, dir=parent))
 
 
 def make_directory(directory: Path) -> None:
@@ -64,8 +84,7 @@ def write_file(path: Path, content: bytes) -> None:
     try:
         with open(temporary, "wb", opener=private_opener) as file:
             file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
+            sync_file(file)
         os.replace(temporary, path)
     except BaseException:
         temporary.unlink(missing_ok=True)  # on a full disk the write is retried repeatedly
@@ -77,6 +96,11 @@ def remove_temporary_files(directory: Path) -> None:
     """Remove partially written files from ``directory``, which must have no active writers. Raises OSError."""
     for path in directory.glob("*" + TEMPORARY_SUFFIX):
         path.unlink(missing_ok=True)
+
+
+def discard_in_background(paths: Iterable[Path]) -> None:
+    """Like `remove_in_background`, but free the names at once. Raises OSError."""
+    remove_in_background([path.rename(f"{path}.{secrets.token_hex(4)}{TEMPORARY_SUFFIX}") for path in paths])
 
 
 def remove_in_background(paths: Sequence[Path]) -> None:

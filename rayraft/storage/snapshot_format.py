@@ -57,6 +57,11 @@ class _ChecksumWriter(io.RawIOBase):
         return view.nbytes
 
 
+def snapshot_stem(meta: SnapshotMeta) -> str:
+    """Return the name of a snapshot's files without a suffix. Names sort by index."""
+    return f"{meta.index:020d}-{meta.term:020d}"
+
+
 def write_snapshot(file: BinaryIO, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
     """Call ``write`` to fill the empty, seekable ``file``, and return its size in bytes. Nothing is synced."""
     file.write(bytes(HEADER_BYTES))

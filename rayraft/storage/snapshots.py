@@ -5,38 +5,43 @@ from __future__ import annotations
 import contextlib
 import io
 import os
-import secrets
 import shutil
-import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from rayraft.errors import DamagedSnapshot, DiskFull
+from rayraft.errors import DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
-from rayraft.storage.files import make_directory, private_opener, remove_in_background, sync_directory, write_file
-from rayraft.storage.incoming import IncomingFiles
+from rayraft.storage.files import (
+    TEMPORARY_SUFFIX,
+    discard_in_background,
+    file_size,
+    make_directory,
+    make_temporary_directory,
+    private_opener,
+    remove_in_background,
+    sync_directory,
+    sync_file,
+    write_file,
+)
 from rayraft.storage.manifest import (
     Manifest,
     SnapshotFile,
     describe_files,
-    manifest_length,
     read_manifest,
     read_range,
     verify_file,
 )
-from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
+from rayraft.storage.snapshot_format import HEADER_BYTES, snapshot_stem, verify_snapshot, write_snapshot
+from rayraft.storage.snapshot_inbox import SnapshotInbox
 from rayraft.storage.space import check_free_space, translate_disk_errors
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 _SNAPSHOT_FILE_SUFFIX = ".snapshot"
-_PARTIAL_SUFFIX = ".part"  # partially received
-_TEMPORARY_SUFFIX = ".tmp"  # partially saved
 _FILES_SUFFIX = ".files"  # the directory with the files that a snapshot's manifest lists
-_INCOMING_SUFFIX = ".incoming"  # the same for a partially received snapshot
 _BUFFER_BYTES = 1 << 20
 _SYNC_INTERVAL_BYTES = 4 << 20  # bytes; delays a log sync by 10 ms (40 ms for 16 MiB, 140 ms for 300 MB)
 
@@ -74,7 +79,7 @@ class FileSnapshotStore:
 
     1. A file whose name ends in ``.snapshot`` is complete and durable: it is synced before it is renamed.
     2. Partial snapshots have other suffixes. A partially saved one is removed when the store is reopened. A partially
-       received one can be resumed, since `finish` verifies all of it. At most one is partially received.
+       received one belongs to the `SnapshotInbox`.
     3. Partial snapshots never use space that the log needs: they are removed when space runs low.
     4. If the ``.snapshot`` file is a manifest (`rayraft.storage.manifest`), its files were durable before it. `size`,
        `read` and `receive` treat the manifest and its files as one stream.
@@ -83,14 +88,12 @@ class FileSnapshotStore:
     def __init__(self, directory: str | Path) -> None:
         """Open or create the directory and remove partially saved snapshots. Raises DiskFailed."""
         self._directory = Path(directory)
-        self._incoming: IncomingFiles | None = None
-        self._spare_files: dict[SnapshotFile, Path] = {}  # from an abandoned transfer
-        self._reuses_files = True  # until a received snapshot is damaged, possibly because of a local file
+        self._inbox = SnapshotInbox(self._directory, self._local_files)
         self._publishing = threading.Lock()  # a thread may commit a snapshot while another is received or discarded
         with translate_disk_errors(self._directory):
             make_directory(self._directory)
             for path in self._directory.iterdir():
-                if path.suffix == _TEMPORARY_SUFFIX:
+                if path.suffix == TEMPORARY_SUFFIX:
                     shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
@@ -104,7 +107,7 @@ class FileSnapshotStore:
             try:
                 with _LowPriorityWriter(temporary) as file:
                     size = write_snapshot(file, meta, write)
-                    _sync(file)
+                    sync_file(file)
                 os.replace(temporary, final)
             except BaseException:
                 temporary.unlink(missing_ok=True)
@@ -115,16 +118,16 @@ class FileSnapshotStore:
     def bytes_saved_so_far(self, meta: SnapshotMeta, process: int) -> int | None:
         """Return how many bytes a forked child has saved so far, or None if it has not started or has finished."""
         with translate_disk_errors(self._directory):
-            return _size(self._temporary_path(meta, process))
+            return file_size(self._temporary_path(meta, process))
 
     def remove_unfinished_save(self, meta: SnapshotMeta, process: int) -> None:
         """Remove the partially saved snapshot of a forked child that has exited."""
         if self.bytes_saved_so_far(meta, process) is not None:
             remove_in_background([self._temporary_path(meta, process)])
 
-    def new_staging_directory(self, meta: SnapshotMeta) -> Path:
+    def new_staging_directory(self) -> Path:
         """Return an empty directory for the files of a snapshot, to pass to `commit_files`. Raises OSError."""
-        return Path(tempfile.mkdtemp(_TEMPORARY_SUFFIX, f"{self._path(meta).stem}.", self._directory))
+        return make_temporary_directory(self._directory)
 
     def commit_files(self, meta: SnapshotMeta, staging: Path, known: dict[str, SnapshotFile]) -> None:
         """Durably make the files in ``staging`` a snapshot. See `describe_files` for ``known``. Raises DiskFailed."""
@@ -182,7 +185,7 @@ class FileSnapshotStore:
         if directory is not None:
             with translate_disk_errors(directory):
                 for listed in files:
-                    if not listed.is_immutable or _size(directory / listed.name) != listed.size:
+                    if not listed.is_immutable or file_size(directory / listed.name) != listed.size:
                         verify_file(directory, listed)
             return FileSnapshotStore(directory).load(meta)
         file = self._open(meta)
@@ -216,149 +219,63 @@ class FileSnapshotStore:
             for file in self.files(meta)[1] if files is None else files:
                 verify_file(self._files_path(meta), file, uncached=True)
 
+    def verify_sizes(self, meta: SnapshotMeta) -> None:
+        """Like `verify_files`, but read only the files that are missing or have the wrong size."""
+        with translate_disk_errors(directory := self._files_path(meta)):
+            suspect = [file for file in self.files(meta)[1] if file_size(directory / file.name) != file.size]
+        self.verify_files(meta, suspect)
+
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         """See `SnapshotStore`. Chunks that arrive after `finish` are ignored too. Raises DiskFailed."""
-        if _size(self._path(meta)) is not None:
+        if file_size(self._path(meta)) is not None:
             return self.size(meta)
-        part = self._partial_path(meta)
-        with self._discard_partial_if_disk_full(part):
-            incoming = self._incoming_files(meta)
-            stored = (_size(part) or 0) if incoming is None else incoming.offset
-            if offset != stored:
-                return stored
-            if not stored:
-                self._keep_received_files_as_spares()
-                self.discard_partial()
-            check_free_space(self._directory, max(total - stored, len(data)))
-            if incoming is None:
-                with open(part, "ab", opener=private_opener) as file:
-                    file.write(data)
-                incoming = self._incoming_files(meta)
-            return stored + len(data) if incoming is None else incoming.write(offset, data)
-
-    def _incoming_files(self, meta: SnapshotMeta) -> IncomingFiles | None:
-        """Return the receiver of a snapshot's files once its manifest has arrived, or None for a plain snapshot."""
-        incoming, part = self._incoming, self._partial_path(meta)
-        if incoming is not None and (incoming.manifest.index, incoming.manifest.term) == (meta.index, meta.term):
-            return incoming
-        try:
-            with open(part, "r+b") as file:
-                if (length := manifest_length(file.read(HEADER_BYTES))) is None or length > (_size(part) or 0):
-                    return None
-                file.seek(0)
-                manifest = read_manifest(file, meta, str(part))
-                file.truncate(length)  # the rest of the chunk belongs to the first file
-        except (FileNotFoundError, DamagedSnapshot):  # `finish` rejects the latter
-            return None
-        assert manifest is not None
-        self._incoming = IncomingFiles(manifest, part.with_suffix(_INCOMING_SUFFIX), self._local_files())
-        return self._incoming
+        return self._inbox.receive(meta, offset, data, total)
 
     def _local_files(self) -> dict[SnapshotFile, Path]:
-        local = dict(self._spare_files)
+        local: dict[SnapshotFile, Path] = {}
         for path in self._directory.glob(f"*{_SNAPSHOT_FILE_SUFFIX}"):
             with contextlib.suppress(ValueError, NoSnapshot, DamagedSnapshot):
-                directory, files = self.files(SnapshotMeta(*map(int, path.stem.split("-"))))  # type: ignore[arg-type]
-                local |= dict.fromkeys(files, directory or path)
-        return local if self._reuses_files else {}
-
-    def _keep_received_files_as_spares(self) -> None:
-        if (incoming := self._incoming) is not None:
-            meta = SnapshotMeta(incoming.manifest.index, incoming.manifest.term)
-            spare = self.new_staging_directory(meta)
-            self._partial_path(meta).with_suffix(_INCOMING_SUFFIX).rename(spare)
-            self._discard_spare_files()
-            self._spare_files = dict.fromkeys(incoming.manifest.files, spare)
-
-    def _discard_spare_files(self) -> None:
-        remove_in_background([*set(self._spare_files.values())])
-        self._spare_files = {}
+                index, term = map(int, path.stem.split("-"))
+                local |= dict.fromkeys(self.files(SnapshotMeta(index, term))[1], path.with_suffix(_FILES_SUFFIX))
+        return local
 
     def finish(self, meta: SnapshotMeta) -> None:
         """See `SnapshotStore`. Does nothing if the snapshot exists. Raises KeyError if nothing was received."""
-        part = self._partial_path(meta)
-        if _size(self._path(meta)) is not None:
+        if file_size(self._path(meta)) is not None:
             return
-        if _size(part) is None:
-            raise KeyError(f"nothing received for {self._path(meta)}")
-        with self._discard_partial_if_disk_full(part):
-            incoming = self._incoming_files(meta)
-            try:
-                with open(part, "r+b") as file:
-                    verify_snapshot(file, meta, str(part)) if incoming is None else incoming.finish()
-                    _sync(file)
-            except DamagedSnapshot:
-                self._reuses_files = False
-                self.discard_partial()
-                raise
-            with self._publishing:
-                if _size(self._path(meta)) is None:  # otherwise this node has just saved its own
-                    if incoming is not None:
-                        self._publish_files(meta, part.with_suffix(_INCOMING_SUFFIX))
-                    os.replace(part, self._path(meta))
-                    sync_directory(self._directory)
-            self._incoming = None
-            self._discard_spare_files()
+        with self._inbox.completed(meta) as (part, files), self._publishing:
+            if file_size(self._path(meta)) is None:  # otherwise this node has just saved its own
+                if files is not None:
+                    self._publish_files(meta, files)
+                os.replace(part, self._path(meta))
+                sync_directory(self._directory)
 
     def discard_except(self, keep: SnapshotMeta) -> None:
         """See `SnapshotStore`. Keeps a snapshot that a forked child is still saving. Raises DiskFailed."""
         with translate_disk_errors(self._directory), self._publishing:
-            stem, old = self._path(keep).stem, []
-            for path in sorted(self._directory.iterdir(), reverse=True):  # each manifest before its files
-                is_old_partial = path.suffix in (_PARTIAL_SUFFIX, _INCOMING_SUFFIX) and path.stem <= stem
-                if is_old_partial or (path.suffix in (_SNAPSHOT_FILE_SUFFIX, _FILES_SUFFIX) and path.stem != stem):
-                    old.append(path.rename(path.with_name(f"{path.name}.{secrets.token_hex(4)}{_TEMPORARY_SUFFIX}")))
-                if is_old_partial:
-                    self._incoming = None
-        remove_in_background(old)
+            discard_in_background(
+                path
+                for path in sorted(self._directory.iterdir(), reverse=True)  # each manifest before its files
+                if path.suffix in (_SNAPSHOT_FILE_SUFFIX, _FILES_SUFFIX) and path.stem != snapshot_stem(keep)
+            )
+        self._inbox.discard_up_to(keep)
 
     def discard_partial(self) -> None:
         """Remove partially received snapshots to free space. Raises DiskFailed."""
-        with translate_disk_errors(self._directory):
-            self._incoming = None
-            for path in self._directory.iterdir():
-                if path.suffix == _PARTIAL_SUFFIX:
-                    path.unlink(missing_ok=True)
-                elif path.suffix == _INCOMING_SUFFIX:
-                    shutil.rmtree(path)
-
-    @contextlib.contextmanager
-    def _discard_partial_if_disk_full(self, part: Path) -> Iterator[None]:
-        try:
-            with translate_disk_errors(part):
-                yield
-        except DiskFull:
-            self.discard_partial()
-            self._discard_spare_files()
-            raise
+        self._inbox.discard()
 
     def _path(self, meta: SnapshotMeta) -> Path:
-        return self._directory / f"{meta.index:020d}-{meta.term:020d}{_SNAPSHOT_FILE_SUFFIX}"
+        return self._directory / f"{snapshot_stem(meta)}{_SNAPSHOT_FILE_SUFFIX}"
 
     def _temporary_path(self, meta: SnapshotMeta, process: int) -> Path:
         """Return the temporary path. It includes the PID, so that a forked child and its parent never share one."""
-        return self._path(meta).with_suffix(f"{_SNAPSHOT_FILE_SUFFIX}.{process}{_TEMPORARY_SUFFIX}")
+        return self._path(meta).with_suffix(f"{_SNAPSHOT_FILE_SUFFIX}.{process}{TEMPORARY_SUFFIX}")
 
     def _files_path(self, meta: SnapshotMeta) -> Path:
         return self._path(meta).with_suffix(_FILES_SUFFIX)
-
-    def _partial_path(self, meta: SnapshotMeta) -> Path:
-        return self._path(meta).with_suffix(_PARTIAL_SUFFIX)
 
     def _open(self, meta: SnapshotMeta) -> BinaryIO:
         try:
             return open(self._path(meta), "rb")
         except FileNotFoundError:
             raise NoSnapshot(f"no snapshot {self._path(meta)}") from None
-
-
-def _size(path: Path) -> int | None:
-    try:
-        return path.stat().st_size
-    except FileNotFoundError:
-        return None
-
-
-def _sync(file: BinaryIO) -> None:
-    file.flush()
-    os.fsync(file.fileno())

@@ -30,6 +30,7 @@ from rocksdict import (
 from rayraft.errors import DamagedLog, DiskFailed, DiskFull, StorageError
 from rayraft.storage.files import make_directory, remove_in_background
 from rayraft.storage.manifest import IMMUTABLE_SUFFIXES, SnapshotFile
+from rayraft.storage.reclaiming import RangeReclaimer
 from rayraft.storage.rocks_open import MIB, is_corruption_error
 from rayraft.storage.space import disk_failed_error, translate_disk_errors
 
@@ -39,7 +40,10 @@ MAX_PAGE_BYTES = 4 * MIB
 MIN_BLOB_BYTES = 512  # larger values are written once, instead of again in every compaction
 MAX_LEVEL_0_FILES = 24  # reads slow down with each one
 MAX_BLOB_GARBAGE_FRACTION = 0.3
+MIN_ROWS_TO_RECLAIM = 10_000  # a smaller deleted range of less than `MAX_PAGE_BYTES` waits for regular compactions
+_VERIFY_PAGE_ROWS = 10_000
 _NO_LIMIT = 1 << 30
+_END_OF_KEYS = b"\xff"  # every key starts with a table number
 _databases: weakref.WeakSet[RowReader] = weakref.WeakSet()
 
 
@@ -84,9 +88,10 @@ def _options() -> Options:
 class RowReader:
     """Reads a database or a RocksDB snapshot of one, and refuses to write."""
 
-    def __init__(self, directory: Path, source: Any) -> None:
+    def __init__(self, directory: Path, source: Any, cursor: Any = None) -> None:
         self._directory = directory
         self._source = source  # None while there are no rows
+        self._cursor = cursor  # as old as the snapshot, because rocksdict's iterators ignore snapshots
         self._is_forked = False
         _databases.add(self)
 
@@ -119,9 +124,11 @@ class RowReader:
         rows, size, bounds, cursor = list[tuple[bytes, bytes]](), 0, ReadOptions(), None
         bounds.set_iterate_upper_bound(high)  # rocksdict ignores a lower bound
         try:
-            cursor = self._source.iter(bounds)
-            cursor.seek_to_last() if reverse else cursor.seek(low)
-            while cursor.valid() and (key := cursor.key()) >= low:
+            cursor = self._source.iter(bounds) if self._cursor is None or self._is_forked else self._cursor
+            cursor.seek_for_prev(high) if reverse else cursor.seek(low)
+            if reverse and cursor.valid() and cursor.key() == high:
+                cursor.prev()
+            while cursor.valid() and low <= (key := cursor.key()) < high:
                 rows.append((key, row := cursor.value()))
                 size += len(row)
                 if len(rows) >= limit or size >= MAX_PAGE_BYTES:
@@ -149,7 +156,8 @@ class StateDatabase(RowReader):
 
     1. No method but `checkpoint`, `reset` and `close` waits for a flush or a compaction.
     2. Nothing is written between `freeze` and the end of its `checkpoint`.
-    3. After a fault, the directory is marked as suspect.
+    3. After a fault, the directory is marked as suspect. After damage, `is_busy` keeps raising it, whichever thread
+       found it.
 
     Only `checkpoint`, `is_busy` and reads may run on another thread than the node's.
     """
@@ -163,9 +171,16 @@ class StateDatabase(RowReader):
         self._thawed = threading.Condition()
         self._collects_blob_garbage = False
         self._path: Path | None = None
+        self._damage: DamagedLog | None = None
+        self._reclaimer: RangeReclaimer | None = None
         self.known_files: dict[str, SnapshotFile] = {}  # see `describe_files`
         with translate_disk_errors(directory):
             remove_in_background([path for path in directory.glob("*") if path.is_dir()])
+
+    def _error(self, error: Exception) -> StorageError:
+        if isinstance(failure := super()._error(error), DamagedLog):
+            self._damage = failure
+        return failure
 
     @property
     def has_files(self) -> bool:
@@ -182,6 +197,12 @@ class StateDatabase(RowReader):
         with translate_disk_errors(self._directory):
             (self._directory / SUSPECT_FILE).unlink(missing_ok=True)
 
+    def verify_rows(self) -> None:
+        """Read every row, so that RocksDB verifies its own checksums. Raises a StorageError."""
+        rows, has_more = self.scan(b"", _END_OF_KEYS, False, _VERIFY_PAGE_ROWS)
+        while has_more:
+            rows, has_more = self.scan(rows[-1][0] + b"\0", _END_OF_KEYS, False, _VERIFY_PAGE_ROWS)
+
     def disk_bytes(self) -> int:
         db, names = self._source, ("live-sst-files-size", "live-blob-file-size", "cur-size-all-mem-tables")
         return 0 if db is None else sum(db.property_int_value(f"rocksdb.{name}") for name in names)
@@ -189,6 +210,7 @@ class StateDatabase(RowReader):
     def reset(self, checkpoint: Path | None, files: Sequence[SnapshotFile]) -> None:
         """Replace the rows with those of a snapshot's files, or with none."""
         self.close()
+        self._damage = None
         self.known_files = {file.name: file for file in files if file.is_immutable}
         if checkpoint is not None:
             self._open(checkpoint)
@@ -211,6 +233,9 @@ class StateDatabase(RowReader):
         db, self._source = self._source, None
         if db is not None:
             db.cancel_all_background(False)
+            if self._reclaimer is not None:
+                self._reclaimer.join()
+                self._reclaimer = None
             with contextlib.suppress(Exception):  # the files are discarded anyway
                 db.close()
         if self._path is not None:
@@ -230,7 +255,8 @@ class StateDatabase(RowReader):
             raise self._error(error) from None
 
     def frozen_copy(self) -> RowReader:
-        return RowReader(self._directory, None if self._source is None else self._source.snapshot())
+        db = self._source
+        return RowReader(self._directory, None) if db is None else RowReader(self._directory, db.snapshot(), db.iter())
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -238,9 +264,12 @@ class StateDatabase(RowReader):
         """Return whether a write would be refused. Raises a StorageError if a flush or a compaction has failed."""
         if (db := self._source) is None:
             return False
+        if self._damage is not None:
+            raise self._damage
         try:
             if db.property_int_value("rocksdb.background-errors"):
-                db.flush()  # raises the cause
+                db.flush()  # raises the cause, unless that has passed
+                raise OSError("a flush or a compaction has failed")
             return bool(
                 self._freezes
                 or db.property_int_value("rocksdb.is-write-stopped")
@@ -267,7 +296,12 @@ class StateDatabase(RowReader):
             return True
         batch = WriteBatch(raw_mode=True)
         batch.delete_range(low, high)
-        return not self._freezes and self._write_batch(batch)
+        old_rows = RowReader(self._directory, self._source, self._source.iter())  # a snapshot would hinder compaction
+        if self._freezes or not self._write_batch(batch):
+            return False
+        self._reclaimer = self._reclaimer or RangeReclaimer(self._source)
+        self._reclaimer.add(low, high, lambda: old_rows.scan(low, high, False, MIN_ROWS_TO_RECLAIM)[1])
+        return True
 
     def _write_batch(self, batch: WriteBatch) -> bool:
         try:

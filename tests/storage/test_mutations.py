@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine
 
 from rayraft.errors import DamagedLog, DamagedSnapshot
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
-from rayraft.storage import memory, rocks, snapshots
+from rayraft.storage import memory, rocks, snapshot_inbox, snapshots
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
@@ -141,7 +141,7 @@ def chunks_anywhere(patch: pytest.MonkeyPatch) -> None:
 
 def nothing_is_verified(patch: pytest.MonkeyPatch) -> None:
     """A damaged snapshot is accepted as whole."""
-    for module in (memory, snapshots):
+    for module in (memory, snapshot_inbox, snapshots):
         patch.setattr(module, "verify_snapshot", lambda file, meta, name: None)
 
 

@@ -256,7 +256,7 @@ class TestFiles:
         leader, store = MemorySnapshotStore(), FileSnapshotStore(tmp_path)
         size = leader.save(META, writer(CONTENT))
         store.receive(META, 0, leader.read(META, 0, size), size)
-        monkeypatch.setattr("rayraft.storage.snapshots._sync", full)
+        monkeypatch.setattr("rayraft.storage.snapshot_inbox.sync_file", full)
         with pytest.raises(DiskFull):
             store.finish(META)
         assert list(tmp_path.iterdir()) == []

@@ -13,7 +13,7 @@ from typing import Any
 import ray
 
 from rayraft.archive.urls import url_or_path
-from rayraft.errors import BadConfiguration, DiskFailed, NoQuorum
+from rayraft.errors import BadConfiguration, DamagedBackup, DiskFailed, NoQuorum
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import error_message, format_node_reasons, result_of
 from rayraft.ray.operate.backup_urls import downloaded, uploading_file
@@ -67,7 +67,7 @@ def _write_backup(cluster: GroupActors, path: Path, timeout_s: float) -> BackupH
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
             return _download_backup(cluster.actor(node), path)
-        except _BackupUnavailable as error:
+        except (_BackupUnavailable, DamagedBackup) as error:  # another node's files may be intact
             failed[node] = error
     reasons = format_node_reasons(failed)
     raise NoQuorum(

@@ -57,9 +57,7 @@ class BackupSource:
             self._clear()
             self._wait_for_commits()
             self._store = FileSnapshotStore(self._directory)
-            self._snapshotter = Checkpointer(
-                self._store, self._loop.rows, self._loop.database, SNAPSHOT_TIMEOUT_SECONDS
-            )
+            self._snapshotter = Checkpointer(self._store, self._loop.database, SNAPSHOT_TIMEOUT_SECONDS, is_backup=True)
             self._taken_at = time.time()
             self._snapshot_meta = self._loop.run(self._begin_snapshot)
             self._ticket, self._last_used = secrets.token_hex(8), time.monotonic()

@@ -6,11 +6,13 @@
    `SNAPSHOT_SCRUB_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next
    process reads the whole log and does not serve if it is corrupt.
    The immutable files of a state on disk are scrubbed one per check, each at most every `SNAPSHOT_SCRUB_SECONDS`.
+   Their sizes are verified at every check.
 4. An abandoned backup is deleted.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 import time
@@ -21,6 +23,7 @@ from rayraft.errors import (
     CommandFailed,
     DamagedLog,
     DamagedSnapshot,
+    DiskFailed,
     DiskFull,
     LostDisk,
     RayraftError,
@@ -93,6 +96,7 @@ class DiskMonitor:
                 self._verify_snapshot(self._snapshots.verify_files)
             self._next_snapshot_scrub_at, self._rejected_snapshots = time.monotonic() + SNAPSHOT_SCRUB_SECONDS, refused
         if self._loop.database.has_files:
+            self._verify_snapshot(self._snapshots.verify_sizes)
             self._verify_snapshot(self._scrub_next_file)
 
     def _scrub(self, replica: Replica) -> int:
@@ -143,7 +147,13 @@ class DiskMonitor:
         oldest = min(times, key=times.__getitem__, default=None)
         if oldest is not None and now - times[oldest] >= SNAPSHOT_SCRUB_SECONDS:
             times[oldest] = now
-            self._snapshots.verify_files(meta, [oldest])
+            try:
+                self._snapshots.verify_files(meta, [oldest])
+            except DiskFailed as error:
+                if getattr(error.__cause__, "errno", None) != errno.EIO:
+                    raise
+                self._loop.database.mark_suspect()
+                self._loop.fail(error)  # no write would report an unreadable block
 
     def _verify_snapshot(self, verify: Callable[[SnapshotMeta], None]) -> None:
         meta = self._loop.run(lambda replica: replica.recorded_snapshot)

@@ -97,7 +97,6 @@ class RaftLoop:
     ) -> None:
         self._on_removed = on_removed
         self._runtime = runtime
-        self.rows = machine.rows
         self._spec, self._group, self._node = spec, spec.group, spec.node_id
         self._inbox: deque[tuple[Callable[[Replica], object], Callable[[Exception], object]]] = deque()
         self._stop_reason: Exception = RayraftError("")  # the reason, once the loop has stopped
@@ -131,7 +130,7 @@ class RaftLoop:
                 spec.config,
                 store,
                 snapshots,
-                Checkpointer(snapshots, machine.rows, database),
+                Checkpointer(snapshots, database),
                 machine,
                 self._transport,
                 rng=random.Random(),
