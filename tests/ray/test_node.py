@@ -13,6 +13,7 @@ import pytest
 from rayraft.errors import StorageError
 from rayraft.machine.objects import ObjectMachine
 from rayraft.ray.node import Node
+from rayraft.ray.spec import NodeState
 from tests.disks.support import Order, node_on, numbers_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -83,3 +84,13 @@ def test_a_digest_that_takes_too_long_is_an_error(node: Node, monkeypatch: pytes
     monkeypatch.setattr("rayraft.ray.node.DIGEST_TIMEOUT_SECONDS", 0.0)
     with pytest.raises(StorageError, match="did not finish within"):
         node.digest()
+
+
+def test_a_node_with_too_large_an_object_warns_and_stays_healthy(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert node._memory_monitor is not None
+    monkeypatch.setattr("rayraft.ray.process.oom.state_bytes", lambda: 1 << 50)
+    node._memory_monitor.check()
+    report = node.report()
+    assert "DiskDict" in report.memory_warning
+    assert (report.state, report.error) == (NodeState.RUNNING, None)
+    assert any("DiskDict" in what for _, what, _ in node.events())
