@@ -88,3 +88,11 @@ idle-shards:
 archive:
   table: "Archive"
   command: rayraft bench --only archive --seconds 6
+
+disk:
+  table: "State on disk"
+  command: rayraft bench --only disk
+
+disk-chaos:
+  table: "State on disk: power losses"
+  command: rayraft chaos --disk --minutes 10 --seed 1 --faults 'power,blackout,member'

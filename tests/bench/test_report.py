@@ -55,6 +55,7 @@ from rayraft.machine.routes import initial_shard_for_key
 from rayraft.machine.steps import FOLLOWER_SPANS
 from rayraft.ray.settings import Settings
 from tests.bench.test_archive import example_results
+from tests.bench.test_disk import example_disk_results
 from tests.bench.test_sections import text
 
 SURROUNDINGS = {
@@ -159,6 +160,7 @@ def everything(speed: float) -> dict[str, Results]:
             500, {"rayraft": [0.001], "DBOS": [0.002]}, {"rayraft": [400], "DBOS": [100]}, "DBOS 3"
         ),
         "archive": example_results(speed),
+        "disk": example_disk_results(speed),
     }
 
 

@@ -47,6 +47,7 @@ METAVARS: Final = {
     "jitter_ms": "MS",
     "archive": "URL",
     "archive_gb": "GB",
+    "disk_minutes": "MINUTES",
 }
 
 

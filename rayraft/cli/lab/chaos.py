@@ -19,7 +19,7 @@ from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
-from rayraft.lab.chaos.schedule import SHARDED_FAULTS, UNSHARDED_FAULTS, FaultKind
+from rayraft.lab.chaos.schedule import DISK_STATE_FAULTS, SHARDED_FAULTS, UNSHARDED_FAULTS, FaultKind
 
 HELP_PANEL_GROUP_OPTIONS: Final = "Group options"
 HELP_PANEL_NETWORK_OPTIONS: Final = "Network options"
@@ -66,6 +66,15 @@ def chaos(
             rich_help_panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = None,
+    disk: Annotated[
+        bool,
+        flag(
+            "--disk",
+            help="Test a DiskKeyValue with about 100 MB of data that is rewritten and verified throughout. Adds the "
+            "fault 'blackout', in which several machines lose power at once.",
+            panel=HELP_PANEL_GROUP_OPTIONS,
+        ),
+    ] = False,
     faults: Annotated[
         str,
         typer.Option(
@@ -162,10 +171,14 @@ def chaos(
     if archive:
         _archive_chaos(minutes, seed, faults, upload_seconds, out_dir, plan_only)
         return
-    kinds = _select_fault_kinds(faults, sharded=shards is not None)
+    if disk and shards is not None:
+        raise typer.BadParameter("--shards does not apply to --disk: remove one of them")
+    kinds = _select_fault_kinds(faults, sharded=shards is not None, disk=disk)
     delay = Delay.parse(delay_ms, jitter_ms)
     delay.check(machines)
-    plan = ChaosPlan(minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards, delay)
+    plan = ChaosPlan(
+        minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards, delay, disk
+    )
     if plan_only:
         for fault in islice(plan.faults(), 2 * len(kinds)):
             typer.echo(fault)
@@ -221,11 +234,12 @@ def _parse_prefixes(selection: str) -> tuple[str, ...]:
     return tuple(each.strip() for each in selection.split(",") if each.strip())
 
 
-def _select_fault_kinds(selection: str, sharded: bool) -> tuple[FaultKind, ...]:
-    possible = tuple(FaultKind) if sharded else UNSHARDED_FAULTS
+def _select_fault_kinds(selection: str, sharded: bool, disk: bool = False) -> tuple[FaultKind, ...]:
+    possible = UNSHARDED_FAULTS + (SHARDED_FAULTS if sharded else ()) + (DISK_STATE_FAULTS if disk else ())
     prefixes = _parse_prefixes(selection)
     if kinds := tuple(kind for kind in possible if not prefixes or kind.value.startswith(prefixes)):
         return kinds
     names = ", ".join(kind.value for kind in possible)
     others = "" if sharded else f"; with --shards also: {', '.join(kind.value for kind in SHARDED_FAULTS)}"
+    others += "" if disk else f"; with --disk also: {', '.join(kind.value for kind in DISK_STATE_FAULTS)}"
     raise typer.BadParameter(f"no fault kind starts with {selection!r}; choose from: {names}{others}")

@@ -10,6 +10,7 @@ import json
 import os
 import shlex
 import shutil
+import signal
 import socket
 import subprocess
 import time
@@ -26,6 +27,7 @@ from rayraft.ray.placement import MACHINE_LABEL, machines_of
 PEER_CLUSTER_SIZE: Final = 3
 LOOPBACK: Final = "127.0.0.1"
 START_TIMEOUT_SECONDS: Final = 60.0
+STOP_TIMEOUT_SECONDS: Final = 15.0
 T = TypeVar("T")
 
 
@@ -75,6 +77,22 @@ class PeerProcess:
         """Send a JSON line to the member's stdin and return its reply."""
         print(json.dumps(question), file=self._process.stdin, flush=True)
         return json.loads(self._process.stdout.readline())
+
+    def pid(self) -> int:
+        return int(self._process.pid)
+
+    def send_stop_signal(self, *, gracefully: bool) -> None:
+        if self._process is not None:
+            self._process.send_signal(signal.SIGTERM if gracefully else signal.SIGKILL)
+
+    def wait_until_stopped(self) -> None:
+        """Wait until the member has exited, and keep its data. Kill it if that takes too long."""
+        if self._process is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.communicate(timeout=STOP_TIMEOUT_SECONDS)
+            self._process.kill()
+            self._process.wait()
+            self._process = None
 
     def end(self, directory: Path) -> None:
         """Kill the member, and remove ``directory``."""

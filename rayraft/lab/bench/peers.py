@@ -41,6 +41,7 @@ from rayraft.lab.bench.session import DataDirSettings, node_reports
 LOAD_GENERATOR_DIR: Final = Path(__file__).parent / "loads"
 DEBIAN_GO_SOURCE_DIR: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
 GO_BUILD_TIMEOUT_SECONDS: Final = 900.0
+ETCD_QUOTA_BYTES: Final = 8 << 30  # the default of 2 GiB is too small for the key history
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +115,13 @@ def etcd_leader(endpoints: list[str]) -> str:
 
 
 def run_etcd_load(
-    endpoints: list[str], commands: list[str], shape: LoadShape, value_size: int, records: int, seconds: float
+    endpoints: list[str],
+    commands: list[str],
+    shape: LoadShape,
+    value_size: int,
+    records: int,
+    seconds: float,
+    *flags: str,
 ) -> CallStats:
     """Run the etcd load generator, and append its command line to ``commands``."""
     options = {
@@ -133,6 +140,7 @@ def run_etcd_load(
         str(build_etcd_client()),
         *(f"-{name}={value}" for name, value in options.items()),
         *["-reads"] * shape.reads,
+        *flags,
     ]
     if (line := shlex.join(command)) not in commands:
         commands.append(line)
@@ -153,13 +161,15 @@ def start_etcd(directory: Path, hosts: Sequence[str], size: int = PEER_CLUSTER_S
     with contextlib.closing(PeerCluster(hosts, directory, size)) as members:
         urls = [[f"http://{address}" for address in two] for two in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
-        commands = members.start(_etcd_commands(directory, peers, clients))
+        commands = members.start(etcd_commands(directory, peers, clients))
         wait_until_up("etcd", lambda: run_etcd_load(clients, [], LoadShape(1), 16, 1, 0.01).rate)
         about = subprocess.run(["etcd", "--version"], capture_output=True, text=True, timeout=30).stdout
         yield PeerSystem("etcd", about.partition("\n")[0], commands, partial(run_etcd_load, clients, commands))
 
 
-def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> list[list[str]]:
+def etcd_commands(
+    directory: Path, peers: list[str], clients: list[str], quota: int = ETCD_QUOTA_BYTES
+) -> list[list[str]]:
     together = ",".join(f"m{number}={url}" for number, url in enumerate(peers))
     return [
         [
@@ -168,7 +178,7 @@ def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> lis
             *("--listen-peer-urls", peers[number], "--initial-advertise-peer-urls", peers[number]),
             *("--listen-client-urls", clients[number], "--advertise-client-urls", clients[number]),
             *("--initial-cluster", together, "--initial-cluster-state", "new"),
-            *("--quota-backend-bytes", str(8 << 30)),  # the default of 2 GiB is too small for the key history
+            *("--quota-backend-bytes", str(quota)),
         ]
         for number in range(len(peers))
     ]

@@ -27,6 +27,7 @@ from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
 
 DEFAULT_PUT_VALUE_BYTES: Final = 256
 NO_AUTO_SNAPSHOT_SETTINGS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}
+DISK_REFERENCES: Final = ("etcd", "memory")
 MAX_STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
 
 
@@ -126,7 +127,7 @@ class Plan:
         "number of commands of each kind, or of workflow steps.",
         least=20,
         name="commands",
-        section="sequential, reads, workflows",
+        section="sequential, reads, workflows, disk",
     )
     callers: int = option(64, "number of threads or coroutines.", least=1, section="links, callers, coroutines, peers")
     offered: tuple[float, ...] = option(
@@ -173,6 +174,15 @@ class Plan:
     archive_gb: float = option(1, "size of the state to restore, in gigabytes.", least=0.001, section="archive")
     archive_records: int = option(
         1_000_000, "number of records in the long history. Each one is a file.", least=1, section="archive"
+    )
+    disk_gb: tuple[float, ...] = option((2.0, 10.0), "sizes of the state, in gigabytes.", section="disk")
+    disk_references: tuple[str, ...] = option(
+        DISK_REFERENCES,
+        "systems to compare with at the smallest size, in order: etcd, memory (a KeyValue), or none.",
+        section="disk",
+    )
+    disk_minutes: float = option(
+        60, "cut the comparisons short once the section has run this long. They run last.", least=0, section="disk"
     )
     archive_label: str = ""  # describes `archive` if the benchmark has started its server
     node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
@@ -226,7 +236,7 @@ class Plan:
         writers = dict.fromkeys(("callers", "coroutines", "anatomy"), self.callers)
         writers["peers"] = max(self.callers, self.in_flight)
         for section in sections:
-            if section in ("idle", "memory", "writes") and sys.platform != "linux":
+            if section in ("disk", "idle", "memory", "writes") and sys.platform != "linux":
                 raise BadConfiguration(f"section {section} needs Linux, not {sys.platform}: choose other sections")
             needed = writers.get(section, self.in_flight)
             available = self.peer_record_count if section == "peers" else self.record_count
@@ -312,6 +322,10 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     if name == "properties":
         return _parse_properties(given)
     parts = [part.strip() for part in given.split(",")] if isinstance(given, str) else given
+    if name == "disk_references":
+        if not {*parts} <= {*DISK_REFERENCES, "none"}:
+            raise BadConfiguration(f"{name} must list {' or '.join(DISK_REFERENCES)}, or be none, not {given!r}")
+        return tuple(part for part in dict.fromkeys(parts) if part != "none")
     if name == "workload":
         return tuple(dict.fromkeys(map(_parse_workload, [parts] if isinstance(parts, Path) else parts)))
     try:

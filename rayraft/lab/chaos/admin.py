@@ -13,6 +13,8 @@ from typing import Any, Final
 
 import rayraft
 from rayraft.errors import CommandTimeout, RayraftError, StateDiverged
+from rayraft.lab.chaos.bulk import BULK_PREFIX, damaged_blocks, load_blocks
+from rayraft.lab.chaos.disk_store import DISK_STORE_CLASS_VERSIONS
 from rayraft.lab.chaos.machines import wait_for
 from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS
 from rayraft.ray.cluster import Cluster, find_cluster
@@ -35,9 +37,11 @@ def _groups() -> list[Cluster]:
     return [find_cluster(name, running) for name in groups_of(OBJECT_NAME, running)]
 
 
-def start_group(placement: PlacementLike, nodes: int, shards: int | None, data: Path, settings: Settings) -> None:
+def start_group(
+    placement: PlacementLike, nodes: int, shards: int | None, data: Path, settings: Settings, on_disk: bool = False
+) -> None:
     rayraft.start(
-        STORE_CLASS_VERSIONS[0],
+        (DISK_STORE_CLASS_VERSIONS if on_disk else STORE_CLASS_VERSIONS)[0],
         name=OBJECT_NAME,
         nodes=nodes,
         shards=shards,
@@ -46,6 +50,11 @@ def start_group(placement: PlacementLike, nodes: int, shards: int | None, data: 
         settings=settings,
         start_timeout_s=300,
     ).close()
+
+
+def load_bulk_data() -> None:
+    with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
+        load_blocks(handle)
 
 
 # --- operations on one group ------------------------------------------------------------------------------------------
@@ -86,10 +95,11 @@ def restart_nodes() -> None:
     _find_cluster().restart_nodes(timeout_s=200)
 
 
-def upgrade_class() -> str:
+def upgrade_class(on_disk: bool = False) -> str:
     """Switch the replicated object to the other of its two class versions, and return the class name and version."""
     reports = [report for group in _groups() for report in group.reports().values() if isinstance(report, NodeReport)]
-    other = STORE_CLASS_VERSIONS[(max(report.version for report in reports) + 1) % len(STORE_CLASS_VERSIONS)]
+    versions = DISK_STORE_CLASS_VERSIONS if on_disk else STORE_CLASS_VERSIONS
+    other = versions[(max(report.version for report in reports) + 1) % len(versions)]
     return f"{other.__name__}, version {_find_cluster().upgrade(other)}"
 
 
@@ -131,5 +141,16 @@ def digests() -> dict[int, dict[int, tuple[int, str]]]:
 
 
 def read_final_state() -> dict[str, Any]:
+    """Return all items except the bulk data."""
     with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
-        return dict(handle.scan())
+        return dict(handle.scan_range(end=BULK_PREFIX))
+
+
+def find_damaged_blocks() -> list[str]:
+    """Read all bulk data from every node's own disk, and return the damaged blocks. The clients must have stopped."""
+    cluster, damaged = find_cluster(OBJECT_NAME), []
+    with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
+        for node in sorted(cluster.configuration().voters):
+            cluster.transfer_leadership(node, timeout_s=60)
+            damaged += [f"{block} is damaged on node {node}" for block in damaged_blocks(handle)]
+    return damaged

@@ -63,6 +63,7 @@ class Group:
         shards: int | None = None,
         *,
         by_label: bool = False,
+        on_disk: bool = False,
     ) -> None:
         """Place one node on each machine in ``homes``: node 1 on the first, and so on.
 
@@ -73,6 +74,7 @@ class Group:
         self.homes = list(homes)
         self._placement = selector(homes) if by_label else [machines.machines[home].name for home in homes]
         self.shards = shards
+        self.on_disk = on_disk  # whether the object is a `DiskKeyValue`
         self.nodes = len(self.homes) if shards is None else NODES
         self.chosen = 0
         self.settings = settings
@@ -93,7 +95,9 @@ class Group:
 
     def start(self) -> None:
         """Start the group, or resume it from the machines' disks."""
-        self.order(start_group, self._placement, self.nodes, self.shards, self.machines.data, self.settings)
+        self.order(
+            start_group, self._placement, self.nodes, self.shards, self.machines.data, self.settings, self.on_disk
+        )
 
     def start_stations(self, plan: ClientPlan) -> None:
         """Start a station (clients and an observer) on every machine."""

@@ -310,14 +310,18 @@ class Machines:
             del self.machines[i]
             self._network_cuts = {cut for cut in self._network_cuts if i not in cut}
 
-    def lose_power(self, i: int) -> None:
-        """Power off the machine and discard its unsynced writes. The machine must be listed in ``loop_disks``."""
-        if i not in self.loop_disks:
-            raise BedError(f"m{i} has no disk that can lose power; add it to `loop_disks`")
-        self.loop_disks[i].lose_power()
-        self.kill_machine(i)
-        if problem := self.loop_disks[i].mount_again():
-            raise BedError(problem)
+    def lose_power(self, *machines: int) -> None:
+        """Power off the machines at once and discard their unsynced writes. They must be listed in ``loop_disks``."""
+        for i in machines:
+            if i not in self.loop_disks:
+                raise BedError(f"m{i} has no disk that can lose power; add it to `loop_disks`")
+        for i in machines:
+            self.loop_disks[i].lose_power()
+        for i in machines:
+            self.kill_machine(i)
+        for i in machines:
+            if problem := self.loop_disks[i].mount_again():
+                raise BedError(problem)
 
     def _boot(self, machine: Machine) -> subprocess.Popen[bytes] | None:
         """Power on the machine, and return the process that starts Ray on it."""

@@ -92,6 +92,7 @@ class Nemesis:
             FaultKind.DIRECTORY_DELETED: self._delete_directory,
             FaultKind.SYNC_FAILED: self._fail_sync,
             FaultKind.POWER_LOST: self._lose_power,
+            FaultKind.BLACKOUT: self._black_out,
             FaultKind.MEMBER_REPLACED: self._replace_member,
             FaultKind.SCALED_DOWN_AND_UP: self._scale_down_and_up,
             FaultKind.LEADERSHIP_TRANSFERRED: self._transfer_leadership,
@@ -310,6 +311,14 @@ class Nemesis:
         yield f"m{machine}"
         self._machines.start_machine(machine)
 
+    def _black_out(self) -> FaultGenerator:
+        """Cut the power to all machines whose disks support it, at the same moment."""
+        machines = sorted(self._machines.loop_disks)
+        self._machines.lose_power(*machines)
+        yield _describe_machines(machines)
+        for machine in machines:
+            self._machines.start_machine(machine)
+
     def _replace_member(self) -> FaultGenerator:
         old = self._pick_follower()
         new = self._group.order(admin.replace_member, self._group.name, old.node, self._host_name(old))
@@ -334,7 +343,7 @@ class Nemesis:
         yield "all nodes"
 
     def _upgrade(self) -> FaultGenerator:
-        yield self._group.order(admin.upgrade_class)
+        yield self._group.order(admin.upgrade_class, self._group.on_disk)
 
     def _kill_operator(self) -> FaultGenerator:
         """Kill the process that is running an admin operation, then complete the operation from a new process."""

@@ -49,6 +49,9 @@ class NodeObservation(msgspec.Struct, frozen=True, tag="seen", omit_defaults=Tru
     voters: list[int] = []
     error: str = ""
     group: int = 0  # the shard number, if the object is sharded
+    snapshots: int = 0  # taken by this process
+    snapshots_installed: int = 0
+    disk_state_bytes: int = 0
 
 
 class WorkRecord(msgspec.Struct, frozen=True, tag="worked", omit_defaults=True):

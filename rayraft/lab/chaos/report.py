@@ -42,7 +42,7 @@ def report(outcome: Outcome, console: Console) -> None:
     write_json(outcome, record)
     console.print(summary_table(outcome))
     console.print(outage_table(outcome))
-    problems = outcome.lost, outcome.repeated, outcome.wrong_work, outcome.recovery_errors
+    problems = outcome.lost, outcome.repeated, outcome.wrong_work, outcome.recovery_errors, outcome.damaged_blocks
     for line in (*(line for lines in problems for line in lines[:5]), outcome.violation):
         if line:
             console.print(f"[red]{escape(line)}[/]", highlight=False)
@@ -80,6 +80,9 @@ def summary_table(outcome: Outcome) -> Table:
     }
     if outcome.work:
         rows["work lost or done twice"] = _colored_result(not outcome.wrong_work, f"{len(outcome.wrong_work)}")
+    if outcome.plan.disk:
+        rows |= {name: f"{count:,}" for name, count in outcome.disk_activity.items()}
+        rows["damaged blocks"] = _colored_result(not outcome.damaged_blocks, f"{len(outcome.damaged_blocks)}")
     if outcome.plan.delay:
         rows["network delay"] = str(outcome.plan.delay)
     if outcome.round_trips_ms:

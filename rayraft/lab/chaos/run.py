@@ -18,20 +18,29 @@ from rich.console import Console
 from rich.markup import escape
 
 from rayraft.console import format_duration
+from rayraft.errors import RayraftError
 from rayraft.lab.bench import stats
 from rayraft.lab.chaos import disks, sync_errors
-from rayraft.lab.chaos.admin import digests
+from rayraft.lab.chaos.admin import digests, find_damaged_blocks, load_bulk_data
 from rayraft.lab.chaos.delay import NO_DELAY, Delay
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import HEAD, BedError, Machines, RayOptions
 from rayraft.lab.chaos.nemesis import Injection, Nemesis
 from rayraft.lab.chaos.records import NodeObservation
-from rayraft.lab.chaos.schedule import UNSHARDED_FAULTS, Fault, FaultKind, random_schedule, repeated_schedule
-from rayraft.lab.chaos.station import ClientPlan, start_daemon_thread
+from rayraft.lab.chaos.schedule import (
+    POWER_FAULTS,
+    UNSHARDED_FAULTS,
+    Fault,
+    FaultKind,
+    random_schedule,
+    repeated_schedule,
+)
+from rayraft.lab.chaos.station import BULK_CLIENT_SUFFIX, ClientPlan, start_daemon_thread
 from rayraft.lab.chaos.work import count_worker_actions
 from rayraft.ray.settings import Settings
 
 SMALL_DISK_BYTES: Final = 256 << 20
+SMALL_DISK_BYTES_FOR_BULK_DATA: Final = 1 << 30
 # How long Ray nodes keep running without the head, and how long they can miss health checks before the head declares
 # them dead. The second timeout exceeds the longest partition plus Ray's reconnect time, but only slightly, because a
 # restarted machine gets its node back only after Ray has declared the previous Ray node dead.
@@ -62,6 +71,7 @@ class ChaosPlan:
     out: Path = Path("chaos-out")
     shards: int | None = None  # the initial shard count; None for an unsharded object
     delay: Delay = NO_DELAY
+    disk: bool = False  # whether the object is a `DiskKeyValue` with bulk data
 
     def faults(self) -> Iterable[Fault]:
         return (
@@ -79,7 +89,7 @@ class ChaosPlan:
 
     def unavailable_faults(self) -> dict[FaultKind, str]:
         """Return the fault kinds that cannot be injected on this computer, with the reason for each."""
-        reasons = {FaultKind.SYNC_FAILED: sync_errors.why_not(), FaultKind.POWER_LOST: disks.why_not()}
+        reasons = {FaultKind.SYNC_FAILED: sync_errors.why_not(), **dict.fromkeys(POWER_FAULTS, disks.why_not())}
         return {kind: reason for kind, reason in reasons.items() if kind in self.kinds and reason is not None}
 
     @property
@@ -94,10 +104,10 @@ class ChaosPlan:
     def has_workers(self) -> bool:
         """Whether this run includes lock and queue workers.
 
-        They are omitted when measuring outage times, which they would distort, and for sharded objects, which they do
-        not exercise.
+        They are omitted when measuring outage times, which they would distort, and for sharded objects and state
+        on disk, which they do not exercise.
         """
-        return self.repeats is None and self.shards is None
+        return self.repeats is None and self.shards is None and not self.disk
 
     @property
     def client_plan(self) -> ClientPlan:
@@ -107,13 +117,14 @@ class ChaosPlan:
         """
         if self.repeats is not None:
             return ClientPlan(clients=1, pause_s=self.pause_s, machines=CLIENT_MACHINES)
-        return ClientPlan(pause_s=self.pause_s)
+        return ClientPlan(pause_s=self.pause_s, bulk=self.disk)
 
     def make_machines(self) -> Machines:
         """Return the machines for this plan, with the disks that its faults require."""
-        small = {self.machines: SMALL_DISK_BYTES} if FaultKind.DISK_FULL in self.kinds else {}
+        small_bytes = SMALL_DISK_BYTES_FOR_BULK_DATA if self.disk else SMALL_DISK_BYTES
+        small = {self.machines: small_bytes} if FaultKind.DISK_FULL in self.kinds else {}
         others = [i for i in range(1, self.machines + 1) if i != HEAD and i not in small]
-        loops = FaultKind.POWER_LOST in self.kinds and FaultKind.POWER_LOST not in self.unavailable_faults()
+        loops = any(kind in self.kinds and kind not in self.unavailable_faults() for kind in POWER_FAULTS)
         return Machines(
             self.machines,
             ray=RayOptions(environment=RAY_ENVIRONMENT),
@@ -147,11 +158,15 @@ class Outcome:
     work: dict[str, int] = field(default_factory=dict)  # worker actions and their counts
     wrong_work: list[str] = field(default_factory=list)
     round_trips_ms: dict[str, float] = field(default_factory=dict)  # measured before the faults, by pair: "m1-m2"
+    disk_activity: dict[str, int] = field(default_factory=dict)  # see `count_disk_activity`
+    damaged_blocks: list[str] = field(default_factory=list)
 
     @property
     def passed(self) -> bool:
         right = self.linearizable == "yes" and self.replicas_agree
-        return right and not (self.lost or self.repeated or self.wrong_work or self.recovery_errors)
+        return right and not (
+            self.lost or self.repeated or self.wrong_work or self.recovery_errors or self.damaged_blocks
+        )
 
     @property
     def recovery_errors(self) -> list[str]:
@@ -181,8 +196,11 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
         round_trips = _measure_round_trips(machines)
         if plan.delay:
             say(f"network delay: {plan.delay}; measured: {describe_round_trips(round_trips)}")
-        group = Group(machines, sorted(machines.machines), plan.settings, plan.shards, by_label=True)
+        group = Group(machines, sorted(machines.machines), plan.settings, plan.shards, by_label=True, on_disk=plan.disk)
         group.start()
+        if plan.disk:
+            say("loading the bulk data")
+            group.order(load_bulk_data)
         group.start_stations(plan.client_plan)
         if plan.has_workers:
             group.start_workers()
@@ -251,7 +269,7 @@ def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], ori
     """Check the client history and the final state, and return the run's results. The clients must have stopped."""
     verdict = group.verdict()
     wrong_work = group.finish_work() if plan.has_workers else []
-    states = group.order(digests)
+    states, leaders = group.order(digests), _leader_timeline(group, origin)
     times = sorted(at for at, _ in group.books.acknowledged if origin <= at <= end)
     gap, gap_at = longest_gap(times, origin, end)
     relative = [
@@ -272,7 +290,7 @@ def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], ori
         longest_gap=gap,
         longest_gap_at=gap_at - origin,
         gaps=outages_by_fault_kind(times, done),
-        leaders=_leader_timeline(group, origin),
+        leaders=leaders,
         throughput=stats.rates_per_bucket([*times, end], origin, 1.0)[:-1],
         digests={
             f"{node}" if plan.shards is None else f"{number}.{node}": state
@@ -282,7 +300,39 @@ def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], ori
         not_whole=sum(bool(each.missing) for each in done),
         work=count_worker_actions(group.worked) if plan.has_workers else {},
         wrong_work=wrong_work,
+        disk_activity=count_disk_activity(group.seen, _count_block_writes(group)) if plan.disk else {},
+        damaged_blocks=_check_bulk_data(group) if plan.disk else [],
     )
+
+
+def _count_block_writes(group: Group) -> int:
+    return sum(str(client).endswith(BULK_CLIENT_SUFFIX) for _, client in group.books.acknowledged)
+
+
+def _check_bulk_data(group: Group) -> list[str]:
+    try:
+        damaged: list[str] = group.order(find_damaged_blocks)
+    except (BedError, RayraftError) as error:
+        return [f"the bulk data could not be read: {error}"]
+    return damaged
+
+
+def count_disk_activity(seen: Sequence[NodeObservation], blocks_written: int) -> dict[str, int]:
+    """Return how much the run exercised the state on disk. A node's counters start at 0 in each process."""
+    taken = installed = 0
+    previous: dict[int, NodeObservation] = {}
+    for now in sorted((each for each in seen if each.role), key=lambda each: each.at):
+        before = previous.get(now.node, now)
+        previous[now.node] = now
+        is_new = before is now or before.pid != now.pid or now.snapshots < before.snapshots
+        taken += now.snapshots - (0 if is_new else before.snapshots)
+        installed += max(0, now.snapshots_installed - (0 if is_new else before.snapshots_installed))
+    return {
+        "blocks rewritten": blocks_written,
+        "checkpoints taken": taken,
+        "checkpoints transferred": installed,
+        "largest state on disk (MB)": max((each.disk_state_bytes for each in seen), default=0) // 10**6,
+    }
 
 
 def longest_gap(times: Sequence[float], begin: float, end: float) -> tuple[float, float]:

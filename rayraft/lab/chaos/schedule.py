@@ -56,6 +56,7 @@ class FaultKind(enum.Enum):
     HOST_ACTOR_KILLED = "host killed", 1, 3
     RESHARDED = "keys moved", 1, 6
     NODES_REBALANCED = "nodes moved", 1, 2
+    BLACKOUT = "blackout", 3, 10
 
     @property
     def label(self) -> str:
@@ -70,12 +71,16 @@ _FAULT_NAME_EXPLANATIONS: Final = {
     FaultKind.HOST_ACTOR_KILLED: "multi-node actor",
     FaultKind.RESHARDED: "resharding",
     FaultKind.NODES_REBALANCED: "rebalancing",
+    FaultKind.BLACKOUT: "power lost on several machines",
 }
 
 
 # Only a sharded object has keys that move between groups, and actors that host several nodes.
 SHARDED_FAULTS: Final = (FaultKind.HOST_ACTOR_KILLED, FaultKind.RESHARDED, FaultKind.NODES_REBALANCED)
-UNSHARDED_FAULTS: Final = tuple(kind for kind in FaultKind if kind not in SHARDED_FAULTS)
+# Only a run with ``--disk`` has this fault, which makes a majority rebuild its state from checkpoints at once.
+DISK_STATE_FAULTS: Final = (FaultKind.BLACKOUT,)
+UNSHARDED_FAULTS: Final = tuple(kind for kind in FaultKind if kind not in (*SHARDED_FAULTS, *DISK_STATE_FAULTS))
+POWER_FAULTS: Final = (FaultKind.POWER_LOST, FaultKind.BLACKOUT)
 # These can be injected during another fault, because a majority of five nodes remains.
 OVERLAPPING_FAULTS: Final = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_KILLED, FaultKind.LEADER_PAUSED)
 NON_OVERLAPPING_FAULTS: Final = (
@@ -89,6 +94,7 @@ NON_OVERLAPPING_FAULTS: Final = (
     FaultKind.ALL_MACHINES_REPLACED,
     FaultKind.MACHINE_WITHOUT_RAYRAFT,
     FaultKind.NODES_REBALANCED,
+    FaultKind.BLACKOUT,
 )
 # One of these is always injected during resharding.
 FAULTS_DURING_RESHARDING: Final = (

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +19,7 @@ import ray
 
 import rayraft
 from rayraft.errors import CommandTimeout, NoSuchGroup, Overloaded, TooStale
+from rayraft.lab.chaos.bulk import BLOCK_COUNT, block_items, block_register, read_block
 from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Call, Journal, NodeObservation
 from rayraft.lab.history import Kind, Operation
@@ -34,6 +36,8 @@ KEY_ROTATION_SECONDS: Final = (
 NODE_REPORT_INTERVAL_SECONDS: Final = 0.1  # the interval between node reports
 NODE_LOOKUP_INTERVAL_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
 RETRY_DELAY_SECONDS: Final = 0.1  # the delay after a failed call
+BULK_CLIENT_SUFFIX: Final = "-bulk"
+BULK_PAUSE_SECONDS: Final = 0.2  # between the blocks that one machine rewrites
 GROUP_LOOKUP_BACKOFF: Final = 0.1, 1.0  # the initial and maximum backoff between lookups of the group at the Ray head
 
 
@@ -45,6 +49,7 @@ class ClientPlan:
     timeout_s: float = 10.0
     pause_s: float = 0.0  # between calls
     machines: frozenset[int] | None = None  # the machines that run clients; None means all
+    bulk: bool = False  # whether each machine with clients also rewrites blocks of `rayraft.lab.chaos.bulk`
 
     def clients_on(self, machine: int) -> int:
         return self.clients if self.machines is None or machine in self.machines else 0
@@ -96,6 +101,8 @@ class Station:
         self._journal = Journal(directory / f"{name}.jsonl")
         for index in range(plan.clients_on(machine)):
             start_daemon_thread(self._run_client, f"{name}-{index}", bool(index % 2))
+        if plan.bulk and plan.clients_on(machine):
+            start_daemon_thread(self._rewrite_blocks, name + BULK_CLIENT_SUFFIX)
         start_daemon_thread(self._observe_local_nodes)
 
     # --- clients ------------------------------------------------------------------------------------------------------
@@ -107,6 +114,18 @@ class Station:
             while not self._stop_signal_file.exists():
                 self._call_and_record(client, *_choose_call(handle, f"{client}.{next(numbers)}", rng, reads))
                 time.sleep(self._plan.pause_s)
+
+    def _rewrite_blocks(self, client: str) -> None:
+        """Read each block before rewriting it, because the rewrite would hide any damage."""
+        rng, numbers = random.Random(client), count(1)
+        with connect(self._group, self._plan.timeout_s) as handle:
+            while not self._stop_signal_file.exists():
+                block, token = rng.randrange(BLOCK_COUNT), f"{client}.{next(numbers)}"
+                key, reader = block_register(block), handle.options(read=rng.choice(("linearizable", "follower")))
+                self._call_and_record(client, Kind.READ, key, None, partial(read_block, reader, block))
+                write = partial(handle.put_many, block_items(block, token))
+                self._call_and_record(client, Kind.WRITE, key, token, write)
+                time.sleep(BULK_PAUSE_SECONDS)
 
     def _call_and_record(self, client: str, kind: Kind, key: str, given: Any, call: Callable[[], Any]) -> None:
         begun = time.monotonic()
@@ -168,6 +187,8 @@ def _to_observation(report: NodeReport, machine: int, group: int) -> NodeObserva
     if (replica := report.replica) is not None:
         fields |= {name: getattr(replica, name) for name in ("role", "term", "leader", "serves", "commit", "applied")}
         fields |= {"last": replica.last_index, "voters": list(replica.configuration.voters)}
+        fields |= {name: getattr(replica.counters, name) for name in ("snapshots", "snapshots_installed")}
+        fields["disk_state_bytes"] = replica.disk_state_bytes
     return NodeObservation(time.monotonic(), machine, report.node_id, report.pid, report.state.value, **fields)
 
 

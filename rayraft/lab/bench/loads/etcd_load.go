@@ -13,6 +13,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -20,6 +21,19 @@ import (
 )
 
 const connections = 8
+
+var (
+	scatter = flag.Bool("scatter", false, "scatter consecutive records over the key space, as in disk_group.py")
+	fill    = flag.Bool("fill", false, "put each record once, retrying after errors, and stop when all are written")
+	filled  int64 // the number of records that the clients have claimed
+)
+
+func keyName(record int) string {
+	if *scatter {
+		return fmt.Sprintf("user%012d", int64(record)*2654435761%1000000000000)
+	}
+	return fmt.Sprintf("user%012d", record)
+}
 
 type result struct {
 	Seconds   float64   `json:"seconds"`
@@ -105,7 +119,7 @@ func openLoop(clients []*clientv3.Client, rate, seconds, late float64, size, rec
 	begin := time.Now()
 	for due, count := rng.ExpFloat64()/rate, 0; due < seconds; due, count = due+rng.ExpFloat64()/rate, count+1 {
 		rng.Read(value)
-		put := clientv3.OpPut(fmt.Sprintf("user%012d", rng.Intn(records)), string(value))
+		put := clientv3.OpPut(keyName(rng.Intn(records)), string(value))
 		now := time.Since(begin).Seconds()
 		for ; now < due; now = time.Since(begin).Seconds() {
 			// time.Sleep rounds up to a millisecond, which would count as etcd's latency.
@@ -142,7 +156,13 @@ func openLoop(clients []*clientv3.Client, rate, seconds, late float64, size, rec
 
 func (w *result) run(client *clientv3.Client, rng *rand.Rand, batch, size, records int, reads bool, pause float64, end time.Time) {
 	value := make([]byte, size)
+	first := -1 // with -fill, the first record of the batch that is not written yet
 	for time.Now().Before(end) {
+		if *fill && first < 0 {
+			if first = int(atomic.AddInt64(&filled, int64(batch))) - batch; first >= records {
+				return
+			}
+		}
 		if pause > 0 { // keeps the clients from falling into step
 			time.Sleep(time.Duration(rng.Float64() * pause * float64(time.Second)))
 		}
@@ -150,12 +170,15 @@ func (w *result) run(client *clientv3.Client, rng *rand.Rand, batch, size, recor
 		taken := make(map[int]bool, batch) // a transaction can put a key only once
 		for len(puts) < batch {
 			key := rng.Intn(records)
+			if *fill {
+				key = (first + len(puts)) % records
+			}
 			for taken[key] {
 				key = (key + 1) % records
 			}
 			taken[key] = true
 			rng.Read(value)
-			if name := fmt.Sprintf("user%012d", key); reads {
+			if name := keyName(key); reads {
 				puts = append(puts, clientv3.OpGet(name))
 			} else {
 				puts = append(puts, clientv3.OpPut(name, string(value)))
@@ -176,5 +199,6 @@ func (w *result) run(client *clientv3.Client, rng *rand.Rand, batch, size, recor
 			continue
 		}
 		w.Latencies = append(w.Latencies, took)
+		first = -1
 	}
 }

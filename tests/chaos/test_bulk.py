@@ -1,0 +1,67 @@
+"""The parts of a chaos run with ``--disk``: the bulk data, its check, the class and the options."""
+
+from __future__ import annotations
+
+import pytest
+from typer.testing import CliRunner
+
+from rayraft.cli import app
+from rayraft.lab.chaos.bulk import BULK_PREFIX, block_items, block_register, damaged_blocks, load_blocks, read_block
+from rayraft.lab.chaos.disk_store import DISK_STORE_CLASS_VERSIONS, DiskStore
+from rayraft.lab.chaos.records import NodeObservation
+from rayraft.lab.chaos.run import count_disk_activity
+from rayraft.machine.code.classes import pack_class
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from tests.machine.support import ask, run
+
+
+@pytest.fixture
+def store() -> DiskStore:
+    store = DiskStore()
+    load_blocks(store, 3)
+    store.put_many(block_items(1, "token"))
+    return store
+
+
+def test_a_block_reads_as_its_token(store: DiskStore) -> None:
+    assert [read_block(store, block) for block in range(3)] == [None, "token", None]
+    assert damaged_blocks(store, 3) == []
+    assert store.scan_range(end=BULK_PREFIX) == [(block_register(1), "token")]
+
+
+@pytest.mark.parametrize("damage", ["stale value", "missing value", "missing token"])
+def test_a_partial_block_is_damaged(store: DiskStore, damage: str) -> None:
+    key, old = next(iter(block_items(1, None).items()))
+    if damage == "stale value":
+        store.put(key, old)
+    else:
+        store.delete(key if damage == "missing value" else block_register(1))
+    assert damaged_blocks(store, 3) == [block_register(1)]
+
+
+def test_upgrades_keep_the_data_on_disk() -> None:
+    machine = ObjectMachine(DISK_STORE_CLASS_VERSIONS[0])
+    for version in range(1, 4):
+        run(machine, "append", "list", version)
+        assert run(machine, UPGRADE_COMMAND, version - 1, pack_class(DISK_STORE_CLASS_VERSIONS[version % 2])) == version
+        assert ask(machine, "scan") == [("list", tuple(range(1, version + 1)))]
+
+
+def test_checkpoints_are_counted_across_restarts() -> None:
+    counters = [(7, 2, 0), (7, 5, 1), (7, 1, 0), (8, 3, 1)]  # a rebooted machine may reuse a process ID
+    seen = [
+        NodeObservation(at, 2, 2, pid, "running", "follower", snapshots=taken, snapshots_installed=installed)
+        for at, (pid, taken, installed) in enumerate(counters)
+    ]
+    activity = count_disk_activity(seen, 0)
+    assert (activity["checkpoints taken"], activity["checkpoints transferred"]) == (9, 2)
+
+
+def test_a_blackout_requires_the_disk_option() -> None:
+    def schedule(*options: str) -> tuple[int, bool]:
+        result = CliRunner().invoke(app, ["chaos", "--plan", *options])
+        return result.exit_code, "blackout (" in result.output
+
+    assert schedule("--disk") == (0, True)
+    assert schedule() == schedule("--shards", "2") == (0, False)
+    assert schedule("--disk", "--shards", "2") == (2, False)
