@@ -165,7 +165,8 @@ def restore_to_disk(
     if base.index:
         meta, offset = SnapshotMeta(base.index, base.term, configuration), 0
         for part in chain.snapshot_parts(base):
-            offset = snapshots.receive(meta, offset, part, base.size)
+            snapshots.receive(meta, offset, part, base.size)  # it skips what an interrupted attempt has stored
+            offset += len(part)
         snapshots.finish(meta)
         log.install(meta, HardState(base.term, NO_NODE, base.index))
     for entries in archived_entries(chain, point):

@@ -62,6 +62,7 @@ class DiskLeader(ScriptedLeader):
         assert not damage, damage
         point, directory = point_of(self.chain.url, self.head), self.group.root / f"restored-{self.head.number}"
         store, meta = FileSnapshotStore(directory / "downloaded"), point.base.meta
+        store.receive(meta, 0, self.group.stores[1].read(meta, 0, 100_000))  # left by an interrupted attempt
         restore_to_disk(self.chain, point, closing_entry(point, None), Configuration((1,)), MemoryLogStore(), store)
         counts = self.group.counts
         assert counts_in(store.read(meta, 0, 1 << 30), meta, directory) == (sum(counts.values()), counts)
