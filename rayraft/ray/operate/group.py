@@ -220,16 +220,19 @@ class GroupActors:
         """Take a snapshot and compact the log on every node, one node at a time and the leader last.
 
         This keeps a majority free to serve requests. A node that takes longer than ``timeout_s`` seconds finishes in
-        the background. Returns the nodes that did not finish, each with the reason.
+        the background. Returns the nodes that did not finish, each with the reason. A state on disk needs only a
+        checkpoint, so its nodes take theirs at the same time.
         """
         with deadline(timeout_s):
             leading = serving_leader(self.quick_reports())
         leader = leading.leader if leading is not None else NO_NODE
         failed: dict[NodeId, str] = {}
         goals: dict[NodeId, int] = {}
+        is_on_disk = leading is not None and leading.disk_state_bytes > 0
+        requests = {node: actor.take_snapshot.remote() for node, actor in self._handles.items() if is_on_disk}
         for node in sorted(self._handles, key=lambda node: (node == leader, node)):
             with deadline(timeout_s):
-                goal = result_of(self._handles[node].take_snapshot.remote(), 30.0)
+                goal = result_of(requests.get(node) or self._handles[node].take_snapshot.remote(), 30.0)
                 if isinstance(goal, Exception):
                     failed[node] = error_message(goal)
                     continue
