@@ -86,7 +86,7 @@ idle-shards:
   command: rayraft bench --machines 3 --only idle --shards 32
 
 archive:
-  table: "Archive"
+  table: "Continuous archive"
   command: rayraft bench --only archive --seconds 6
 
 disk:

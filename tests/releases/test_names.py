@@ -114,7 +114,7 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.attributes": ["NewAttributes"],
     "rayraft.machine.class_state": ["WithClassState"],
     "rayraft.machine.code": ["Code"],
-    "rayraft.machine.disk.disk_dict": ["DiskDict", "_attach"],
+    "rayraft.machine.disk.disk_dict": ["DiskDict", "_attach", "check_items"],
     "rayraft.machine.disk.rows": ["SavedRows"],
     "rayraft.machine.disk.tables": ["SavedTable"],
     "rayraft.machine.disk.values": ["_class_at"],

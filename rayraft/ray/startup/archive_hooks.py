@@ -10,6 +10,7 @@ from rayraft.errors import ArchiveFenced, ArchiveUnavailable, NoSuchGroup, Rayra
 from rayraft.ray.client.exit_hooks import call_before_disconnect
 from rayraft.ray.cluster import Cluster, Origin
 from rayraft.ray.names import find_nodes, list_groups, object_name_of
+from rayraft.ray.operate.actors import format_node_reasons
 from rayraft.ray.operate.archive import (
     archive_status,
     attach_archive,
@@ -18,14 +19,15 @@ from rayraft.ray.operate.archive import (
     release_archive,
     settings_of,
 )
-from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline
-from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll
+from rayraft.ray.operate.group import GroupActors, running_replicas
 from rayraft.ray.session import is_connected, owns_ray_cluster
 from rayraft.ray.startup.options import StartOptions
 
 log = logging.getLogger("rayraft")
 MAX_FIRST_UPLOAD_SECONDS = 6 * 3600.0  # it may include a large snapshot, so the start timeout does not apply
 MAX_FAILING_SECONDS = 10.0
+FOLLOWER_CHECK_SECONDS = 1.0
 EXIT_FLUSH_SECONDS = 60.0
 
 
@@ -54,8 +56,20 @@ def start_archiving(cluster: Cluster, options: StartOptions) -> None:
             attach_archive(cluster, options.archive, is_new=found.origin is Origin.NEW and options.seed_disks is None)
         with deadline_extended(), independent_deadline(MAX_FIRST_UPLOAD_SECONDS):
             flush_archive(cluster, max_failure_s=MAX_FAILING_SECONDS)
+        _warn_about_followers(cluster)
     name = object_name_of(cluster.name)
     call_before_disconnect(name, partial(_flush_at_exit, name))
+
+
+def _warn_about_followers(cluster: Cluster) -> None:
+    """Warn if a node could not take over the uploads, as with a directory that only some machines have."""
+    for _ in poll(FOLLOWER_CHECK_SECONDS):
+        replicas = running_replicas(cluster.quick_reports())
+        archives = {node: each.archive for node, each in replicas.items() if node not in each.configuration.witnesses}
+        if all(archive is not None and archive.requests for archive in archives.values()):
+            break
+    if errors := {node: archive.error for node, archive in archives.items() if archive and archive.error}:
+        log.warning(f"the archive of {cluster.name!r} will stop if one of these leads: {format_node_reasons(errors)}")
 
 
 def _flush_at_exit(name: str) -> None:

@@ -7,6 +7,7 @@ import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,8 +17,11 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.ownership import take_over
 from rayraft.archive.records import RecordKind, record_name
 from rayraft.archive.urls import open_bucket
+from rayraft.raft.types import Configuration
 from rayraft.ray.cluster import Origin
 from rayraft.ray.names import list_groups
+from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.startup.archive_hooks import _warn_about_followers
 from rayraft.storage.identity import new_cluster_id
 from tests.ray.support import wait_until
 
@@ -271,3 +275,15 @@ def test_a_sharded_object_is_restored_after_resharding(start: Start, archive: Pa
     shutil.rmtree(archive / "shard-2")
     with pytest.raises(rayraft.DamagedArchive, match="shard-2 is missing"):
         start(rayraft.KeyValue, data_dir=tmp_path / "new")
+
+
+def test_start_warns_about_a_follower_that_cannot_see_the_archive(caplog: pytest.LogCaptureFixture) -> None:
+    def report(node: int, error: str) -> Any:
+        archive = rayraft.ArchiveStatus("/mnt/archive", 1, 1.0, 1, 1.0, requests=1, error=error)
+        replica = SimpleNamespace(archive=archive, configuration=Configuration((1, 2)))
+        return NodeReport(node, NodeState.RUNNING, None, None, 0, "", {}, "", 0, 0, replica)
+
+    reports = {1: report(1, ""), 2: report(2, "it is not mounted")}
+    _warn_about_followers(SimpleNamespace(name="jobs", quick_reports=lambda: reports))
+    assert "node 2: it is not mounted" in caplog.text
+    assert "node 1" not in caplog.text
