@@ -602,6 +602,8 @@ class Replica:
         """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
         self._watchdog.record_turn(now, now - self._turn_clock.turn_start)
+        if self.snapshot_sender.transfers_by_follower and not self.machine.is_in_memory:
+            return  # the next leader has other files and would start over, so a long transfer might never finish
         if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():
             self._watchdog.on_leadership_transfer(now)
             self.counters.handed_over += 1

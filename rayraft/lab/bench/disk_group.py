@@ -72,7 +72,8 @@ class GrowingGroup:
         self._batches = 0
         self._other_keys: set[str] = set()
         self._rng = random.Random(plan.seed)
-        self._term = self._elections = 0
+        self._term = self._elections = self._transfers = 0
+        self._transfers_by_pid: dict[int, int] = {}
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -103,6 +104,11 @@ class GrowingGroup:
         term = max([self._term, *(report.replica.term for report in reports if report.replica)])
         self._elections += term - (self._term or term)
         self._term = term
+        for report in reports:
+            if report.replica:
+                count = report.replica.counters.handed_over
+                self._transfers += count - self._transfers_by_pid.get(report.pid, 0)
+                self._transfers_by_pid[report.pid] = count
 
     def shut_down(self) -> None:
         handle, self._handle = self._handle, None
@@ -181,7 +187,7 @@ class GrowingGroup:
 
     def measure_fill(self, column: DiskColumn, size: float) -> None:
         self._observe()
-        self._sampler.peak = self._elections = 0
+        self._sampler.peak = self._elections = self._transfers = 0
         first, begin = self._batches, clock()
         try:
             self._load(column, batch_count(size))
@@ -276,6 +282,7 @@ class GrowingGroup:
             self._observe()
         column.record("memory_peak", self._sampler.peak)
         column.record("elections", self._elections)
+        column.record("slow_transfers", self._transfers)
 
 
 @contextlib.contextmanager

@@ -59,6 +59,7 @@ DISK_ROWS: Final = {
     "get_of_memory": DiskRow("get / in memory", Unit.RATIO, 1.15),
     "disk": DiskRow("disk usage", Unit.BYTES),
     "elections": DiskRow("leader changes", Unit.COUNT, 0),
+    "slow_transfers": DiskRow("transfers by a slow leader", Unit.COUNT),
 }
 
 

@@ -122,6 +122,17 @@ def test_planted_discarding_of_received_files_is_caught(new_group: NewGroup, mon
         check_resuming(new_group, newer=True)
 
 
+def test_a_slow_leader_finishes_a_transfer_before_it_steps_down(new_group: NewGroup) -> None:
+    group, node, size = with_an_empty_follower(new_group)
+    link, leader = Link(group, node), group.elect()
+    group.until(lambda: link.bytes > 0.2 * size)
+    leader._watchdog.slow_turns.extend([group.now] * 3)
+    group.until(lambda: leader.counters.handed_over)
+    assert link.bytes >= size
+    group.assert_matches_model()
+    assert link.bytes < 1.2 * size
+
+
 def test_a_new_leader_sends_its_own_files_of_the_same_entry_once(new_group: NewGroup) -> None:
     group, node, size = with_an_empty_follower(new_group)
     link = Link(group, node)
