@@ -10,6 +10,7 @@ import os
 import shutil
 import tempfile
 import threading
+import time
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -28,6 +29,7 @@ from rocksdict import (
 )
 
 from rayraft.errors import DamagedLog, DiskFailed, DiskFull, StorageError
+from rayraft.storage.empty_ranges import EmptyRanges
 from rayraft.storage.files import make_directory, remove_in_background
 from rayraft.storage.manifest import IMMUTABLE_SUFFIXES, SnapshotFile
 from rayraft.storage.reclaiming import RangeReclaimer
@@ -41,6 +43,7 @@ MIN_BLOB_BYTES = 512  # larger values are written once, instead of again in ever
 MAX_LEVEL_0_FILES = 24  # reads slow down with each one
 MAX_BLOB_GARBAGE_FRACTION = 0.3
 MIN_ROWS_TO_RECLAIM = 10_000  # a smaller deleted range of less than `MAX_PAGE_BYTES` waits for regular compactions
+SLOW_STEP_SECONDS = 0.001  # an iterator takes this long for a few thousand tombstones
 _VERIFY_PAGE_ROWS = 10_000
 _NO_LIMIT = 1 << 30
 _END_OF_KEYS = b"\xff"  # every key starts with a table number
@@ -93,6 +96,7 @@ class RowReader:
         self._source = source  # None while there are no rows
         self._cursor = cursor  # as old as the snapshot, because rocksdict's iterators ignore snapshots
         self._is_forked = False
+        self._empty_ranges = EmptyRanges()
         _databases.add(self)
 
     def _error(self, error: Exception) -> StorageError:
@@ -125,21 +129,32 @@ class RowReader:
         bounds.set_iterate_upper_bound(high)  # rocksdict ignores a lower bound
         try:
             cursor = self._source.iter(bounds) if self._cursor is None or self._is_forked else self._cursor
-            cursor.seek_for_prev(high) if reverse else cursor.seek(low)
-            if reverse and cursor.valid() and cursor.key() == high:
-                cursor.prev()
-            while cursor.valid() and low <= (key := cursor.key()) < high:
+            edge = high if reverse else low  # where the unread keys begin
+            while True:
+                start, began_at = self._empty_ranges.skip(edge, reverse), time.perf_counter()
+                if start <= low if reverse else start >= high:
+                    break
+                if rows and start == edge:
+                    cursor.prev() if reverse else cursor.next()
+                else:
+                    _seek(cursor, start, reverse)
+                if time.perf_counter() - began_at >= SLOW_STEP_SECONDS:
+                    self._on_slow_step(start)
+                if not (cursor.valid() and low <= (key := cursor.key()) < high):
+                    cursor.status()
+                    break
                 rows.append((key, row := cursor.value()))
-                size += len(row)
+                size, edge = size + len(row), key if reverse else key + b"\0"
                 if len(rows) >= limit or size >= MAX_PAGE_BYTES:
                     return rows, True
-                cursor.prev() if reverse else cursor.next()
-            cursor.status()
         except Exception as error:
             raise self._error(error) from None
         finally:
             del cursor  # a traceback would keep the database open
         return rows, False
+
+    def _on_slow_step(self, edge: bytes) -> None:
+        """A frozen copy has no second iterator with which to find the ends of an empty range."""
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> bool:
         return False
@@ -158,6 +173,7 @@ class StateDatabase(RowReader):
     2. Nothing is written between `freeze` and the end of its `checkpoint`.
     3. After a fault, the directory is marked as suspect. After damage, `is_busy` keeps raising it, whichever thread
        found it.
+    4. ``_empty_ranges`` contains no row. Scans and writes exclude each other, so that it is never stale.
 
     Only `checkpoint`, `is_busy` and reads may run on another thread than the node's.
     """
@@ -168,6 +184,7 @@ class StateDatabase(RowReader):
         self._write_options = WriteOptions()
         self._write_options.disable_wal = self._write_options.no_slowdown = True
         self._freezes = 0
+        self._scan_lock = threading.Lock()
         self._thawed = threading.Condition()
         self._collects_blob_garbage = False
         self._path: Path | None = None
@@ -210,7 +227,7 @@ class StateDatabase(RowReader):
     def reset(self, checkpoint: Path | None, files: Sequence[SnapshotFile]) -> None:
         """Replace the rows with those of a snapshot's files, or with none."""
         self.close()
-        self._damage = None
+        self._damage, self._empty_ranges = None, EmptyRanges()
         self.known_files = {file.name: file for file in files if file.is_immutable}
         if checkpoint is not None:
             self._open(checkpoint)
@@ -254,6 +271,23 @@ class StateDatabase(RowReader):
         except Exception as error:
             raise self._error(error) from None
 
+    def scan(self, low: bytes, high: bytes, reverse: bool, limit: int) -> tuple[list[tuple[bytes, bytes]], bool]:
+        with contextlib.nullcontext() if self._is_forked else self._scan_lock:  # a child may inherit it locked
+            return super().scan(low, high, reverse, limit)
+
+    def _on_slow_step(self, edge: bytes) -> None:
+        """Remember the whole range between the rows on either side of ``edge``."""
+        cursor, keys = self._source.iter(), list[bytes | None]()
+        try:
+            for reverse in (True, False):
+                _seek(cursor, edge, reverse)
+                cursor.status()
+                keys.append(cursor.key() if cursor.valid() else None)
+        finally:
+            del cursor
+        before, after = keys
+        self._empty_ranges.add(b"" if before is None else before + b"\0", _END_OF_KEYS if after is None else after)
+
     def frozen_copy(self) -> RowReader:
         db = self._source
         return RowReader(self._directory, None) if db is None else RowReader(self._directory, db.snapshot(), db.iter())
@@ -289,7 +323,10 @@ class StateDatabase(RowReader):
                 batch.delete(key)
             else:
                 batch.put(key, row)
-        return self._write_batch(batch)
+        with self._scan_lock:
+            if is_written := self._write_batch(batch):
+                self._empty_ranges.on_write(rows)
+        return is_written
 
     def delete_range(self, low: bytes, high: bytes) -> bool:
         if self._source is None:
@@ -338,6 +375,13 @@ class StateDatabase(RowReader):
                 db.set_options({"enable_blob_garbage_collection": str(collects).lower()})
         except Exception as error:
             raise self._error(error) from None
+
+
+def _seek(cursor: Any, edge: bytes, reverse: bool) -> None:
+    """Move to the first row from ``edge`` on, or in reverse to the last row below it."""
+    cursor.seek_for_prev(edge) if reverse else cursor.seek(edge)
+    if reverse and cursor.valid() and cursor.key() == edge:
+        cursor.prev()
 
 
 def _link_or_copy(source: Path, target: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import reprlib
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol
@@ -9,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from sortedcontainers import SortedDict
 
 from rayraft.errors import BadCall
+from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore, table_prefix
 from rayraft.machine.disk.values import (
     HASH_BYTES,
@@ -113,6 +115,10 @@ class SavedTable(NamedTuple):
     classes: list[type]
 
 
+def _format_key(row_key: bytes) -> str:
+    return f"key {reprlib.repr(decode_key(row_key[TABLE_PREFIX_BYTES:]))}"
+
+
 class StoredTable:
     """A range of a `RowStore`. Its number, and so its rows' keys, may differ between nodes.
 
@@ -155,7 +161,14 @@ class StoredTable:
         rows = self._rows
         if row_key in rows.open_values:
             return rows.open_values[row_key][0]
-        value = decode_record(record, self._classes)
+        try:
+            value = decode_record(record, self._classes)
+        except (TypeError, AttributeError) as error:  # other errors may depend on the node, and keep their type
+            kind = TypeError if isinstance(error, TypeError) else AttributeError
+            raise kind(
+                f"the value at {_format_key(row_key)} cannot be unpickled: {error}. Fix its class, overwrite it, or "
+                "remove it with del"
+            ) from error
         if type(value) not in IMMUTABLE_TYPES:
             rows.aliases.check(row_key, record, self._has_changed)
             if rows.is_writable:
@@ -183,7 +196,9 @@ class StoredTable:
                 record = encode_record(row_key[TABLE_PREFIX_BYTES:], value, self._classes)
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError
-            raise kind(f"a value was changed in place, but keeps its previous content: {error}") from error
+            raise kind(
+                f"the value at {_format_key(row_key)} was changed in place, but keeps its previous content: {error}"
+            ) from error
         if record != old:
             self._write(row_key, record, old)
         self._rows.aliases.add(row_key, value, record)

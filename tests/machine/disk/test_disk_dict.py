@@ -120,6 +120,8 @@ class Unloadable(Exception):
 
 def test_a_value_that_cannot_be_unpickled_can_be_deleted(machine: ObjectMachine) -> None:
     run(machine, "do", lambda self: self.seen.update(bad=Unloadable(1, 2)))
+    with pytest.raises(TypeError, match=r"the value at key 'bad' cannot be unpickled.*remove it with del"):
+        run(machine, "do", lambda self: self.seen.popitem())
     run(machine, "do", lambda self: self.seen.__delitem__("bad"))
     assert ask(machine, "all") == {"a": [1]}
 
