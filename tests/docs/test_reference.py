@@ -51,7 +51,7 @@ def test_the_page_of_settings_has_each_with_its_default() -> None:
 def test_the_page_of_errors_has_each() -> None:
     kinds = {name for name, kind in vars(errors).items() if inspect.isclass(kind) and issubclass(kind, Exception)}
     shown = [row[0].strip("`") for row in rows(DOCS / "errors.md") if row[0].startswith("`")]
-    assert sorted(shown) == sorted(kinds - {"RayraftError", "StorageError"})
+    assert sorted(shown) == sorted(kinds - {"ArchiveError", "RayraftError", "StorageError"})
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

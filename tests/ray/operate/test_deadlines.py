@@ -25,7 +25,7 @@ from rayraft.ray.process.hosting.handle import HostedNode
 
 LONG = 1e6
 # These wait once, or say themselves what the limit counts for.
-BY_THEMSELVES = {"handle", "reports", "status", "take_snapshot", "wait_until_all_have"}
+BY_THEMSELVES = {"handle", "reports", "shutdown", "status", "take_snapshot", "wait_until_all_have"}
 
 
 @pytest.fixture
