@@ -71,7 +71,7 @@ def test_a_started_run_keeps_its_arguments(
         getattr(Flow(coord, "pay", payment, 9000), again.__name__)(0)
     assert "exists with different arguments" in caplog.text
     run.send(True)
-    serve(coord)
+    drain(coord)  # without a grace period, the run may be suspended again before it has read the message
     assert run.result() == 10
 
 
