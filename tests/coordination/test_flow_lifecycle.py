@@ -78,7 +78,7 @@ def test_a_started_run_keeps_its_arguments(
 def test_a_failed_run_refuses_other_arguments(coord: Handle) -> None:
     run = Flow(coord, "pay", payment, 10).start()
     run.send(False)
-    serve(coord)
+    drain(coord)
     with pytest.raises(BadCall, match="different arguments"):
         Flow(coord, "pay", payment, 9000).start()
     assert run.status()["state"] == "failed"
@@ -368,7 +368,7 @@ def test_retrying_a_parent_retries_the_child_that_failed_it(coord: Handle) -> No
     works = Thread(lambda: serve(coord))
     until(lambda: Flow(coord, "child").status()["state"] == "waiting")
     Flow(coord, "child").send(False)
-    serve(coord)
+    drain(coord)
     works.result()
     with pytest.raises(ZeroDivisionError):
         run.result()
