@@ -386,7 +386,7 @@ def snapshot_without_the_time(patch: Patch) -> None:
     A node that starts from it expires sessions at another point than the others.
     """
 
-    def dump(self: SessionTable) -> bytes:
+    def dump(self: SessionTable, archive: object) -> bytes:
         return msgspec.msgpack.encode(SessionTableSnapshot(0, list(self._sessions.items())))
 
     patch.setattr(SessionTable, "dump", dump)
