@@ -193,12 +193,12 @@ def sends_new_calls_first(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("plant", [sends_again_what_may_be_done, sends_new_calls_first])
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    for seed in range(8):
+    for seed in range(40):  # a seed does not fix the schedule of the threads
         try:
             check_notes(seed)
         except (AssertionError, RayraftError):
             return
-    pytest.fail("8 seeds do not find it")
+    pytest.fail("40 seeds do not find it")
 
 
 async def await_count(diary: Any) -> int:
