@@ -464,8 +464,7 @@ class Replica:
         if self._watch_handler.waiting_polls:
             self._watch_handler.publish()
         self.latencies.on_applied(entries[-1].index, begin)
-        if self.disk is not None and self.disk.rows.buffered_bytes >= MAX_BUFFER_BYTES:
-            self.disk.throttle(self.apply_pause, entries[-1].index)
+        self._throttle(entries[-1].index)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------
 
