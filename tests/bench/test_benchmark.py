@@ -48,7 +48,11 @@ def test_a_program_that_does_not_measure_does_not_load_the_bench() -> None:
     [
         (["throughput"], {}, "unknown section throughput: choose from sequential"),
         ([Bank.deposit], {}, "methods of a handle, such as bank.deposit"),
-        (["peers"], {"threads": 3}, "unknown option threads: choose from .*batch, callers"),
+        (
+            ["peers"],
+            {"threads": 3},
+            "unknown option threads: choose from archive, archive_gb, archive_records, batch, callers",
+        ),
         (["peers"], {"callers": 0}, "callers must be a number, 1 or more, not 0"),
         (["peers"], {"seconds": "3"}, "seconds must be a number, 0.1 or more, not '3'"),
         (["peers"], {"repeats": 0}, "repeats must be 1 or more"),
