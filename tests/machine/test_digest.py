@@ -85,11 +85,11 @@ def test_objects_that_refer_to_each_other_hash_alike_after_a_snapshot(state: Any
     assert digest_of(pickle.loads(pickle.dumps(state))) == digest_of(state)
 
 
-def digests_elsewhere() -> list[str]:
-    """Return the digests from a process whose sets have another order."""
+def lines_printed_by(source: str) -> list[str]:
+    """Run ``source`` in a new process, whose sets have another order."""
     seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     program = subprocess.run(
-        [sys.executable, "-c", "from tests.machine import gallery; print(*gallery.all_digests(), sep='\\n')"],
+        [sys.executable, "-c", source],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": seed},
         capture_output=True,
@@ -101,7 +101,8 @@ def digests_elsewhere() -> list[str]:
 
 def test_every_process_finds_the_same_digests() -> None:
     states = [*map(gallery.describe, gallery.different()), "a replica"]
-    found = zip(states, gallery.all_digests(), digests_elsewhere(), strict=True)
+    elsewhere = lines_printed_by("from tests.machine import gallery; print(*gallery.all_digests(), sep='\\n')")
+    found = zip(states, gallery.all_digests(), elsewhere, strict=True)
     assert [state for state, here, there in found if here != there] == []
 
 
@@ -115,14 +116,28 @@ def large_values() -> list[Any]:
     return [collections.defaultdict(list, pairs), cyclic, collections.deque(pairs), *arrays]
 
 
-def test_large_values_are_hashed_in_place_with_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+def print_peak_allocations() -> None:
+    """Print the bytes that hashing a large dict and a large array allocates, in place and from a copy."""
+    values = large_values()
+    for threshold in (digest_module._STREAMING_THRESHOLD, 1 << 60):
+        digest_module._STREAMING_THRESHOLD = threshold
+        for value in (values[0], values[3]):
+            digest_of(value)  # fills the caches
+            tracemalloc.start()
+            digest_of(value)
+            print(tracemalloc.get_traced_memory()[1])
+            tracemalloc.stop()
+
+
+def test_large_values_are_hashed_in_place() -> None:
+    pytest.importorskip("numpy")
+    # In a new process, because tracemalloc also counts the allocations of threads that other tests have started.
+    peaks = [*map(int, lines_printed_by(f"import {__name__} as tests; tests.print_peak_allocations()"))]
+    assert max(peaks[:2]) < 100_000 < min(peaks[2:])
+
+
+def test_hashing_in_place_gives_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
     values = large_values()
     in_place = list(map(digest_of, values))
-    tracemalloc.start()
-    try:
-        digest_of([values[0], values[3]])
-        assert tracemalloc.get_traced_memory()[1] < 100_000
-    finally:
-        tracemalloc.stop()
     monkeypatch.setattr("rayraft.machine.digest._STREAMING_THRESHOLD", 1 << 60)
     assert list(map(digest_of, values)) == in_place
