@@ -43,6 +43,15 @@ class ArchiveInfo(msgspec.Struct, frozen=True, kw_only=True):
     last_write: float  # Unix time, by the store's clock
 
 
+class DamagedArchiveInfo(msgspec.Struct, frozen=True):
+    """What is known of an archive whose oldest or newest record is damaged."""
+
+    url: str
+    error: str
+    group: str | None  # None, like the time, if no header is intact
+    newest_intact_time: float | None
+
+
 def find_chains(url: str) -> list[Chain]:
     """Return the chain at ``url``, or one per shard. A shard that is missing before the last one has an empty chain.
 
@@ -89,6 +98,15 @@ def describe_archive(chain: Chain, now: float) -> ArchiveInfo:
         writer=WriterState.RELEASED if not head.lease else WriterState.LIVE if is_live else WriterState.EXPIRED,
         last_write=last_write,
     )
+
+
+def describe_damaged_archive(chain: Chain, error: DamagedArchive) -> DamagedArchiveInfo:
+    """Summarize an archive for which `describe_archive` raised ``error``. Raises ArchiveUnavailable."""
+    try:
+        head = chain.newest_intact_header()
+    except DamagedArchive:
+        head = None
+    return DamagedArchiveInfo(chain.url, str(error), *((None, None) if head is None else (head.group, head.time)))
 
 
 def _read_ends(chain: Chain) -> tuple[RecordHeader, float, float | None]:

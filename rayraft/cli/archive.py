@@ -10,7 +10,14 @@ import msgspec
 import typer
 from rich.text import Text
 
-from rayraft.archive.inspection import ArchiveInfo, WriterState, describe_archive, find_chains
+from rayraft.archive.inspection import (
+    ArchiveInfo,
+    DamagedArchiveInfo,
+    WriterState,
+    describe_archive,
+    describe_damaged_archive,
+    find_chains,
+)
 from rayraft.archive.options import SECONDS_PER_DAY
 from rayraft.archive.restoring import format_time
 from rayraft.archive.verification import ArchiveVerdict, verify_archive
@@ -26,6 +33,7 @@ from rayraft.cli.common import (
     subcommands,
 )
 from rayraft.console import format_size
+from rayraft.errors import DamagedArchive
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import ShardedCluster, groups_of
@@ -49,15 +57,22 @@ def info(url: ArchiveUrlArgument, as_json: JsonFlag = False) -> None:
     Reads only a few headers, so it does not detect most damage: use `rayraft archive verify` for that. Does not run any
     code from the archive or need a Ray cluster. A sharded object has one section per shard.
     """
-    infos = [describe_archive(chain, time.time()) for chain in find_chains(url)]
+    infos, damaged = [], []
+    for chain in find_chains(url):
+        try:
+            infos.append(describe_archive(chain, time.time()))
+        except DamagedArchive as error:
+            damaged.append(describe_damaged_archive(chain, error))
     if as_json:
-        print_json({"archives": msgspec.to_builtins(infos)})
-        return
-    for number, each in enumerate(infos):
-        if number:
-            stdout_console.print()
-        for label, value in _info_rows(each):
-            stdout_console.print(Text.assemble((f"{label:>10}", "dim"), "  ", value))
+        print_json(msgspec.to_builtins({"archives": infos, "damaged": damaged}))
+    else:
+        for number, rows in enumerate([*map(_info_rows, infos), *map(_damage_rows, damaged)]):
+            if number:
+                stdout_console.print()
+            for label, value in rows:
+                stdout_console.print(Text.assemble((f"{label:>10}", "dim"), "  ", value))
+    if damaged:
+        fail(f"{damaged[0].error}. `rayraft archive verify` lists all damage")
 
 
 @command(
@@ -138,6 +153,13 @@ def _info_rows(info: ArchiveInfo) -> list[tuple[str, str]]:
         ("writer", WRITER_DESCRIPTIONS[info.writer]),
         ("last write", format_time(info.last_write)),
     ]
+
+
+def _damage_rows(info: DamagedArchiveInfo) -> list[tuple[str, str]]:
+    if info.group is None or info.newest_intact_time is None:
+        return [("archive", info.url), ("damaged", "no record is readable")]
+    newest = f"the newest readable record is from {format_time(info.newest_intact_time)}"
+    return [("archive", info.url), ("group", info.group), ("damaged", newest)]
 
 
 def _print_verdict(verdict: ArchiveVerdict) -> None:

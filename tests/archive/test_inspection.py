@@ -276,7 +276,18 @@ def test_shards_are_listed_and_a_missing_one_is_damage(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "shard-1")
     verdicts = json.loads(run("verify", tmp_path, "--json").stdout)["archives"]
     assert [verdict["latest_restorable"] for verdict in verdicts] == [True, False, True]
-    assert "shard-1 is missing" in run("info", tmp_path).stderr
+    result = run("info", tmp_path)
+    assert "shard-1 is missing" in result.stderr
+    assert all(text in result.stdout for text in ("kv#0", "kv#2", "no record is readable"))
+
+
+def test_info_shows_what_is_left_of_a_damaged_archive(history: History) -> None:
+    history.corrupt(record_name(13), offset=30)
+    result = run("info", history.root)
+    assert (result.exit_code, record_name(13) in result.stderr) == (1, True)
+    assert "the newest readable record is from 2023-11-14 22:13:32 UTC" in result.stdout
+    [damaged] = json.loads(run("info", history.root, "--json").stdout)["damaged"]
+    assert (damaged["group"], damaged["newest_intact_time"]) == ("kv", START + 12)
 
 
 @pytest.mark.parametrize("command", ["info", "verify"])
