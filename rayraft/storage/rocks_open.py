@@ -24,6 +24,10 @@ WRITE_BUFFER_BYTES = 8 * MIB  # RocksDB starts a new write-ahead log after about
 # Kinds that take effect before they are applied.
 CONFIGURATION_AND_REPAIR_KINDS = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})
 MIN_BLOB_BYTES = 4 << 10  # records of at least this size go to blob files instead of tables
+DAMAGED_NODE_ADVICE = (
+    "Replace the node (replace_node) while a majority of the group is healthy. If there is no other node, restore a "
+    "backup (`rayraft restore`)"
+)
 
 
 def is_corruption_error(error: Exception) -> bool:
@@ -218,10 +222,7 @@ def _open_error(path: Path, message: str) -> StorageError:
 
 
 def damaged_log_error(directory: Path, index: int, reason: str) -> DamagedLog:
-    message = (
-        f"the log in {directory} cannot be trusted from index {index} on: {reason}. Replace the node (replace_node) "
-        "while a majority of the group is healthy. If there is no other node, restore a backup (`rayraft restore`)"
-    )
+    message = f"the log in {directory} cannot be trusted from index {index} on: {reason}. {DAMAGED_NODE_ADVICE}"
     return DamagedLog(message, directory=str(directory), index=index)
 
 

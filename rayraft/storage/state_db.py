@@ -33,7 +33,7 @@ from rayraft.storage.empty_ranges import EmptyRanges
 from rayraft.storage.files import make_directory, remove_in_background
 from rayraft.storage.manifest import IMMUTABLE_SUFFIXES, SnapshotFile
 from rayraft.storage.reclaiming import RangeReclaimer
-from rayraft.storage.rocks_open import MIB, is_corruption_error
+from rayraft.storage.rocks_open import DAMAGED_NODE_ADVICE, MIB, is_corruption_error
 from rayraft.storage.space import disk_failed_error, translate_disk_errors
 
 STATE_DIRECTORY = "state"
@@ -108,8 +108,8 @@ class RowReader:
                 mark_suspect(self._directory)
             return failure
         mark_suspect(self._directory)
-        node = self._directory.parent
-        return DamagedLog(f"the state in {self._directory} is damaged: {error}", directory=str(node), index=1)
+        message = f"the state in {self._directory} is damaged: {error}. {DAMAGED_NODE_ADVICE}"
+        return DamagedLog(message, directory=str(self._directory.parent), index=1)
 
     def get(self, key: bytes) -> bytes | None:
         try:

@@ -67,8 +67,10 @@ def _write_backup(cluster: GroupActors, path: Path, timeout_s: float) -> BackupH
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
             return _download_backup(cluster.actor(node), path)
-        except (_BackupUnavailable, DamagedBackup) as error:  # another node's files may be intact
+        except _BackupUnavailable as error:
             failed[node] = error
+        except DamagedBackup:  # another node's files may be intact
+            failed[node] = "the state that it sent fails its checksum, so its disk may be damaged"
     reasons = format_node_reasons(failed)
     raise NoQuorum(
         f"no node of {cluster.name!r} could provide a backup ({reasons}): see `rayraft status {cluster.name}`"

@@ -35,6 +35,7 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.replica import Replica
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.manifest import SnapshotFile
+from rayraft.storage.rocks_open import DAMAGED_NODE_ADVICE
 from rayraft.storage.snapshots import NoSnapshot
 from rayraft.storage.space import check_free_space, path_exists
 
@@ -171,9 +172,8 @@ class DiskMonitor:
 def damaged_snapshot_error(directory: str | Path, error: Exception) -> DamagedLog:
     """Return the error for a damaged snapshot, which makes the whole log unusable."""
     reason = str(error.args[0]) if error.args else str(error)
-    return DamagedLog(
-        f"the log in {directory} cannot be trusted from index 1 on: {reason}", directory=str(directory), index=1
-    )
+    message = f"the saved state in {directory} is damaged: {reason}. {DAMAGED_NODE_ADVICE}"
+    return DamagedLog(message, directory=str(directory), index=1)
 
 
 def _inode(path: Path) -> tuple[int, int] | None:

@@ -198,7 +198,7 @@ def test_the_scrub_finds_silent_damage(new_group: NewGroup, monkeypatch: pytest.
 def test_the_monitor_finds_a_missing_file_at_once(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     group = with_cold_files(new_group, voters=(1,))
     next(group.files(1)[0].glob("*.blob")).unlink()
-    with pytest.raises(DamagedLog, match="missing"):
+    with pytest.raises(DamagedLog, match=r"saved state in .* is damaged: .* is missing\. Replace the node"):
         monitor_of(group, 1, monkeypatch).check_disk()
 
 
