@@ -81,9 +81,12 @@ class Settings:
     # The heartbeat interval of a leader that has had no work for five election timeouts. If its machine becomes
     # unreachable while idle, detection takes up to this much longer. None keeps the normal interval.
     idle_heartbeat_interval: float | None = 2.0
+    # An object with a `DiskDict` also takes a snapshot once the entries since the last one took this long to apply,
+    # which limits the replay after a crash. None disables these snapshots.
+    max_replay_time: float | None = 1.0
 
     def __post_init__(self) -> None:
-        for name in ("replace_after", "rebuild_after", "restart_after"):
+        for name in ("replace_after", "rebuild_after", "restart_after", "max_replay_time"):
             seconds = getattr(self, name)
             if seconds is not None and not seconds > 0:
                 raise BadConfiguration(f"{name} must be a positive number of seconds, or None for never, not {seconds}")
@@ -119,4 +122,5 @@ class Settings:
             digest_entries=self.digest_entries,
             snapshot_trailing_bytes=self.snapshot_trailing_bytes,
             snapshot_bytes_per_second=self.snapshot_bytes_per_second,
+            max_replay_time=self.max_replay_time,
         )

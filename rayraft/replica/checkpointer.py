@@ -15,6 +15,7 @@ from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.storage.state_db import StateDatabase
 
 CHECKPOINT_DIRECTORY = "checkpoint"  # inside the staging directory, because RocksDB insists on creating it
+LARGE_PICKLE_BYTES = 8 << 20  # the objects in such a pickle may take `LARGE_STATE_BYTES` of memory
 
 
 class Checkpointer(ForkSnapshotter):
@@ -35,11 +36,16 @@ class Checkpointer(ForkSnapshotter):
         self._worker: StateReaderThread | None = None  # creates the checkpoint, and then commits the snapshot
         self._saved_memory: SnapshotMeta | None = None
         self._is_committing = False
+        self._has_little_in_memory = False  # as of the last snapshot
         self._meta, self._known_files = SnapshotMeta(), database.known_files
 
     @property
     def busy(self) -> bool:
         return self._staging is not None or super().busy
+
+    def would_pause_long(self) -> bool:
+        """RocksDB's buffers make the process look like a large state, but they are not saved during the pause."""
+        return not (self._has_little_in_memory and self._database.has_files) and super().would_pause_long()
 
     def begin(self, meta: SnapshotMeta, save: SaveStateCallback) -> StateReaderThread | None:
         self._store = self._final_store
@@ -96,6 +102,7 @@ class Checkpointer(ForkSnapshotter):
         return None
 
     def _commit(self, meta: SnapshotMeta, staging: Path) -> bytes:
+        self._has_little_in_memory = self._store.size(meta) < LARGE_PICKLE_BYTES
         self._final_store.commit_files(meta, staging, self._known_files)
         return b""
 

@@ -40,6 +40,8 @@ class Compaction:
     4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
     5. Entries that are not archived yet are kept, unless they exceed the archive's backlog limit.
     6. For a state on disk, a leader keeps the entries that a follower needs while they are smaller than the snapshot.
+    7. A snapshot that only shortens the replay never causes the exception in 3, and is not taken while an older one is
+       being sent or uploaded, because all snapshots are kept until then.
     """
 
     def __init__(
@@ -60,6 +62,8 @@ class Compaction:
         disk: DiskState | None = None,
     ) -> None:
         self._disk = disk
+        self._replay_seconds = 0.0  # spent applying entries since the last snapshot began
+        self._snapshot_began_at = self._last_snapshot_seconds = 0.0
         # The log size between consecutive snapshots, by the index of the later one; only for snapshots with files.
         self._interval_bytes: dict[int, int] = {}
         self._config, self._raft, self._machine = config, raft, machine
@@ -99,8 +103,8 @@ class Compaction:
 
     # --- notifications from the replica -------------------------------------------------------------------------------
 
-    def on_applied(self, entries: Sequence[Entry]) -> None:
-        """Count newly applied entries toward the next snapshot."""
+    def on_applied(self, entries: Sequence[Entry], seconds: float) -> None:
+        """Count newly applied entries, which took ``seconds``, toward the next snapshot."""
         for entry in entries:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
             self._bytes_since_snapshot += size
@@ -108,6 +112,9 @@ class Compaction:
         applied = entries[-1].index - self._last_snapshot_attempt_index
         if applied >= self._entries_between_snapshots or self._bytes_since_snapshot >= self._config.snapshot_bytes:
             self.has_work = True
+        if self._disk is not None and self._disk.rows.next_table:
+            self._replay_seconds += seconds
+            self.has_work = self.has_work or self._is_replay_too_long()
 
     def on_state_replaced(self, index: int) -> None:
         """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
@@ -151,6 +158,7 @@ class Compaction:
         else:
             self.load(snapshot)
         self._pending_snapshot, self._bytes_since_snapshot, self.last_snapshot_error = None, 0, ""
+        self._replay_seconds = 0.0
         self._recent_entry_sizes.clear()
         self._counters.snapshots_installed += 1
 
@@ -176,8 +184,21 @@ class Compaction:
             entries > 0 and self._bytes_since_snapshot >= self._config.snapshot_bytes
         )
 
+    def _is_replay_too_long(self) -> bool:
+        """Return whether a state on disk should be saved early, because that is cheaper than replaying the log."""
+        limit = self._config.max_replay_time
+        return (
+            limit is not None
+            and self._replay_seconds >= max(limit, self._last_snapshot_seconds)
+            and self._pending_snapshot is None
+            and self.pinned_snapshot is None
+            and not self._snapshot_sender.transfers_by_follower
+        )
+
     def _needs_snapshot(self) -> bool:
-        return self._health.halted is None and (self._snapshot_requested or self._snapshot_due())
+        return self._health.halted is None and (
+            self._snapshot_requested or self._snapshot_due() or self._is_replay_too_long()
+        )
 
     def _may_start_snapshot(self) -> bool:
         """Return whether a snapshot can start. A leader first prepares its memory, because forking stalls clients."""
@@ -230,6 +251,7 @@ class Compaction:
     def begin_snapshot(self) -> None:
         """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
         self._snapshot_requested, self._leadership_transfer_attempted, self.has_work = False, False, True
+        self._replay_seconds, self._snapshot_began_at = 0.0, self._raft.now
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.in_effect_at(index)
@@ -263,7 +285,7 @@ class Compaction:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
         done = self._snapshotter.poll() if self._snapshotter.busy else None
         if done is not None and self._health.halted is None:
-            self._pending_snapshot = done
+            self._pending_snapshot, self._last_snapshot_seconds = done, self._raft.now - self._snapshot_began_at
         if not self._config.digest_entries or self.unverified_snapshot_index <= self._divergence_check.verified_index:
             self._record_snapshot_and_compact()
 

@@ -41,6 +41,9 @@ class ReplicaConfig:
     silence: float = 90.0
     # Requests that are waiting when a turn starts are batched into entries of at most this size.
     max_entry_bytes: int = 1 << 20
+    # A state on disk also gets a snapshot once the entries since the last one took this long to apply, or as long as
+    # that snapshot took if that is longer. None disables this.
+    max_replay_time: float | None = None
 
     def __post_init__(self) -> None:
         for name in ("snapshot_entries", "snapshot_bytes", "max_entry_bytes"):

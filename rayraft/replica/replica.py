@@ -460,10 +460,9 @@ class Replica:
                     self.admission.deliver_reply(key, data)
             self.counters.requests += len(replies)
         self.counters.entries += len(entries)
-        self.compaction.on_applied(entries)
         if self._watch_handler.waiting_polls:
             self._watch_handler.publish()
-        self.latencies.on_applied(entries[-1].index, begin)
+        self.compaction.on_applied(entries, self.latencies.on_applied(entries[-1].index, begin))
         self._throttle(entries[-1].index)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------

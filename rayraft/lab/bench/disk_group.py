@@ -38,8 +38,8 @@ CALL_TIMEOUT_SECONDS: Final = 60.0
 VERIFIED_BATCHES: Final = 40
 LATENCY_ROUNDS: Final = 20
 PUT_PAUSE_SECONDS: Final = 0.005  # between puts during a replacement, so that they do not saturate the CPUs
-# The data written before a kill, as a fraction of `Settings.snapshot_bytes`. The nodes must replay all of it.
-UNSNAPSHOTTED_FRACTION: Final = 0.75
+BATCHES_BEFORE_KILL: Final = 400  # enough for several snapshots, so the kill meets a group under sustained load
+CACHED_KEYS: Final = 50
 
 
 def scattered_key(number: int) -> str:
@@ -157,6 +157,9 @@ class GrowingGroup:
     def _get_one(self) -> None:
         self.handle.get(self._random_key())
 
+    def _get_cached(self) -> None:
+        self.handle.get(scattered_key(self._rng.randrange(CACHED_KEYS)))
+
     def _random_key(self) -> str:
         return scattered_key(self._rng.randrange(max(1, self._batches * FILL_BATCH_KEYS)))
 
@@ -220,9 +223,9 @@ class GrowingGroup:
         with growing_group(self._plan, reference_class) as reference:
             reference._load(replace(column, title="reference in memory"), 4)
             calls: list[Callable[[], None]] = [partial(group._put_one, value) for group in (self, reference)]
-            calls += [self._get_one, reference._get_one]
+            calls += [self._get_one, reference._get_one, self._get_cached, reference._get_cached]
             latencies = measure_interleaved(calls, self._plan.sequential, LATENCY_ROUNDS)
-            for key, (ours, theirs) in (("put", latencies[:2]), ("get", latencies[2:])):
+            for key, ours, theirs in zip(("put", "get", "cached_get"), latencies[::2], latencies[1::2], strict=True):
                 column.record(key, ours.p50)
                 column.record_ratio(f"{key}_of_memory", ours.p50, theirs.p50)
 
@@ -269,8 +272,7 @@ class GrowingGroup:
 
     def measure_crash_restart(self, column: DiskColumn) -> None:
         """Load more keys, kill the nodes as soon as the last is acknowledged, and start them again."""
-        size = UNSNAPSHOTTED_FRACTION * self._plan.settings.snapshot_bytes
-        self._load(column, self._batches + min(batch_count(size), max(1, self._batches // 10)))
+        self._load(column, self._batches + min(BATCHES_BEFORE_KILL, max(1, self._batches // 10)))
         self._observe()
         self._kill()
         column.record("crash_start", self._start(column.timeout))

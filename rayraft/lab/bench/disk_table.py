@@ -57,6 +57,8 @@ DISK_ROWS: Final = {
     "put_of_memory": DiskRow("put / in memory", Unit.RATIO, 1.15),
     "get": DiskRow("get, p50", Unit.SECONDS),
     "get_of_memory": DiskRow("get / in memory", Unit.RATIO, 1.15),
+    "cached_get": DiskRow("get of a cached key, p50", Unit.SECONDS),
+    "cached_get_of_memory": DiskRow("cached get / in memory", Unit.RATIO, 1.15),
     "disk": DiskRow("disk usage", Unit.BYTES),
     "elections": DiskRow("leader changes", Unit.COUNT, 0),
     "slow_transfers": DiskRow("transfers by a slow leader", Unit.COUNT),
