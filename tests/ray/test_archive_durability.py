@@ -15,6 +15,7 @@ import rayraft
 from rayraft.archive.chain import Chain
 from rayraft.archive.ownership import take_over
 from rayraft.archive.urls import open_bucket
+from rayraft.client.identity import has_exited, process_name
 from rayraft.client.waiting import run_in_thread
 from rayraft.errors import ArchiveFenced, BadConfiguration
 from rayraft.ray.names import NAMESPACE, actor_names
@@ -45,10 +46,14 @@ def destroy(name: str) -> None:
     def actors() -> list[str]:
         return [each for each in actor_names() if each.startswith((f"{name}:", f"{name}#"))]
 
-    assert actors()
-    for each in actors():
-        ray.kill(ray.get_actor(each, namespace=NAMESPACE))
-    wait_until(lambda: not actors())
+    handles = [ray.get_actor(each, namespace=NAMESPACE) for each in actors()]
+    assert handles
+    pids = [ray._private.state.actors(each._actor_id.hex())["Pid"] for each in handles]
+    processes = [process_name(pid) for pid in pids if pid]
+    for each in handles:
+        ray.kill(each)
+    # Ray frees the names first. Until the processes have exited, a worker can still run a step and record it.
+    wait_until(lambda: not actors() and all(map(has_exited, processes)))
 
 
 @ray.remote(num_cpus=0)
