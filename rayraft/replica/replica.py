@@ -599,7 +599,12 @@ class Replica:
     def _run_watchdog(self) -> None:
         """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
-        self._watchdog.record_turn(now, now - self._turn_clock.turn_start)
+        took = now - self._turn_clock.turn_start
+        # All nodes flush and compact the same rows, so another leader would be just as slow.
+        if took > self._watchdog.slow_turn_seconds and not (
+            self.disk and self.disk.database.has_worked_in_background()
+        ):
+            self._watchdog.record_turn(now, took)
         if self.snapshot_sender.transfers_by_follower and not self.machine.is_in_memory:
             return  # the next leader has other files and would start over, so a long transfer might never finish
         if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():

@@ -73,6 +73,7 @@ def _options() -> Options:
     o.set_soft_pending_compaction_bytes_limit(0)
     o.set_hard_pending_compaction_bytes_limit(0)
     o.set_max_background_jobs(2)
+    o.set_bytes_per_sync(MIB)  # otherwise the sync of a whole new file delays the log's syncs
     o.set_max_open_files(2048)
     o.set_skip_stats_update_on_db_open(True)
     o.set_avoid_unnecessary_blocking_io(True)
@@ -189,6 +190,7 @@ class StateDatabase(RowReader):
         self._collects_blob_garbage = False
         self._path: Path | None = None
         self._damage: DamagedLog | None = None
+        self._last_seen_version = 0
         self._reclaimer: RangeReclaimer | None = None
         self.known_files: dict[str, SnapshotFile] = {}  # see `describe_files`
         with translate_disk_errors(directory):
@@ -311,6 +313,15 @@ class StateDatabase(RowReader):
             )
         except Exception as error:
             raise self._error(error) from None
+
+    def has_worked_in_background(self) -> bool:
+        """Return whether a flush or a compaction has run at any time since the last call."""
+        if (db := self._source) is None:
+            return False
+        names = ("current-super-version-number", "num-running-flushes", "num-running-compactions")
+        version, *running = (db.property_int_value(f"rocksdb.{name}") for name in names)
+        previous, self._last_seen_version = self._last_seen_version, version
+        return version != previous or any(running)
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> bool:
         if self.is_busy():

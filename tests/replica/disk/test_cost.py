@@ -133,6 +133,23 @@ def test_a_slow_leader_finishes_a_transfer_before_it_steps_down(new_group: NewGr
     assert link.bytes < 1.2 * size
 
 
+@pytest.mark.parametrize("is_flushing", [False, True], ids=["idle", "flushing"])
+def test_slow_turns_cost_the_leader_its_term_only_if_rocksdb_is_idle(new_group: NewGroup, is_flushing: bool) -> None:
+    group = new_group()
+    group.write(range(20))
+    leader = group.elect()
+    for key in range(5):
+        if is_flushing:
+            group.write(range(key, key + 20))
+            group.databases[leader.raft.id]._source.flush()
+        began = group.now
+        group.now += 1.1 * leader._watchdog.slow_turn_seconds
+        leader.turn(began)
+        group.step()
+    assert bool(leader.counters.handed_over) != is_flushing
+    group.assert_matches_model()
+
+
 def test_a_new_leader_sends_its_own_files_of_the_same_entry_once(new_group: NewGroup) -> None:
     group, node, size = with_an_empty_follower(new_group)
     link = Link(group, node)
