@@ -29,7 +29,7 @@ UNKNOWN_DIVERGENCE_CAUSE_HINT = (
     "the command that caused it is not known yet: `rayraft status` shows it once it is identified. A command must "
     "depend only on the state and its arguments"
 )
-STATE_COMPARISON_TIMEOUT_SECONDS = 10.0  # timeout for the nodes to compare their snapshots
+STATE_COMPARISON_TIMEOUT_SECONDS = 10.0  # for the nodes to compare their snapshots, however small
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 
 
@@ -228,6 +228,7 @@ class GroupActors:
         leader = leading.leader if leading is not None else NO_NODE
         failed: dict[NodeId, str] = {}
         goals: dict[NodeId, int] = {}
+        began = time.monotonic()
         is_on_disk = leading is not None and leading.disk_state_bytes > 0
         requests = {node: actor.take_snapshot.remote() for node, actor in self._handles.items() if is_on_disk}
         for node in sorted(self._handles, key=lambda node: (node == leader, node)):
@@ -243,18 +244,18 @@ class GroupActors:
             if _snapshot_incomplete_reason(report, goal):
                 goals[node] = goal
         with deadline(timeout_s):
-            return dict(sorted((failed | self._unverified_snapshots(goals)).items()))
+            return dict(sorted((failed | self._unverified_snapshots(goals, time.monotonic() - began)).items()))
 
     def _report(self, node: NodeId) -> NodeReport | Exception:
         report: NodeReport | Exception = result_of(self._handles[node].report.remote(), 5.0)
         return report
 
-    def _unverified_snapshots(self, goals: Mapping[NodeId, int]) -> dict[NodeId, str]:
+    def _unverified_snapshots(self, goals: Mapping[NodeId, int], save_seconds: float) -> dict[NodeId, str]:
         """Return the nodes whose snapshots are not verified yet, each with the reason.
 
-        Snapshots are compared only after the leader has taken its own.
+        Snapshots are compared only after the leader has taken its own, which takes up to as long as saving them did.
         """
-        for _ in poll(STATE_COMPARISON_TIMEOUT_SECONDS):
+        for _ in poll(STATE_COMPARISON_TIMEOUT_SECONDS + save_seconds):
             reasons = {node: _snapshot_incomplete_reason(self._report(node), goal) for node, goal in goals.items()}
             if not any(reasons.values()):
                 break

@@ -239,6 +239,23 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
     }
 
 
+def test_a_large_snapshot_has_as_long_to_be_verified_as_it_took_to_save(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr("time.monotonic", lambda: now[0])
+
+    def report_ten_seconds_later(node: int) -> NodeReport | Exception:
+        now[0] += 10
+        return saved(node, saving=now[0] < 100, snapshot=7 if now[0] >= 160 else 0)
+
+    found = object.__new__(group.GroupActors)
+    found._handles = {1: Saves(7, saved(1))}
+    monkeypatch.setattr(found, "quick_reports", dict)
+    monkeypatch.setattr(found, "_report", report_ten_seconds_later)
+    monkeypatch.setattr(actors, "gather", lambda answers, timeout_s: answers)
+    monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
+    assert found.take_snapshot() == {}
+
+
 @pytest.mark.parametrize("rule", [lambda found, goal: found.replica.saving, lambda found, goal: False])
 def test_waiting_too_long_or_not_at_all_is_noticed(monkeypatch: pytest.MonkeyPatch, rule: Any) -> None:
     monkeypatch.setattr(group, "_is_writing_snapshot", rule)
