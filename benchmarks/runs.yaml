@@ -87,7 +87,7 @@ idle-shards:
 
 archive:
   table: "Continuous archive"
-  command: rayraft bench --only archive --seconds 1 --records 4000 --commands 100 --archive-gb 0.05 --archive-records 25000
+  command: rayraft bench --only archive
 
 disk:
   table: "State on disk"
