@@ -56,7 +56,10 @@ class LoopDisk:
         return self.mount()
 
     def lose_power(self) -> None:
-        """Shut down the file system. No more writes reach the disk, and every sync fails until `mount_again`."""
+        """Shut down the file system. No more writes reach the disk, and every sync fails until `mount_again`.
+
+        Kill the writers first. On ext4, a sync that is in flight can report success although its data is discarded.
+        """
         fd = os.open(self.mount_point, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, SHUT_DOWN, struct.pack("I", WITHOUT_FLUSH))

@@ -28,6 +28,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -315,10 +316,10 @@ class Machines:
         for i in machines:
             if i not in self.loop_disks:
                 raise BedError(f"m{i} has no disk that can lose power; add it to `loop_disks`")
+        with ThreadPoolExecutor(max(1, len(machines))) as pool:  # before the disks; see `LoopDisk.lose_power`
+            list(pool.map(self.kill_machine, machines))
         for i in machines:
             self.loop_disks[i].lose_power()
-        for i in machines:
-            self.kill_machine(i)
         for i in machines:
             if problem := self.loop_disks[i].mount_again():
                 raise BedError(problem)
