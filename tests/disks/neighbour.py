@@ -108,8 +108,8 @@ def power_losses(disk: LoopDisk, count: int, seed: int) -> Iterator[list[str]]:
             os.kill(child, 9)
         else:
             sync_beside(disk, rng)
-            disk.lose_power()
             os.kill(child, 9)
+            disk.lose_power()
         lines = [*said.decode().splitlines(), *ended(child, reader)]
         if turn <= count and (problem := disk.mount_again()):
             raise OSError(problem)

@@ -26,7 +26,8 @@ def run_until_power_loss(disk: LoopDisk, order: Order, count: int, *, snapshot: 
         if snapshot:
             running.read(lambda: running.snapshot > 0)
             running.wait_for(len(running.acknowledged) + 20)
-        disk.lose_power()  # in the middle of its writes
+        running.process.kill()  # in the middle of its writes
+        disk.lose_power()
         running.end()
     assert disk.mount_again() == ""
     return running
