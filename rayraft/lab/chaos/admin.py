@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import rayraft
-from rayraft.errors import CommandTimeout, RayraftError, StateDiverged
+from rayraft.errors import CommandTimeout, MembershipRefused, RayraftError, StateDiverged
 from rayraft.lab.chaos.bulk import BULK_PREFIX, damaged_blocks, load_blocks
 from rayraft.lab.chaos.disk_store import DISK_STORE_CLASS_VERSIONS
 from rayraft.lab.chaos.machines import wait_for
@@ -146,11 +147,20 @@ def read_final_state() -> dict[str, Any]:
         return dict(handle.scan_range(end=BULK_PREFIX))
 
 
+def _try_transfer(cluster: Cluster, node: int) -> bool:
+    """A transfer is refused if its target is busy for an election timeout, as it may be just after a fault."""
+    try:
+        cluster.transfer_leadership(node, timeout_s=60)
+    except MembershipRefused:
+        return False
+    return True
+
+
 def find_damaged_blocks() -> list[str]:
     """Read all bulk data from every node's own disk, and return the damaged blocks. The clients must have stopped."""
     cluster, damaged = find_cluster(OBJECT_NAME), []
     with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
         for node in sorted(cluster.configuration().voters):
-            cluster.transfer_leadership(node, timeout_s=60)
+            wait_for(partial(_try_transfer, cluster, node), 60.0, f"node {node} did not become the leader")
             damaged += [f"{block} is damaged on node {node}" for block in damaged_blocks(handle)]
     return damaged
