@@ -253,7 +253,7 @@ class GroupActors:
     def _unverified_snapshots(self, goals: Mapping[NodeId, int], save_seconds: float) -> dict[NodeId, str]:
         """Return the nodes whose snapshots are not verified yet, each with the reason.
 
-        Snapshots are compared only after the leader has taken its own, which takes up to as long as saving them did.
+        The comparison starts after the leader's own snapshot, and may take as long as saving the snapshots did.
         """
         for _ in poll(STATE_COMPARISON_TIMEOUT_SECONDS + save_seconds):
             reasons = {node: _snapshot_incomplete_reason(self._report(node), goal) for node, goal in goals.items()}
