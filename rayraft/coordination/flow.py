@@ -29,6 +29,7 @@ from rayraft.client.waiting import (
     wait_async,
 )
 from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.features import features_of, require_lifecycle
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
 from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
@@ -39,11 +40,11 @@ from rayraft.coordination.replay.children import ChildResult, child_result, perf
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import NO_STORED_CODE, Call, PackedCode, flag_as_archived, pack_code
 from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.hosts import workflow_environment_for
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.results import StepResult
-from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run, supports_run_lifecycle
+from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
+from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run
+from rayraft.coordination.run_calls import run_calls
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost
 from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.unpickling import loads_result
@@ -134,7 +135,7 @@ class Flow(Primitive):
             args: Positional arguments for the function.
             kwargs: Keyword arguments for the function.
         """
-        if "join_run" not in check_handle(coordinator)._group.commands:
+        if not features_of(check_handle(coordinator)).runs:
             if "acquire" in coordinator._group.commands:
                 raise unsupported_error(coordinator, "runs")
             raise BadCall(not_a_coordinator_message(coordinator))
@@ -162,7 +163,7 @@ class Flow(Primitive):
                 raise BadCall(
                     f"the timeout of a run must be a positive number of seconds or a timedelta, not {timeout!r}"
                 )
-            require_run_lifecycle_support(self._coordinator, "run timeouts")
+            require_lifecycle(self._coordinator, "run timeouts")
             other._timeout = limit
         other._is_detached = self._is_detached if detached is None else bool(detached)
         return other
@@ -248,7 +249,9 @@ class Flow(Primitive):
 
     def _execute_here(self, run: RunExecution, code: PackedCode, limits: Timeouts) -> WaitGenerator[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
-        working = partial(execute_run, run, self._function, code.classes.copy() if self._function else None)
+        working = partial(
+            execute_run, run, self._function, code.classes.copy() if self._function else None, on_worker=False
+        )
         try:
             if limits.seconds_left is None:
                 outcome: Outcome | None = yield SyncOrAsync(working)
@@ -267,11 +270,7 @@ class Flow(Primitive):
         return outcome
 
     def _outcome(self, *, must_exist: bool = True) -> WaitGenerator[Outcome | None]:
-        group = self._coordinator
-        if supports_run_lifecycle(group):
-            record = yield LazyCall(group.run_outcome, self.name)
-        else:
-            record = (stored := (yield LazyCall(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
+        record = yield from run_calls(self._coordinator).outcome(self.name)
         if record is None and must_exist:
             raise BadCall(
                 f"the run {self.name!r} does not exist: create it with rayraft.Flow(coordinator, name, function, ...)"
@@ -302,7 +301,7 @@ class Flow(Primitive):
         The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
         `datetime`. An existing run keeps its arguments and switches to this version of the code.
         """
-        check_delay(delay := seconds_until(delay, workflow_environment_for(self._coordinator)))
+        check_delay(delay := seconds_until(delay, backend_for(self._coordinator)))
         scope = CURRENT_WORKFLOW_SCOPE.get()
         parent = scope.run if isinstance(scope, Branch) else None
         yield from perform_recorded_operation(
@@ -314,9 +313,9 @@ class Flow(Primitive):
     def _start(
         self, code: PackedCode, signature: bytes, delay: float, parent: RunExecution | None
     ) -> WaitGenerator[None]:
-        group, modules = self._coordinator, code.modules.digest if supports_run_lifecycle(self._coordinator) else ""
-        host = workflow_environment_for(group)
-        ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, *filter(None, [modules])))
+        group, modules = self._coordinator, code.modules.digest if features_of(self._coordinator).lifecycle else ""
+        host = backend_for(group)
+        ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, modules))
         pools = _worker_pools_by_handle.setdefault(group, {})
 
         def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
@@ -377,7 +376,7 @@ class Flow(Primitive):
         is_child = parent is not None and parent.coordinator.name == group.name
         submitter = parent.ticket if parent is not None and is_child else ""
         submission = Submission(signature, False, self._timeout, submitter, self._is_detached, code.modules.digest)
-        response = UNSIGNED if data and not supports_run_lifecycle(group) else None
+        response = UNSIGNED if data and not features_of(group).lifecycle else None
         while True:
             if response == NO_MODULES:
                 submission = submission._replace(sources=code.modules.sources)
@@ -386,7 +385,7 @@ class Flow(Primitive):
             elif response is not None:
                 yield from self._report_conflict()
                 data = b""
-            response = yield from send(data, *([[*submission]] if supports_run_lifecycle(group) else []))
+            response = yield from send(data, *run_calls(group).submission_arguments(submission))
             if response == STALE and parent is not None:
                 parent.lose()
                 raise parent.stop_execution()
@@ -426,7 +425,7 @@ class Flow(Primitive):
                 raise rejection
 
         group = self._coordinator
-        if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and supports_run_lifecycle(group):
+        if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and features_of(group).lifecycle:
             yield from send_from_run(scope, self, data, rejection)
         else:
             yield from perform_recorded_operation(self, "send", sending)
@@ -435,10 +434,10 @@ class Flow(Primitive):
     def _restore_workers(self) -> WaitGenerator[None]:
         """Ensure that a waiting run gets a worker. Without a supervisor, nothing else restarts killed actors."""
         group = self._coordinator
-        if "lacks_workers" in group._group.queries and not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
+        if features_of(group).pools and not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
                 if (yield LazyCall(group.lacks_workers, self.name)):
-                    yield run_in_thread(partial(workflow_environment_for(group).restore_workers, group)).with_timeout(
+                    yield run_in_thread(partial(backend_for(group).restore_workers, group)).with_timeout(
                         RESTORE_WORKERS_TIMEOUT_SECONDS
                     )
 
@@ -472,10 +471,7 @@ class Flow(Primitive):
         return (yield from perform_recorded_operation(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
     def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
-        group = self._coordinator
-        if not supports_run_lifecycle(group):
-            return bool((yield LazyCall(group.drop, RUNS, [self.name])))
-        cancelled: bool = yield LazyCall(group.cancel_run, self.name, cleanup)
+        cancelled = yield from run_calls(self._coordinator).cancel(self.name, cleanup)
         yield from self._restore_workers()
         return cancelled
 
@@ -512,12 +508,7 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
-        if supports_run_lifecycle(group):
-            rewound: bool = yield LazyCall(group.rewind_run, self.name, keep_count)
-        else:
-            rewound = (yield LazyCall(group.forget_run, self.name, keep_count)) and (
-                yield LazyCall(group.retry, RUNS, [self.name])
-            )
+        rewound = yield from run_calls(group).rewind(self.name, keep_count)
         needed = spilled_files(entry[3] for _, entry in history[:keep_count])
         remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed} if rewound else ())
         return rewound
@@ -570,11 +561,6 @@ def hash_run_arguments(call: Call) -> bytes:
     return call_hash("", args if owner is None else (owner, *args), dict(sorted(kwargs.items()))).hash
 
 
-def require_run_lifecycle_support(coordinator: Handle, what: str) -> None:
-    if not supports_run_lifecycle(coordinator):
-        raise unsupported_error(coordinator, what)
-
-
 def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     """Restart the current run with these arguments and an empty history.
 
@@ -585,7 +571,7 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     if not isinstance(scope, Branch):
         raise BadCall("rayraft.continue_as_new() must be called in the function of a rayraft.Flow, outside its steps")
     run = scope.run
-    require_run_lifecycle_support(run.coordinator, "continue_as_new")
+    require_lifecycle(run.coordinator, "continue_as_new")
     try:
         data = run.classes.dumps((args, kwargs), portable=True)
     except Exception as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from itertools import islice
@@ -10,12 +9,13 @@ from typing import Any, Final
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
-from rayraft.coordination.flow import Flow, require_run_lifecycle_support
+from rayraft.coordination.features import require_lifecycle
+from rayraft.coordination.flow import Flow
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.paused import resume_paused
-from rayraft.coordination.replay.hosts import workflow_environment_for
-from rayraft.coordination.replay.worker import supports_run_lifecycle
+from rayraft.coordination.replay.runtime import backend_for
+from rayraft.coordination.run_calls import run_calls
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.paused_runs import describe_pause
@@ -62,26 +62,13 @@ class Flows:
             raise BadCall(f"prefix and after must be strings, not {prefix!r} and {after!r}")
         if limit is not None and (type(limit) is not int or limit < 0):
             raise BadCall(f"limit must be a non-negative integer, or None for all runs, not {limit!r}")
-        runs = self._pages(prefix, _check_states(state, STATES), after, min(PAGE_SIZE, limit or PAGE_SIZE))
+        states, page_size = _check_states(state, STATES), min(PAGE_SIZE, limit or PAGE_SIZE)
+        runs = run_calls(self._coordinator).statuses(prefix, states, after, page_size)
         return ((name, describe_pause(status)) for name, status in islice(runs, limit))
-
-    def _pages(self, prefix: str, states: tuple[str, ...], after: str, size: int) -> Iterator[tuple[str, Any]]:
-        group = self._coordinator
-        if not supports_run_lifecycle(group):
-            runs = sorted(group.runs(prefix, 0).items())
-            yield from (run for run in runs if run[0] > after and (not states or run[1]["state"] in states))
-            return
-        while page := group.list_runs(prefix, states, after, size):
-            yield from page.items()
-            if len(page) < size:
-                return
-            after = next(reversed(page))
 
     def counts(self, prefix: str = "") -> dict[str, int]:
         """Return the number of runs in each state, counting those whose names start with ``prefix``."""
-        if supports_run_lifecycle(self._coordinator):
-            return self._coordinator.count_runs(prefix)  # type: ignore[no-any-return]
-        return dict(Counter(status["state"] for _, status in self.list(prefix)))
+        return run_calls(self._coordinator).counts(prefix)
 
     def resume(self, prefix: str = "") -> int:
         """Resume the paused runs whose names start with ``prefix``, and their children. Return how many there were.
@@ -93,7 +80,7 @@ class Flows:
             raise BadCall(f"prefix must be a string, not {prefix!r}")
         group = self._coordinator
         if count := wait(resume_paused(group, prefix, exact=False)):
-            workflow_environment_for(group).restore_workers(group)
+            backend_for(group).restore_workers(group)
         return count
 
     def forget(self, prefix: str = "", *, state: States = DONE, older_than: float | timedelta = 0) -> int:
@@ -107,8 +94,8 @@ class Flows:
             older_than: Delete only runs that finished at least this many seconds ago.
         """
         group, age = self._coordinator, _check_seconds("older_than", older_than, 0)
-        require_run_lifecycle_support(group, "bulk deletion of runs")
-        before, count = workflow_environment_for(group).now() - age, 0
+        require_lifecycle(group, "bulk deletion of runs")
+        before, count = backend_for(group).now() - age, 0
         runs = self.list(prefix, state=_check_states(state, FINISHED_STATES) or FINISHED_STATES)
         while page := [*islice(runs, PAGE_SIZE)]:
             old = {name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)}
@@ -128,7 +115,7 @@ class Flows:
 
     def set_retention(self, period: float | timedelta | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
-        require_run_lifecycle_support(self._coordinator, "run retention")
+        require_lifecycle(self._coordinator, "run retention")
         self._coordinator.retain_runs(None if period is None else _check_seconds("the retention period", period, 1))
 
     def retention(self) -> float | None:

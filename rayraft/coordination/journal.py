@@ -26,6 +26,12 @@ class StopExecution(BaseException):
         self.after_unwind = then
 
 
+def raising(error: BaseException) -> WaitGenerator[None]:
+    """Return a ``then`` for `StopExecution` that raises ``error``."""
+    yield from ()
+    raise error
+
+
 class RunCancelled(asyncio.CancelledError):
     """Raised in a workflow function when its run is cancelled or times out."""
 

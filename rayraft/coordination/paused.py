@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rayraft.client.handle import Handle, Method
 from rayraft.client.waiting import LazyCall, WaitGenerator
-from rayraft.coordination.replay.hosts import workflow_environment_for
+from rayraft.coordination.replay.runtime import backend_for
 from rayraft.errors import BadCall
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, RESUME_RUNS
 
@@ -20,5 +20,5 @@ def resume_paused(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGener
     """Resume the paused runs with this name or prefix, and their descendants. Return how many there were."""
     if not (yield from count_paused(coordinator, prefix)):  # then the group may have nodes that lack the command
         return 0
-    now = workflow_environment_for(coordinator).now()
+    now = backend_for(coordinator).now()
     return int((yield LazyCall(Method(coordinator, RESUME_RUNS, is_command=True), prefix, exact, now)))

@@ -12,10 +12,13 @@ from typing import Any
 from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, WaitGenerator
 from rayraft.coordination.journal import Branch
 from rayraft.coordination.outcomes import pack_error
-from rayraft.coordination.replay.execution import WAIT, HistorySlot, Suspension
+from rayraft.coordination.replay.backend import WorkflowBackend
+from rayraft.coordination.replay.execution import HistorySlot
 from rayraft.coordination.replay.history import HistoryEntry
-from rayraft.coordination.replay.hosts import DEFAULT_WORKFLOW_ENVIRONMENT, WorkflowEnvironment
+from rayraft.coordination.replay.recording import WAIT
 from rayraft.coordination.replay.results import RecordedResult
+from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.coordination.replay.suspension import Suspension
 from rayraft.coordination.steps import current_step_scope
 from rayraft.errors import BadCall
 from rayraft.machine.arguments import pickle_value
@@ -32,7 +35,7 @@ class _Function(SyncAndAsyncMethod[..., Any]):
         return self._name
 
 
-def seconds_until(when: float | timedelta | datetime, host: WorkflowEnvironment) -> float:
+def seconds_until(when: float | timedelta | datetime, host: WorkflowBackend) -> float:
     """Convert a duration or a deadline to seconds from now."""
     if isinstance(when, datetime):
         return max(0.0, when.timestamp() - host.now())
@@ -50,7 +53,7 @@ def _recorded_deadline(scope: Branch, name: str, span: float, *shown: float) -> 
     run = scope.run
     claim = run.claim_history_slot(scope, name, shown, {}, has_effect=False)
     if claim.entry is None:
-        run.record(claim.make_entry(True, pickle_value(run.environment.now() + span)))
+        run.recorder.record(claim.make_entry(True, pickle_value(run.backend.now() + span)))
     return claim.branch, RecordedResult(claim).deliver(claim.branch).get()
 
 
@@ -63,7 +66,7 @@ def sleep(
     Given a `datetime`, sleep until that time. In a coroutine, write ``await rayraft.sleep.remote(days=3)``.
     """
     scope = current_step_scope("sleep")
-    span = seconds_until(seconds, scope.run.environment if isinstance(scope, Branch) else DEFAULT_WORKFLOW_ENVIRONMENT)
+    span = seconds_until(seconds, scope.run.backend if isinstance(scope, Branch) else workflow_runtime.backend)
     span, minutes, hours, days = (_check_duration("sleep", each) for each in (span, minutes, hours, days))
     span = _check_duration("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
     if not isinstance(scope, Branch):
@@ -75,13 +78,13 @@ def sleep(
 
     def in_loop() -> Any:
         loop = run.event_loops.get(asyncio.get_running_loop())
-        return run.environment.sleep_until(until) if loop is None else loop.sleep_until(key, until)
+        return run.backend.sleep_until(until) if loop is None else loop.sleep_until(key, until)
 
-    run.suspensions[key] = Suspension(until)
+    run.suspender.waits[key] = Suspension(until)
     try:
-        yield SyncOrAsync(lambda: run.wait(branch, lambda: run.environment.now() >= until, key, until), in_loop)
+        yield SyncOrAsync(lambda: run.wait(branch, lambda: run.backend.now() >= until, key, until), in_loop)
     finally:
-        del run.suspensions[key]
+        del run.suspender.waits[key]
 
 
 @_Function
@@ -96,23 +99,23 @@ def receive(timeout: float | timedelta | datetime | None = None) -> WaitGenerato
         raise BadCall("rayraft.receive() must be called in the function of a rayraft.Flow, outside its steps")
     run, until = scope.run, None
     if timeout is not None:
-        span = _check_duration("receive", seconds_until(timeout, run.environment))
+        span = _check_duration("receive", seconds_until(timeout, run.backend))
         scope, until = _recorded_deadline(scope, "receive", span, *(() if isinstance(timeout, datetime) else (span,)))
     claim = run.claim_history_slot(scope, "receive", (), {}, has_effect=False)
     inbox, result = run.inbox, RecordedResult(claim)
     if claim.entry is None:
-        run.start(claim.key, WAIT, _receive(claim, until, timeout))
-    run.suspensions[claim.key] = Suspension(until, awaits_message=True)
+        run.recorder.start(claim.key, WAIT, _receive(claim, until, timeout))
+    run.suspender.waits[claim.key] = Suspension(until, awaits_message=True)
     try:
         return (yield result)
     except BaseException:
         if result.outcome is None:
             inbox.withdraw(claim.key)
-            if (operation := run.background_operations.get(claim.key)) is not None:
+            if (operation := run.recorder.operations.get(claim.key)) is not None:
                 operation.cancel()
         raise
     finally:
-        del run.suspensions[claim.key]
+        del run.suspender.waits[claim.key]
 
 
 async def _receive(claim: HistorySlot, until: float | None, timeout: object) -> HistoryEntry | None:

@@ -14,12 +14,13 @@ from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.flow import Flow, continue_as_new, require_run_lifecycle_support
+from rayraft.coordination.features import require_lifecycle
+from rayraft.coordination.flow import Flow, continue_as_new
 from rayraft.coordination.pauses import receive
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import Call
 from rayraft.coordination.replay.execution import current_branch
-from rayraft.coordination.replay.hosts import workflow_environment_for
+from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.steps import step
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
@@ -95,7 +96,7 @@ class Scheduler:
 
         @step
         def plan() -> Any:  # records the options too, so that a replay after an update makes the same calls
-            return *self.due(last, workflow_environment_for(group).now()), self.overlap
+            return *self.due(last, backend_for(group).now()), self.overlap
 
         ticks, settled, upcoming, overlap = plan()
         for tick in ticks:
@@ -147,7 +148,7 @@ class Schedule:
             kwargs: Keyword arguments for the function.
         """
         Flow(coordinator, name, function)
-        require_run_lifecycle_support(coordinator, "schedules")
+        require_lifecycle(coordinator, "schedules")
         self.name, self._coordinator, self._cron = name, coordinator, cron
         self._call = None if function is None else (function, args, kwargs)
         self._run = Flow(coordinator, RUN_PREFIX + name)
@@ -179,7 +180,7 @@ class Schedule:
                 raise BadCall(f"{option} must be one of {', '.join(map(repr, allowed))}, not {value!r}")
         self._run.options(timeout=timeout)
         scheduler = Scheduler(self.name, self._cron, timezone, missed, overlap, timeout, self._call)
-        if next(scheduler.ticks(workflow_environment_for(self._coordinator).now()), None) is None:
+        if next(scheduler.ticks(backend_for(self._coordinator).now()), None) is None:
             raise BadCall(f"{self._cron!r} never matches a date: check its day and month")
         status = self._run.status()
         if "paused" in status:
@@ -191,7 +192,7 @@ class Schedule:
             while not run._has_stored_code():  # a run keeps its code while a worker executes it
                 time.sleep(0.1)
                 run = Flow(self._coordinator, self._run.name, scheduler).start()
-            run.send(workflow_environment_for(self._coordinator).now())
+            run.send(backend_for(self._coordinator).now())
         return self
 
     def next_run(self) -> datetime | None:
@@ -200,7 +201,7 @@ class Schedule:
             return None
         if (stored := self._coordinator.run(self._run.name, sys.maxsize)) is None or stored[1] is not None:
             return None
-        tick = next(Classes().load_code(stored[0])[0].ticks(workflow_environment_for(self._coordinator).now()), None)
+        tick = next(Classes().load_code(stored[0])[0].ticks(backend_for(self._coordinator).now()), None)
         return tick.astimezone(UTC) if tick is not None else None
 
     def delete(self) -> bool:

@@ -21,14 +21,15 @@ import ray
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, wait
+from rayraft.coordination.features import features_of
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.paused import count_paused
 from rayraft.coordination.replay import code
+from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import (
     execute_run,
-    supports_run_lifecycle,
     take_queued_runs,
     take_run_from_pool,
     take_run_from_shared_pool,
@@ -41,7 +42,7 @@ from rayraft.ray.context import ray_is_up, require_ray
 from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.scheduling import colocation_options, is_misplaced
-from rayraft.ray.workflows.actors import create_actors, has_pools, pool_actors, serve_group
+from rayraft.ray.workflows.actors import create_actors, pool_actors, serve_group
 from rayraft.ray.workflows.dispatching import PoolReconciler
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve_environment
 from rayraft.ray.workflows.tasks import externalize, launch, wait_releasing_cpus
@@ -124,13 +125,15 @@ def _install_modules(run: RunExecution, allowed: str | None = None) -> bool:
     Return False if their version is not the ``allowed`` one.
     """
     digest = code.modules_digest(run.load())
-    if not digest or not supports_run_lifecycle(run.coordinator):
+    if not digest or not features_of(run.coordinator).lifecycle:
         return True
     if allowed not in (None, digest):
         return False
     with _modules_lock:
         if code.active_shipped_modules.digest != digest:
-            modules = code.Modules(digest, wait(run.call_with_retries(run.coordinator.run_modules, digest)) or b"")
+            modules = code.Modules(
+                digest, wait(run.recorder.call_with_retries(run.coordinator.run_modules, digest)) or b""
+            )
             modules.overlay().install()
             code.active_shipped_modules = modules
     return True
@@ -185,12 +188,12 @@ class PoolWorker(FlowWorker):
             return
         self._may_be_misplaced = False
         take = partial(take_run_from_pool, coordinator, self._idle_s / 2, self._pool, self._generation)
-        while has_pools(coordinator):
+        while features_of(coordinator).pools:
             self._threads = [thread for thread in self._threads if thread.is_alive()]
             began = time.monotonic()
             if (thread := _start_next_run(self, take)) is not None:
                 self._threads.append(thread)
-                is_busy = time.monotonic() - began < LINGER_SECONDS and supports_run_lifecycle(coordinator)
+                is_busy = time.monotonic() - began < LINGER_SECONDS and features_of(coordinator).lifecycle
                 while is_busy and (threads := _start_queued_runs(self, coordinator)):
                     self._threads = [*filter(threading.Thread.is_alive, self._threads), *threads]
                     time.sleep(LINGER_SECONDS if len(threads) < BATCH_SIZE else 0)
@@ -251,7 +254,7 @@ class FlowDispatcher:
 
     def _serve(self, coordinator: Handle) -> None:
         dispatching, next_maintenance, next_clock = PoolReconciler(coordinator, create_workers), 0.0, 0.0
-        while has_pools(coordinator):
+        while features_of(coordinator).pools:
             with contextlib.suppress(*TRANSIENT_ERRORS):
                 pools = coordinator.worker_pools()
                 if pools.get(DISPATCHER, {}).get("generation") != self._generation:
@@ -297,7 +300,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
     """
     require_ray()
     group = coordinator.name
-    if not has_pools(coordinator):
+    if not features_of(coordinator).pools:
         warn_once(
             f"shared workers of {group}",
             f"{group!r} runs an earlier version of rayraft.Coordinator, whose workflows all run in the runtime "
@@ -320,7 +323,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
 def restore_workers(coordinator: Handle) -> None:
     """Create the dispatcher actor if any workflow worker pool needs it. The dispatcher creates the workers."""
     require_ray()
-    if has_pools(coordinator) and coordinator.worker_pools().keys() - {DISPATCHER}:
+    if features_of(coordinator).pools and coordinator.worker_pools().keys() - {DISPATCHER}:
         ensure_dispatcher(coordinator)
 
 
@@ -329,7 +332,7 @@ def resume_workers(coordinator: Handle) -> None:
 
     Runs whose environment this Ray cluster lacks continue in the environment of this process, with a warning.
     """
-    if "begin_run" not in coordinator._group.commands:
+    if not features_of(coordinator).runs:
         return
     group, summary = coordinator.name, coordinator.look(RUNS) or {}
     if (summary.get(RESTING) or summary.get(CANCELLED)) and (paused := wait(count_paused(coordinator))):
@@ -340,7 +343,7 @@ def resume_workers(coordinator: Handle) -> None:
         )
     if not (unfinished := summary.get("kept")):
         return
-    if not has_pools(coordinator):
+    if not features_of(coordinator).pools:
         ensure_workers(coordinator)
         return
     pools, actors, own = coordinator.worker_pools(), {*actor_names()}, Environment.current().key(group)
@@ -390,16 +393,16 @@ class WorkflowActorReconciler:
                 self._known_actor_names -= gone
 
 
-(
-    workflow_runtime.has_cluster,
-    workflow_runtime.launch_step,
-    workflow_runtime.pass_out_of_band,
-    workflow_runtime.wait_for_remote_steps,
-) = (
-    ray_is_up,
-    launch,
-    externalize,
-    wait_releasing_cpus,
-)
-workflow_runtime.ensure_workers, workflow_runtime.restore_workers = ensure_workers, restore_workers
-workflow_runtime.reference_types = ray.ObjectRef, ray.actor.ActorHandle
+class RayBackend(WorkflowBackend):
+    """Executes started runs on Ray actors, and remote steps as Ray tasks."""
+
+    reference_types = ray.ObjectRef, ray.actor.ActorHandle
+    has_cluster = staticmethod(ray_is_up)
+    launch_step = staticmethod(launch)
+    pass_out_of_band = staticmethod(externalize)
+    wait_for_remote_steps = staticmethod(wait_releasing_cpus)
+    ensure_workers = staticmethod(ensure_workers)
+    restore_workers = staticmethod(restore_workers)
+
+
+workflow_runtime.backend = RayBackend()

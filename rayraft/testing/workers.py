@@ -11,8 +11,9 @@ from math import inf
 
 from rayraft.client.handle import Handle
 from rayraft.coordination.flows import FINISHED_STATES, Flows
-from rayraft.coordination.replay.execution import WAIT, RunExecution
-from rayraft.coordination.replay.hosts import WorkflowEnvironment
+from rayraft.coordination.replay.backend import WorkflowBackend
+from rayraft.coordination.replay.execution import RunExecution
+from rayraft.coordination.replay.recording import WAIT
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import execute_run, take_run_from_shared_pool
 from rayraft.errors import CommandTimeout, LockLost, RayraftError
@@ -23,7 +24,7 @@ CLOCK_POLL_SECONDS = 0.02  # how often a waiting run checks whether the clock ha
 THREAD_JOIN_TIMEOUT_SECONDS = 1.0  # time for runs to unwind on close; Python cannot interrupt a step that takes longer
 
 
-class LocalWorkers(WorkflowEnvironment):
+class LocalWorkers(WorkflowBackend):
     """Executes the started runs of one coordinator, each in a thread."""
 
     def __init__(self, clock: SandboxClock, connect: Callable[[], Handle]) -> None:
@@ -42,10 +43,7 @@ class LocalWorkers(WorkflowEnvironment):
         while left := self.seconds_to_wait(until):
             await asyncio.sleep(left)
 
-    def has_cluster(self) -> bool:
-        return False
-
-    def ensure_workers(self, coordinator: Handle, *modules: str) -> str:
+    def ensure_workers(self, coordinator: Handle, modules: str = "") -> str:
         with self._lock:
             if self._dispatcher_thread is None:
                 self._dispatcher_thread = _start_thread("rayraft-sandbox-worker", self._dispatch_runs, self._connect())
@@ -74,7 +72,7 @@ class LocalWorkers(WorkflowEnvironment):
 
     def _executing_runs(self) -> list[RunExecution]:
         """Return the executing runs, whether in a worker thread or in a thread that called `Flow.result`."""
-        return [run for run in [*workflow_runtime.runs] if run.environment is self]
+        return [run for run in [*workflow_runtime.runs] if run.backend is self]
 
     def seconds_until_next_timer(self) -> float:
         """Return the seconds until the next timer of a run that is not suspended."""
@@ -92,7 +90,7 @@ class LocalWorkers(WorkflowEnvironment):
         return is_idle, counts | {run.ticket: run.history.version for run in runs}
 
     def _is_run_idle(self, run: RunExecution, coordinator: Handle) -> bool:
-        operations, pauses, timers = {**run.background_operations}, {**run.suspensions}, _timer_deadlines(run)
+        operations, pauses, timers = {**run.recorder.operations}, {**run.suspender.waits}, _timer_deadlines(run)
         children = [name for key, name in [*run.awaited_runs.items()] if key not in run.history.entries]
         if run.running_steps or run.stop_exception is not None or not run.history.is_settled:
             return False
@@ -108,8 +106,8 @@ class LocalWorkers(WorkflowEnvironment):
 
 
 def _timer_deadlines(run: RunExecution) -> list[float]:
-    pauses = [pause.until for pause in [*run.suspensions.values()] if pause.until is not None]
-    return [*pauses, *run.timer_deadlines.values(), *run.step_retry_times.values()]
+    pauses = [pause.until for pause in [*run.suspender.waits.values()] if pause.until is not None]
+    return [*pauses, *run.suspender.timer_deadlines.values(), *run.step_retry_times.values()]
 
 
 def _execute_run(run: RunExecution) -> None:

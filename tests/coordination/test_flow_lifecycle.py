@@ -19,7 +19,7 @@ import rayraft
 from rayraft import Flow, Flows, Schedule, receive, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
-from rayraft.coordination.replay import execution, worker
+from rayraft.coordination.replay import execution, suspension, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.schedules import Scheduler
 from rayraft.errors import BadCall, BadConfiguration
@@ -29,8 +29,8 @@ from tests.coordination.test_flows import anew, do, do_async, kept, log, serve  
 
 @pytest.fixture
 def coord(processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch) -> Handle:  # noqa: F811
-    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", 0.0)
-    monkeypatch.setattr(workflow_runtime, "restore_workers", lambda _: None)
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(workflow_runtime.backend, "restore_workers", lambda _: None)
     return processes.new()[1]
 
 

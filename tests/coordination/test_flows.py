@@ -20,7 +20,7 @@ from rayraft.client.handle import Handle
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.pauses import receive, sleep
-from rayraft.coordination.replay import execution, runtime, worker
+from rayraft.coordination.replay import runtime, suspension, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.steps import step, this_step, wait
 from rayraft.errors import BadCall, BadConfiguration, FlowStopped
@@ -70,13 +70,13 @@ async def do_async(what: Any) -> Any:
 def anew(monkeypatch: pytest.MonkeyPatch) -> None:
     log.clear()
     log.crash = None
-    monkeypatch.setattr(workflow_runtime, "has_cluster", lambda: False)  # also if other tests have started Ray
+    monkeypatch.setattr(workflow_runtime.backend, "has_cluster", lambda: False)  # also if other tests have started Ray
 
 
 @pytest.fixture
 def kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let `serve` do what the workers do that Ray keeps."""
-    monkeypatch.setattr(workflow_runtime, "ensure_workers", lambda coordinator: "")
+    monkeypatch.setattr(workflow_runtime.backend, "ensure_workers", lambda *_: "")
 
 
 def serve(coord: Handle) -> None:
@@ -276,7 +276,7 @@ def test_a_step_that_begins_while_its_run_is_lost_is_not_launched(
         Thread(Flow(coord, "main").terminate).result()
         until(lambda: run.is_lost)
         call_soon(begin)
-        until(lambda: not run.background_operations)
+        until(lambda: not run.recorder.operations)
 
     monkeypatch.setattr(
         workflow_runtime, "call_soon", lambda f: (terminate_and_begin if f.__name__ == "begin" else call_soon)(f)
@@ -667,7 +667,7 @@ def test_a_sleep_ends_in_time_although_the_group_was_down(processes: Processes, 
 def test_a_run_waits_for_a_message(
     processes: Processes, kept: None, patience: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", patience)
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", patience)
     _, coord = processes.new()
 
     def main() -> str:
@@ -694,7 +694,7 @@ def test_a_run_waits_for_a_message(
 def test_a_run_is_put_down_when_nothing_else_goes_on_in_it(
     processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", 0.001)
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.001)
     _, coord = processes.new()
 
     @step
@@ -817,7 +817,7 @@ def test_a_run_can_be_cancelled(processes: Processes) -> None:
     works = Thread(Flow(coord, "main", main).result)
     assert begun.wait(30)
     assert Flow(coord, "main").cancel()
-    until(lambda: all(run.cancel_reason for run in workflow_runtime.runs))
+    until(lambda: all(run.cancellation.reason for run in workflow_runtime.runs))
     goes_on.set()
     with pytest.raises(CancelledError):
         works.result()

@@ -77,7 +77,7 @@ def test_a_run_goes_back_to_a_step(coord: rayraft.Handle) -> None:
 
 
 def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.coordination.replay.runtime.workflow_runtime.ensure_workers", lambda _: "")
+    monkeypatch.setattr("rayraft.coordination.replay.runtime.workflow_runtime.backend.ensure_workers", lambda *_: "")
     runs = [rayraft.Flow(coord, name, approved).start() for name in ("a", "b")]
     assert flows("send", "coord", "a", "yes").exit_code == 0
     taken = worker.take_run_from_shared_pool(coord, 30)

@@ -105,7 +105,7 @@ def test_displaced_runs_are_marked_and_move_back(coord: Handle) -> None:
 
 def test_runs_that_fail_for_lack_of_workers_can_be_retried(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     restored: list[Handle] = []
-    monkeypatch.setattr(workflow_runtime, "restore_workers", restored.append)
+    monkeypatch.setattr(workflow_runtime.backend, "restore_workers", restored.append)
     generation = submit(coord, "run", "a")
     assert coord.fail_pool("a", pack_error(rayraft.FlowStopped("no worker")), "no worker") == 1
     with pytest.raises(rayraft.FlowStopped, match="no worker"):
@@ -118,13 +118,13 @@ def test_runs_that_fail_for_lack_of_workers_can_be_retried(coord: Handle, monkey
 def test_start_reopens_a_pool_that_has_closed(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     generations: list[int] = []
 
-    def ensure_workers(coordinator: Handle) -> str:
+    def ensure_workers(coordinator: Handle, modules: str) -> str:
         generations.append(coordinator.open_pool("a", time.time()))
         if len(generations) == 1:
             assert coordinator.close_pool("a", generations[0])
         return "a"
 
-    monkeypatch.setattr(workflow_runtime, "ensure_workers", ensure_workers)
+    monkeypatch.setattr(workflow_runtime.backend, "ensure_workers", ensure_workers)
     run = rayraft.Flow(coord, "run", len, "four").start()
     taken = worker.take_run_from_pool(coord, PATIENCE, "a", generations[-1])
     assert taken is not None

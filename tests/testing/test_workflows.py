@@ -11,7 +11,7 @@ import pytest
 
 import rayraft
 from rayraft import Flow, Flows
-from rayraft.coordination.replay import execution
+from rayraft.coordination.replay import suspension
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.testing import Sandbox
 from rayraft.testing import sandbox as sandbox_module
@@ -90,7 +90,7 @@ def approval(kv: Any) -> str:
 def test_a_message_arrives_or_times_out(
     sandbox: Sandbox, coord: Any, kv: Any, patience: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", patience)
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", patience)
     answered, ignored = (Flow(coord, name, approval, kv).start() for name in "ab")
     sandbox.advance(days=6)
     answered.send("yes")
@@ -146,13 +146,13 @@ def test_a_blocked_step_does_not_block_the_clock(sandbox: Sandbox, coord: Any, m
 
 
 def test_steps_stay_in_this_process_when_ray_is_up(coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(workflow_runtime, "has_cluster", lambda: True)
+    monkeypatch.setattr(workflow_runtime.backend, "has_cluster", lambda: True)
     monkeypatch.setattr(workflow_runtime, "launch_step", None)
     assert Flow(coord, "run", lambda: count.remote(kv).result()).result() == 1
 
 
 def test_closing_ends_the_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", 1e9)
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 1e9)
     before = {*workflow_runtime.runs}
     with Sandbox() as sandbox:
         coord, kv = sandbox.start(rayraft.Coordinator), sandbox.start(rayraft.KeyValue)

@@ -29,7 +29,7 @@ from rayraft.coordination.outcomes import (
 )
 from rayraft.coordination.replay.changes import ArgumentMutationTracker, Patch, UnreplayableMutation
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.execution import EFFECT, STEP, HistorySlot
+from rayraft.coordination.replay.execution import HistorySlot
 from rayraft.coordination.replay.history import (
     FLAG_CANCELLED_DURING_STEP,
     FLAG_CONCURRENT_MUTATIONS,
@@ -37,6 +37,7 @@ from rayraft.coordination.replay.history import (
     FLAG_SKIP_ARGUMENT_CHECK,
     HistoryEntry,
 )
+from rayraft.coordination.replay.recording import EFFECT, STEP
 from rayraft.coordination.replay.remote import RemoteCall, attempt_in_this_thread, launch_step, timed_out
 from rayraft.coordination.replay.results import RecordedResult, StepResult, entry_future, load_outcome
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -85,9 +86,9 @@ def _run_with_retries(
             longest = max(LONGEST_REST, step.interval_seconds)
             delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + crashes - 1, 100))
         if delay:
-            until = run.step_retry_times[claim.key] = run.environment.now() + delay
+            until = run.step_retry_times[claim.key] = run.backend.now() + delay
             try:
-                yield SyncOrAsync(partial(pause, delay), partial(run.environment.sleep_until, until))
+                yield SyncOrAsync(partial(pause, delay), partial(run.backend.sleep_until, until))
             finally:
                 del run.step_retry_times[claim.key]
 
@@ -222,7 +223,7 @@ class InlineStepCall:
         run, claim = self._run, self._history_slot
         if self._kwargs or self._step.is_local or not self._has_plain_inputs():
             self._prepare_arguments({each: each.result() for each in self._future_arguments()})
-        run.raise_if_cancelled_before_call(claim)
+        run.cancellation.raise_before_call(claim)
         if claim.entry is None:
             with (
                 NO_MUTATION_TRACKING
@@ -231,7 +232,7 @@ class InlineStepCall:
             ):
                 outcome = take_steps(_run_with_retries(self._step, claim, self._attempt, self._back_off))
                 entry = self._make_history_entry(outcome)
-            run.record(entry)
+            run.recorder.record(entry)
         return self._deliver_outcome(claim.branch).get()
 
     def _attempt(self, this: ThisStep) -> Waitable:
@@ -246,9 +247,9 @@ class InlineStepCall:
 
     def _back_off(self, seconds: float) -> None:
         run, branch = self._run, self._history_slot.branch
-        until = run.environment.now() + seconds
-        run.wait(branch, lambda: run.has_undelivered_cancellation(branch), until=until)
-        run.raise_if_cancelled_at(branch, self._history_slot.key, is_live=run.has_undelivered_cancellation(branch))
+        until = run.backend.now() + seconds
+        run.wait(branch, lambda: run.cancellation.is_undelivered(branch), until=until)
+        run.cancellation.raise_at(branch, self._history_slot.key, is_live=run.cancellation.is_undelivered(branch))
 
     # --- in an event loop ---------------------------------------------------------------------------------------------
 
@@ -364,9 +365,9 @@ class _AsyncStepTask:
             and call._mutation_tracker.changes()
         ):
             # Other tasks may change the same objects, so the entry must capture their state at delivery time.
-            self._loop.call_after_delivery(lambda: run.record(call._make_history_entry(outcome)) and None)
+            self._loop.call_after_delivery(lambda: run.recorder.record(call._make_history_entry(outcome)) and None)
         else:
-            run.record_in_background(call._make_history_entry(outcome))
+            run.recorder.record_in_background(call._make_history_entry(outcome))
 
 
 # --- remote steps -----------------------------------------------------------------------------------------------------
@@ -375,11 +376,11 @@ class _AsyncStepTask:
 def call_remotely(step: StepFunction[Any, Any], claim: HistorySlot, args: Any, kwargs: Any) -> StepResult:
     run, result = claim.branch.run, RecordedResult(claim)
     if claim.entry is None:
-        call = RemoteCall.capture(step, args, kwargs, run.classes, run.environment)
-        is_held = run.has_undelivered_cancellation(claim.branch)
-        kind = EFFECT if run.cancel_reason and not is_held and not run.root_branch.is_cancelled else STEP
+        call = RemoteCall.capture(step, args, kwargs, run.classes, run.backend)
+        is_held = run.cancellation.is_undelivered(claim.branch)
+        kind = EFFECT if run.cancellation.reason and not is_held and not run.root_branch.is_cancelled else STEP
         cancelled = claim.make_entry(False, pack_error(asyncio.CancelledError())) if kind == STEP else None
-        run.start(claim.key, kind, _remote_entry(call, claim, result, is_held), cancelled)
+        run.recorder.start(claim.key, kind, _remote_entry(call, claim, result, is_held), cancelled)
     run.unawaited_futures[result] = None
     return result
 
@@ -410,7 +411,7 @@ def call_unrecorded(step: StepFunction[Any, Any], this: ThisStep, args: Any, kwa
     """Start a remote step outside a workflow function, without retries and without recording its result."""
     own = LOADS_OVERRIDE.get()
     classes: Classes = getattr(own, "__self__", None) or Classes()
-    call, result = RemoteCall.capture(step, args, kwargs, classes), StepResult(this.call)
+    call, result = RemoteCall.capture(step, args, kwargs, classes, workflow_runtime.backend), StepResult(this.call)
 
     async def work() -> Outcome:
         try:

@@ -206,7 +206,7 @@ def _captured_objects(callback: Any) -> list[Any] | None:
 
 
 def _is_handle(value: Any) -> bool:
-    return isinstance(value, workflow_runtime.reference_types) or type(value).__module__.startswith("rayraft.")
+    return isinstance(value, workflow_runtime.backend.reference_types) or type(value).__module__.startswith("rayraft.")
 
 
 def _content_kinds(value: Any) -> list[str]:

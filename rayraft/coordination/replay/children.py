@@ -13,8 +13,9 @@ from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
 from rayraft.coordination.replay.calls import history_entry_for_outcome
-from rayraft.coordination.replay.execution import EFFECT, WAIT, HistorySlot
+from rayraft.coordination.replay.execution import HistorySlot
 from rayraft.coordination.replay.history import HistoryEntry
+from rayraft.coordination.replay.recording import EFFECT, WAIT
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import BadCall
 from rayraft.machine.arguments import pickle_value
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 def _claim_history_slot(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -> HistorySlot:
     run = scope.run
     claim = run.claim_history_slot(scope, f"Flow.{method}", (flow.name,), {}, is_step=False, has_effect=has_effect)
-    run.raise_if_cancelled_before_call(claim)
+    run.cancellation.raise_before_call(claim)
     return claim
 
 
@@ -47,7 +48,7 @@ def perform_recorded_operation(
         return history_entry_for_outcome(claim, outcome)[0]
 
     if claim.entry is None:
-        scope.run.start(claim.key, EFFECT, perform(operation()))
+        scope.run.recorder.start(claim.key, EFFECT, perform(operation()))
     return (yield RecordedResult(claim))
 
 
@@ -57,13 +58,13 @@ def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall)
 
     def write(entry: HistoryEntry) -> WaitGenerator[HistoryEntry | None]:
         args = flow.name, message, entry.key, entry.call, entry.header, entry.data
-        sent = yield from run.send(run.coordinator.send_from_run, *args)
+        sent = yield from run.recorder.send(run.coordinator.send_from_run, *args)
         if sent is None:
-            return (yield from run.write(entry._replace(succeeded=False, data=pack_error(rejection))))
+            return (yield from run.recorder.write(entry._replace(succeeded=False, data=pack_error(rejection))))
         return entry if sent else None
 
     if claim.entry is None:
-        run.record_in_background(claim.make_entry(True, pickle_value(None)), write)
+        run.recorder.record_in_background(claim.make_entry(True, pickle_value(None)), write)
     yield _UninterruptibleResult(claim)
 
 
@@ -106,7 +107,7 @@ class ChildResult(RecordedResult):
         """Return whether the child ended because of a cancellation that the parent has not seen yet."""
         return (
             isinstance(outcome.error, CancelledError)
-            and bool(self.run.cancel_reason)
+            and bool(self.run.cancellation.reason)
             and not self.run.root_branch.is_cancelled
         )
 
@@ -115,11 +116,11 @@ class ChildResult(RecordedResult):
 
         async def finish() -> HistoryEntry:
             if self._is_cascaded_cancellation(outcome := await wait_async(self._run_child())):
-                await self.run.root_cancelled
+                await self.run.cancellation.delivered_to_root
             return self._history_entry_for(outcome)
 
         if self._history_slot.entry is None:
-            self.run.start(self.key, WAIT, finish())
+            self.run.recorder.start(self.key, WAIT, finish())
         return self
 
     def wait_blocking(self, timeout: float | None) -> Outcome:
@@ -129,8 +130,8 @@ class ChildResult(RecordedResult):
             context = contextvars.copy_context()
             context.run(CURRENT_WORKFLOW_SCOPE.set, None)
             if self._is_cascaded_cancellation(outcome := context.run(take_steps, self._run_child())):
-                run.raise_if_cancelled_at(claim.branch, claim.key)
-            run.record(self._history_entry_for(outcome))
+                run.cancellation.raise_at(claim.branch, claim.key)
+            run.recorder.record(self._history_entry_for(outcome))
         else:
             self.start()
         try:
@@ -164,7 +165,7 @@ class ChildResult(RecordedResult):
         return TimeoutError(f"the run {self._flow.name!r} is not done within {timeout} s")
 
     def _stop_waiting(self) -> None:
-        if (operation := self.run.background_operations.get(self.key)) is not None:
+        if (operation := self.run.recorder.operations.get(self.key)) is not None:
             operation.cancel()
 
 

@@ -1,4 +1,4 @@
-"""One execution of a run: claims history entries in order, waits for new ones, and records them."""
+"""One execution of a run: claims history entries in order, and waits for new ones."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ import threading
 import time
 import traceback
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.client.durability import ARCHIVE, QUORUM
+from rayraft.client.durability import ARCHIVE
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import LazyCall, WaitableFuture, WaitGenerator, current_task_or_thread, wait_async
+from rayraft.client.waiting import WaitGenerator, current_task_or_thread
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import NO_EXPIRY, Holding
-from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, raising
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
+from rayraft.coordination.replay.backend import CLOCK_CHECK_SECONDS
+from rayraft.coordination.replay.cancellation import Cancellation
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import is_flagged_as_archived
-from rayraft.coordination.replay.failures import DEADLINE_SUFFIX, FailureTracker, is_cleaning_up
+from rayraft.coordination.replay.failures import FailureTracker
 from rayraft.coordination.replay.history import FLAG_REUSED_AFTER_RETRY, FLAG_SKIP_ARGUMENT_CHECK, History, HistoryEntry
-from rayraft.coordination.replay.hosts import workflow_environment_for
 from rayraft.coordination.replay.identity import (
     CallHash,
     ImplicitStepInputs,
@@ -38,28 +38,18 @@ from rayraft.coordination.replay.identity import (
     thread_hash,
 )
 from rayraft.coordination.replay.inbox import Inbox
-from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.coordination.replay.recording import EFFECT, STEP, WAIT, Recorder
+from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
+from rayraft.coordination.replay.suspension import Suspender
 from rayraft.errors import (
-    ArchiveFenced,
-    BadConfiguration,
-    ClientClosed,
-    CommandTimeout,
     FlowStopped,
-    Overloaded,
-    SessionExpired,
 )
-from rayraft.machine.coordination.runs import CANCELLATION, TIMED_OUT
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.loop import ReplayLoop
 
-SUSPEND_AFTER_SECONDS = 1.0  # how long a run waits in its thread before it is suspended
-REPLAY_STEPS_PER_SECOND: Final = 100  # A long history extends that wait, because all of it is replayed on resumption.
-CLOCK_CHECK_SECONDS: Final = 60.0  # interval between clock readings, in case the clock is adjusted
 THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
 THREAD_WAIT_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
-# The kinds of background operations. A run ends after its steps and effects; cancellation interrupts only its steps.
-STEP, EFFECT, WAIT = "step", "effect", "wait"
 
 
 class HistorySlot(NamedTuple):
@@ -78,22 +68,13 @@ class HistorySlot(NamedTuple):
         return HistoryEntry(self.key, self.call, self.hash, succeeded, data, flags)
 
 
-@dataclass(slots=True)
-class BackgroundOperation:
-    """Work in the background loop that produces a history entry."""
+class Host(NamedTuple):
+    """The thread that executes a run."""
 
-    kind: str
-    task: asyncio.Task[HistoryEntry | None] | None = None
-
-    def cancel(self) -> None:
-        workflow_runtime.call_soon(lambda: self.task is not None and self.task.cancel())
-
-
-class Suspension(NamedTuple):
-    """A wait that needs no process: for a wall-clock time, for a message, or for whichever comes first."""
-
-    until: float | None
-    awaits_message: bool = False
+    is_worker: bool = False  # whether a worker will resume the run, so that it may be suspended
+    release_slot: Callable[[], None] = lambda: None  # lets the worker take another run
+    exception_being_handled: BaseException | None = None  # by the caller
+    await_children: Callable[[RunExecution], None] = lambda run: None  # until cancelled children have cleaned up
 
 
 class RunExecution(Holding):
@@ -108,27 +89,20 @@ class RunExecution(Holding):
     def __init__(
         self, mailbox: Mailbox, ticket: str, name: str, token: int, start_count: int, cancel: str = "", code: Any = None
     ) -> None:
-        self.name, self.start_count, self.cancel_reason = name, start_count, cancel
+        self.name, self.start_count = name, start_count
         self.coordinator: Handle = mailbox.coordinator
         self.code: bytes | None = code
         self.history, self.classes = History(), Classes()
         self.failures = FailureTracker(self.history)
         self.implicit_inputs = ImplicitStepInputs()
         self.root_branch = Branch(self, None)
-        self.is_on_worker = False  # a Ray-managed worker executes the run, so it may be suspended
+        self.host = Host()
+        self.recorder, self.suspender, self.cancellation = Recorder(self), Suspender(self), Cancellation(self, cancel)
         self.stop_exception: StopExecution | None = None
-        self.exception_being_handled: BaseException | None = None  # the exception that the caller is handling
-        self.release_worker_slot: Callable[[], None] = lambda: None
-        self.await_children: Callable[[], None] = lambda: None  # waits until cancelled children have cleaned up
-        self.background_operations: dict[str, BackgroundOperation] = {}
-        self.suspensions: dict[str, Suspension] = {}
-        self.timer_deadlines: dict[str, float] = {}  # wall-clock deadlines of asyncio timers
         self.step_retry_times: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
-        self.environment = workflow_environment_for(mailbox.coordinator)
+        self.backend = backend_for(mailbox.coordinator)
         self.unawaited_futures: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
-        self.root_cancelled = WaitableFuture()
-        self.cancellations: list[BaseException] = []
         self.awaited_runs: dict[str, str] = {}  # run names, by the key of the entry that holds their outcome
         self.event_loops: dict[Any, ReplayLoop] = {}
         self.executor_branches: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
@@ -148,11 +122,17 @@ class RunExecution(Holding):
             self._inbox = self._inbox or Inbox(self)
             return self._inbox
 
+    def begin(self, host: Host, classes: Classes | None) -> None:
+        """Bind the run to the thread that is about to execute it."""
+        self.host, self.classes = host, classes or self.classes
+
     def load(self) -> bytes:
         """Fetch the history if necessary, and return the stored code."""
         stored: list[HistoryEntry] = []
         while self.code is None:
-            code, _, _, count, steps = take_steps(self.call_with_retries(self.coordinator.run, self.name, len(stored)))
+            code, _, _, count, steps = take_steps(
+                self.recorder.call_with_retries(self.coordinator.run, self.name, len(stored))
+            )
             stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
                 self.history, self.code = History(stored), code
@@ -164,7 +144,7 @@ class RunExecution(Holding):
         if is_flagged_as_archived(self.load()) and not self.is_archived:
             self.coordinator = self.coordinator.options(read="linearizable", durability=ARCHIVE)
             # A barrier: the grant and the loaded history may be committed but not archived yet.
-            take_steps(self.call_with_retries(self.coordinator.answers, []))
+            take_steps(self.recorder.call_with_retries(self.coordinator.answers, []))
 
     # --- ownership ----------------------------------------------------------------------------------------------------
 
@@ -179,12 +159,7 @@ class RunExecution(Holding):
 
     def update(self, answer: Any) -> None:
         if len(answer) > 3 and answer[3]:
-            self._set_cancelled(answer[3])
-
-    def _set_cancelled(self, reason: str) -> None:
-        self.cancel_reason = reason
-        self.release_worker_slot()  # the run's current step may hang
-        self.history.notify()
+            self.cancellation.request(answer[3])
 
     def lose(self) -> None:
         super().lose()
@@ -194,15 +169,8 @@ class RunExecution(Holding):
         """Stop the workflow and its background work. Nothing more is recorded."""
         self._end("leave")
         self.stop_execution()
-        self.release_worker_slot()
-        self.cancel_operations(STEP, EFFECT, WAIT)
-
-    def cancel_operations(self, *kinds: str) -> list[str]:
-        with self.history.lock:
-            operations = {key: each for key, each in self.background_operations.items() if each.kind in kinds}
-        for each in operations.values():
-            each.cancel()
-        return [*operations]
+        self.host.release_slot()
+        self.recorder.cancel_operations(STEP, EFFECT, WAIT)
 
     def mark_released(self) -> None:
         """Stop tracking the run after the group has recorded that this process released it."""
@@ -228,8 +196,8 @@ class RunExecution(Holding):
     def is_crash(self, error: BaseException | None) -> bool:
         """Return whether an error comes from a signal. It is not recorded, and the run resumes as after a kill."""
         if (
-            self.is_on_worker
-            or error is self.exception_being_handled
+            self.host.is_worker
+            or error is self.host.exception_being_handled
             or not isinstance(error, (KeyboardInterrupt, SystemExit))
         ):
             return False
@@ -239,7 +207,7 @@ class RunExecution(Holding):
 
     def stop_as_crashed(self, error: BaseException) -> BaseException:
         """Stop the execution with an error that reaches the caller but not the history. Return the error."""
-        self.stop_execution(_raising(error))
+        self.stop_execution(raising(error))
         self.abandon()
         return error
 
@@ -251,7 +219,7 @@ class RunExecution(Holding):
 
         def then() -> WaitGenerator[None]:
             error = FlowStopped(why)
-            yield from self.send(self.coordinator.end_run, False, pack_error(error), why, retry_keys, False)
+            yield from self.recorder.send(self.coordinator.end_run, False, pack_error(error), why, retry_keys, False)
             raise error
 
         return self.stop_execution(then())
@@ -363,7 +331,7 @@ class RunExecution(Holding):
         """Give a new call the outcome that the same call had before the run was retried."""
         if (spare := self.failures.take_reusable_step(claim.hash)) is not None:
             return claim._replace(
-                entry=self.record(claim.make_entry(True, spare.data, spare.flags | FLAG_REUSED_AFTER_RETRY))
+                entry=self.recorder.record(claim.make_entry(True, spare.data, spare.flags | FLAG_REUSED_AFTER_RETRY))
             )
         if (spare := self.failures.repeated_compensation(claim.key, name)) is not None:
             why = (
@@ -379,95 +347,6 @@ class RunExecution(Holding):
         self.history.unreplayed_keys.pop(key, None)
         return key, self.history.entries.get(key)
 
-    # --- recording ----------------------------------------------------------------------------------------------------
-
-    def call_with_retries(self, method: Any, *args: Any) -> WaitGenerator[Any]:
-        """Repeat an idempotent call until it gets a response."""
-        while True:
-            try:
-                return (yield LazyCall(method, *args))
-            except (CommandTimeout, Overloaded, SessionExpired):
-                continue
-            except (ClientClosed, ArchiveFenced) as error:
-                raise self.stop_execution(_raising(error)) from error
-            except BadConfiguration as error:
-                if not self.is_archived and self.stop_exception is None:
-                    raise
-                # Every other worker would be refused too, so fail the run instead of handing it back.
-                self.coordinator = self.coordinator.options(durability=QUORUM)
-                raise self.halt(
-                    f"the run {self.name!r} was started with durability='archive', but its group has no archive now. "
-                    "Start the group with archive=... and call run.retry(), or start the run again through a handle "
-                    "without that option and call run.retry()",
-                    [],
-                ) from error
-
-    def send(self, method: Any, *args: Any) -> WaitGenerator[Any]:
-        """Send a command for this run. The response is False if this process has lost the run."""
-        response = yield from self.call_with_retries(method, self.ticket, *args)
-        if response is False:
-            self.lose()
-        return response
-
-    def record(self, entry: HistoryEntry) -> HistoryEntry:
-        """Commit an entry, however long that takes, and return it with its sequence number. May raise
-        `StopExecution`.
-        """
-        take_steps(self._commit(entry := self.history.assign_seq(entry), None))
-        self.raise_if_stopped()
-        return entry
-
-    def record_in_background(
-        self, entry: HistoryEntry, write: Callable[[HistoryEntry], WaitGenerator[HistoryEntry | None]] | None = None
-    ) -> None:
-        """Commit an entry in the background. If given, ``write`` commits the entry or a replacement."""
-        workflow_runtime.submit(wait_async(self._commit(self.history.assign_seq(entry), write)))
-
-    def write(self, entry: HistoryEntry) -> WaitGenerator[HistoryEntry | None]:
-        args = entry.key, entry.call, entry.header, entry.succeeded, entry.data
-        response = yield from self.send(self.coordinator.record_step, *args)
-        if isinstance(response, str):  # the notification may arrive later, and no step may start before then
-            self._set_cancelled(response)
-        return entry if response else None
-
-    def _commit(
-        self, entry: HistoryEntry, write: Callable[[HistoryEntry], WaitGenerator[HistoryEntry | None]] | None
-    ) -> WaitGenerator[None]:
-        written = None
-        try:
-            written = yield from (write or self.write)(entry)
-        except StopExecution:
-            raise
-        except BaseException as error:  # the entry may or may not be committed, so the workflow must not continue
-            raise self.stop_as_crashed(error) from error.__cause__
-        finally:
-            self.history.finish_commit(written or entry, committed=written is not None)
-
-    def start(
-        self, key: str, kind: str, work: Coroutine[Any, Any, HistoryEntry | None], cancelled: HistoryEntry | None = None
-    ) -> None:
-        """Run a coroutine in the background and record its entry, or ``cancelled`` if the run is cancelled."""
-        with self.history.lock:
-            operation = self.background_operations[key] = BackgroundOperation(kind)
-
-        def begin() -> None:
-            operation.task = asyncio.ensure_future(work)
-            operation.task.add_done_callback(end)
-            if self.is_over:
-                operation.task.cancel()
-
-        def end(task: asyncio.Task[HistoryEntry | None]) -> None:
-            error = None if task.cancelled() else task.exception()
-            if error is not None and not isinstance(error, StopExecution):
-                self.stop_as_crashed(error)
-            elif error is None and not self.is_over and (entry := cancelled if task.cancelled() else task.result()):
-                self.record_in_background(entry)
-            with self.history.lock:
-                del self.background_operations[key]
-                self.history.notify()
-
-        workflow_runtime.call_soon(begin)
-
     # --- waiting ------------------------------------------------------------------------------------------------------
 
     def wait(self, branch: Branch, is_ready: Callable[[], Any], position: str = "", until: float | None = None) -> bool:
@@ -477,21 +356,21 @@ class RunExecution(Holding):
         allows it.
         """
         began = time.monotonic()
-        self.raise_if_cancelled_at(branch, position, is_live=False)
+        self.cancellation.raise_at(branch, position, is_live=False)
         while True:
             version = self.history.version
             if is_ready():
                 return True
             self.raise_if_stopped()
-            self.raise_if_cancelled_at(branch, position)
-            if (left := CLOCK_CHECK_SECONDS if until is None else self.environment.seconds_to_wait(until)) <= 0:
+            self.cancellation.raise_at(branch, position)
+            if (left := CLOCK_CHECK_SECONDS if until is None else self.backend.seconds_to_wait(until)) <= 0:
                 return False
-            suspend_in = self.time_to_suspend(began)
+            suspend_in = self.suspender.time_to_suspend(began)
             if suspend_in <= 0 and (running_loop() is None or len(asyncio.all_tasks()) == 1):
-                raise self.suspend()
-            self.release_worker_slot()
+                raise self.suspender.suspend()
+            self.host.release_slot()
             seconds = min(left, suspend_in if suspend_in > 0 else CLOCK_CHECK_SECONDS)
-            workflow_runtime.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
+            workflow_runtime.backend.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
 
     def wait_with_recorded_timeout(
         self, branch: Branch, is_ready: Callable[[], Any], timeout: float | None, error: Any = None, awaited: str = ""
@@ -502,133 +381,14 @@ class RunExecution(Holding):
         """
         key, entry = self.next_decision(branch)
         if entry is None:
-            operation = self.background_operations.get(awaited)
-            self.raise_if_cancelled_at(branch, key, is_live=False)
+            operation = self.recorder.operations.get(awaited)
+            self.cancellation.raise_at(branch, key, is_live=False)
             position = "" if operation is not None and operation.kind == EFFECT else key
-            if self.wait(branch, is_ready, position, None if timeout is None else self.environment.now() + timeout):
+            if self.wait(branch, is_ready, position, None if timeout is None else self.backend.now() + timeout):
                 return False
-            self.record(HistoryEntry(key, f"timeout({timeout:g})"))
+            self.recorder.record(HistoryEntry(key, f"timeout({timeout:g})"))
         self.failures.record_failure(error, branch, key)
         return True
-
-    @property
-    def has_pending_steps(self) -> bool:
-        with self.history.lock:
-            return any(operation.kind != WAIT for operation in self.background_operations.values())
-
-    def drain(self) -> None:
-        """Block until the run's background work has ended and no history entry is waiting to be committed."""
-        self.cancel_operations(WAIT)
-        while True:
-            version = self.history.version
-            if self.is_over or (not self.background_operations and self.history.is_settled):
-                return
-            if self.cancel_reason and self.stop_exception is not None:
-                self.cancel_operations(STEP)
-            self.release_worker_slot()
-            workflow_runtime.wait_for_remote_steps(partial(self.history.wait_for_change, version), CLOCK_CHECK_SECONDS)
-
-    # --- suspension ---------------------------------------------------------------------------------------------------
-
-    def time_to_suspend(self, idle_since: float) -> float:
-        """Return the seconds until a workflow idle since ``idle_since`` may be suspended or should check again."""
-        if not self.is_on_worker or not self.suspensions:
-            return CLOCK_CHECK_SECONDS
-        grace_period, pause = (
-            SUSPEND_AFTER_SECONDS + len(self.history.entries) / REPLAY_STEPS_PER_SECOND,
-            self._next_suspension(),
-        )
-        is_busy = (
-            self.executor_branches
-            or any(thread.is_alive() for thread in [*self.threads])
-            or not self.history.is_settled
-        )
-        if (
-            is_busy
-            or len(self.background_operations) > len(self.suspensions)
-            or {*self.background_operations} - {*self.suspensions}
-        ):
-            return max(grace_period, 0.01)
-        if pause.until is not None and pause.until - self.environment.now() <= grace_period:
-            return max(grace_period, 0.01)
-        return idle_since + grace_period - time.monotonic() if pause.awaits_message else 0.0
-
-    def _next_suspension(self) -> Suspension:
-        pauses = [*self.suspensions.values()]
-        times = [*self.timer_deadlines.values(), *(each.until for each in pauses if each.until is not None)]
-        return Suspension(min(times, default=None), any(each.awaits_message for each in pauses))
-
-    def suspend(self) -> StopExecution:
-        """Return the exception that suspends the run, freeing its process until its next pause ends."""
-        pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self.history.last_seq
-        extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
-
-        def then() -> WaitGenerator[None]:
-            is_due = self.history.last_seq != last_seq or (
-                pause.awaits_message and (yield from self.inbox.has_unread())
-            )
-            for key, due in deadlines.items():
-                if key + DEADLINE_SUFFIX not in self.history.entries:
-                    entry = HistoryEntry(key + DEADLINE_SUFFIX, "deadline", data=repr(due).encode())
-                    yield from self._commit(self.history.assign_seq(entry), None)
-            until = 0.0 if is_due else pause.until
-            yield from self.send(
-                self.coordinator.pause_run, until, pause.awaits_message, self.environment.now(), *extra
-            )
-
-        return self.stop_execution(then())
-
-    # --- cancellation -------------------------------------------------------------------------------------------------
-
-    def has_undelivered_cancellation(self, branch: Branch) -> bool:
-        """Return whether the run is cancelled, but this thread or task has not seen that or started cleaning up."""
-        if not self.cancel_reason or branch.is_cancelled or (branch.is_task and self.root_branch.is_cancelled):
-            return False
-        return not is_cleaning_up(self.exception_being_handled)
-
-    def raise_if_cancelled_at(self, branch: Branch, position: str, *, is_live: bool = True) -> None:
-        """Raise the run's cancellation if the workflow should be cancelled at this history position.
-
-        On replay, that is the position where the cancellation was recorded. A new cancellation is raised only if
-        ``is_live``, meaning that the position is not being replayed.
-        """
-        if self.cancel_reason and position and self.records_cancellation(branch, position, is_live=is_live):
-            raise self.cancellation_error(branch)
-
-    def raise_if_cancelled_before_call(self, claim: HistorySlot) -> None:
-        """Raise the run's cancellation before a call starts. A new cancellation does not affect recorded calls."""
-        if self.cancel_reason:
-            is_live = claim.entry is None and self.has_undelivered_cancellation(claim.branch)
-            self.raise_if_cancelled_at(claim.branch, claim.key, is_live=is_live)
-
-    def records_cancellation(self, branch: Branch, position: str, *, is_live: bool) -> bool:
-        if branch.is_task or branch.is_cancelled:
-            return False
-        entry = self.history.entries.get(CANCELLATION + branch.path)
-        if entry is None and is_live:
-            entry = self.record(HistoryEntry(CANCELLATION + branch.path, "cancel", data=position.encode()))
-        return entry is not None and entry.data == position.encode()
-
-    def cancellation_error(self, branch: Branch) -> RunCancelled:
-        """Return the exception that cancels a workflow thread or task.
-
-        In the workflow's main thread, remote steps and child runs end first.
-        """
-        branch.is_cancelled = True
-        self.history.unreplayed_keys.pop(CANCELLATION + branch.path, None)
-        if branch is self.root_branch:
-            self.root_cancelled.resolve(None)
-            steps = self.cancel_operations(STEP)
-            self.await_children()
-            self.wait(branch, lambda: self.background_operations.keys().isdisjoint(steps) and self.history.is_settled)
-        verb = "has timed out" if self.cancel_reason == TIMED_OUT else "was cancelled"
-        self.cancellations.append(error := RunCancelled(f"the run {self.name!r} {verb}"))
-        return error
-
-
-def _raising(error: BaseException) -> WaitGenerator[None]:
-    yield from ()
-    raise error
 
 
 def current_branch() -> Branch | None:

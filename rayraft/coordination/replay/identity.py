@@ -91,7 +91,7 @@ def stable_value(value: Any) -> Any:
         return "step", value.key
     if type(value) is Handle:
         return "handle", value.name
-    if isinstance(value, workflow_runtime.reference_types):
+    if isinstance(value, workflow_runtime.backend.reference_types):
         return type(value).__name__
     masked = sys.modules.get("numpy.ma")
     if masked is not None and isinstance(value, masked.MaskedArray):  # masked data is garbage; reading sets fill_value
@@ -277,9 +277,13 @@ def _display_value(argument: Any) -> Any:
         return argument
     if isinstance(argument, StepResult):
         return _Earlier(argument)
-    if type(argument) in (list, tuple) and argument and isinstance(argument[0], workflow_runtime.reference_types):
+    if (
+        type(argument) in (list, tuple)
+        and argument
+        and isinstance(argument[0], workflow_runtime.backend.reference_types)
+    ):
         return [_display_value(each) for each in argument]
-    return type(argument).__name__ if isinstance(argument, workflow_runtime.reference_types) else argument
+    return type(argument).__name__ if isinstance(argument, workflow_runtime.backend.reference_types) else argument
 
 
 class _Earlier:

@@ -42,7 +42,7 @@ class Inbox:
         """Record the next message for a receiver. Return False if none arrives by the wall-clock time ``until``."""
         if not await self._acquire_receive_lock(until):
             return False
-        host = self._run.environment
+        host = self._run.backend
         try:
             while not self._assign_message(receiver):
                 limit = None if until is None else host.seconds_to_wait(until)
@@ -55,7 +55,7 @@ class Inbox:
     async def _acquire_receive_lock(self, until: float | None) -> bool:
         if until is None or not self._receive_lock.locked():
             return await self._receive_lock.acquire()
-        while left := self._run.environment.seconds_to_wait(until):
+        while left := self._run.backend.seconds_to_wait(until):
             with suppress(asyncio.TimeoutError):
                 return await asyncio.wait_for(self._receive_lock.acquire(), left)
         return False
@@ -69,7 +69,7 @@ class Inbox:
             self._unread.remove(number := min(self._unread))
             key = self._message_by_receiver[receiver.key] = f"{MAIL}{number}"
             self._receiver_counts[key] += 1
-        self._run.record_in_background(receiver._replace(data=key.encode(), flags=FLAG_RECEIVED_MESSAGE))
+        self._run.recorder.record_in_background(receiver._replace(data=key.encode(), flags=FLAG_RECEIVED_MESSAGE))
         return True
 
     def _fetch(self, limit: float | None) -> WaitGenerator[bool]:

@@ -179,7 +179,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             if not job.cancelled():
                 job.exception()  # asyncio would log it if the job was abandoned
             if entry is None and not future.done() and run.stop_exception is None:
-                run.record_in_background(HistoryEntry(key, "thread"))
+                run.recorder.record_in_background(HistoryEntry(key, "thread"))
             self._wake()
 
         def deliver() -> None:
@@ -213,13 +213,13 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         key, _ = run.next_decision(branch)
         run.history.unreplayed_keys.pop(key + DEADLINE_SUFFIX, None)
         stored = run.history.entries.get(key + DEADLINE_SUFFIX)  # the timer kept running while the run was suspended
-        run.timer_deadlines[key] = until = (
-            run.environment.now() + when - self.time() if stored is None else float(stored.data)
+        run.suspender.timer_deadlines[key] = until = (
+            run.backend.now() + when - self.time() if stored is None else float(stored.data)
         )
         timer = _Timer(when, callback, args, self, context)
 
         def deliver() -> None:
-            del run.timer_deadlines[key]
+            del run.suspender.timer_deadlines[key]
             self._clock_skew += max(0.0, when - self.time() + 1e-6)
             if caller_name != "sleep":
                 self.last_timeout_key = key
@@ -227,7 +227,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             context.run(callback, *args)
 
         def cancel() -> None:
-            run.timer_deadlines.pop(key, None)
+            run.suspender.timer_deadlines.pop(key, None)
             disarm()
 
         caller_name, timer.on_cancel = caller.f_code.co_name, cancel
@@ -254,10 +254,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             if waiter.is_obsolete() or self._run.stop_exception is not None:
                 return
             # Wait in slices, in case the clock is adjusted.
-            if (left := self._run.environment.seconds_to_wait(until)) > 0:
+            if (left := self._run.backend.seconds_to_wait(until)) > 0:
                 handle = self._real_timer(min(left, 60.0), arm)
             else:
-                self._run.record_in_background(HistoryEntry(key, "timer"))
+                self._run.recorder.record_in_background(HistoryEntry(key, "timer"))
 
         def disarm() -> None:
             self._waiters_by_key.pop(key, None)
@@ -355,12 +355,12 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             heapq.heappop(self._deliverable_waiters)
         seq = self._deliverable_waiters[0][0] if self._deliverable_waiters else sys.maxsize
         is_live = seq > history.last_loaded_seq
-        if run.cancel_reason and self._deliver_cancellation(seq, is_live=False):
+        if run.cancellation.reason and self._deliver_cancellation(seq, is_live=False):
             return
         if self._has_history_gap(seq):
             self._recheck_after(0.005)
             return
-        if is_live and run.cancel_reason and self._deliver_cancellation(seq, is_live=True):
+        if is_live and run.cancellation.reason and self._deliver_cancellation(seq, is_live=True):
             return
         if self._after_delivery_callbacks and not self._deliverable_waiters and history.is_settled:
             self._after_delivery_callbacks.popleft()()
@@ -387,10 +387,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             return False
         if entry is None and (branch.is_cancelled or not run.history.is_settled):
             return False
-        if (entry is None or entry.seq < seq) and run.records_cancellation(
+        if (entry is None or entry.seq < seq) and run.cancellation.occurs_at(
             branch, self._cancellation_key, is_live=is_live
         ):
-            self._main_task.cancel(str(run.cancellation_error(branch)))
+            self._main_task.cancel(str(run.cancellation.deliver(branch)))
             self._wake()
             return True
         return False
@@ -412,19 +412,19 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def _on_idle(self) -> None:
         run = self._run
-        run.release_worker_slot()
-        if run.is_on_worker and run.suspensions:
+        run.host.release_slot()
+        if run.host.is_worker and run.suspender.waits:
             self._idle_since = self._idle_since or time.monotonic()
-            if (left := run.time_to_suspend(self._idle_since)) > 0:
+            if (left := run.suspender.time_to_suspend(self._idle_since)) > 0:
                 self._recheck_after(left)
             elif len(run.event_loops) == 1 and all(map(self._is_suspendable, asyncio.all_tasks(self))):
-                run.suspend()
+                run.suspender.suspend()
 
     def _is_suspendable(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task waits for `rayraft.sleep`, `rayraft.receive` or other tasks."""
         awaited = getattr(task, "_fut_waiter", None)  # without this attribute, the run keeps its thread
         if awaited in self._keys_by_future:
-            return self._keys_by_future[awaited] in self._run.suspensions
+            return self._keys_by_future[awaited] in self._run.suspender.waits
         inner: Any = task.get_coro()
         while hasattr(getattr(inner, "cr_await", None), "cr_frame"):
             inner = inner.cr_await

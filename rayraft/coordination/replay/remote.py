@@ -13,8 +13,8 @@ from cloudpickle import cloudpickle
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
 from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
+from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.classes import Classes, ClassPickler, external
-from rayraft.coordination.replay.hosts import DEFAULT_WORKFLOW_ENVIRONMENT, WorkflowEnvironment
 from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -81,10 +81,10 @@ class RemoteCall(NamedTuple):
         args: Any,
         kwargs: Any,
         classes: Classes,
-        host: WorkflowEnvironment = DEFAULT_WORKFLOW_ENVIRONMENT,
+        backend: WorkflowBackend,
     ) -> RemoteCall:
         externals: list[Any] = []
-        is_remote = host.has_cluster()
+        is_remote = backend.has_cluster()
         target: Any = step.function
         # Pass ``self`` as an argument, so that no task sees another task's changes to it.
         if is_remote and step.owner is not None:
@@ -130,7 +130,8 @@ class RemoteCall(NamedTuple):
 def _box(argument: Any) -> Any:
     return (
         Boxed(argument)
-        if workflow_runtime.reference_types and isinstance(argument, workflow_runtime.reference_types[0])
+        if workflow_runtime.backend.reference_types
+        and isinstance(argument, workflow_runtime.backend.reference_types[0])
         else argument
     )
 
@@ -148,7 +149,7 @@ class _CallPickler(ClassPickler):
 
     def reducer_override(self, obj: Any) -> Any:
         is_external = isinstance(obj, (StepResult, Boxed))
-        passed = obj if is_external else workflow_runtime.pass_out_of_band(obj, self._is_argument)
+        passed = obj if is_external else workflow_runtime.backend.pass_out_of_band(obj, self._is_argument)
         if passed is None:
             return super().reducer_override(obj)
         self._externals.append(passed)
@@ -213,7 +214,7 @@ def perform(
 async def launch_step(call: RemoteCall, this: ThisStep) -> Outcome:
     """Run a step in the cluster, or in a thread if there is no cluster."""
     if call.function:
-        return await workflow_runtime.launch_step(call, this)
+        return await workflow_runtime.backend.launch_step(call, this)
     step = call.step
     args = this, step.function, call.arguments, call.externals, step.spill_dir
     done = run_in_thread(lambda: perform(*args, classes=call.classes))

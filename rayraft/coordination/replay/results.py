@@ -35,7 +35,7 @@ class StepResult:
 
     def result(self, timeout: float | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
-        if not workflow_runtime.wait_for_remote_steps(
+        if not workflow_runtime.backend.wait_for_remote_steps(
             self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit
         ):
             raise self._timeout(timeout)
@@ -89,7 +89,7 @@ class RecordedResult(StepResult):
         limit, branch = check_timeout(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)
         if branch is None:
-            is_done = workflow_runtime.wait_for_remote_steps(
+            is_done = workflow_runtime.backend.wait_for_remote_steps(
                 self.run.history.commit_future(self.key).wait_done, FOREVER if limit is None else limit
             )
         else:
@@ -195,7 +195,7 @@ def _in_finish_order(results: Sequence[StepResult]) -> Generator[int | None, Any
     limit, _ = yield None
     for count in range(len(results)):
         wakeup[0] = WaitableFuture()
-        is_done = len(finished) > count or workflow_runtime.wait_for_remote_steps(
+        is_done = len(finished) > count or workflow_runtime.backend.wait_for_remote_steps(
             wakeup[0].wait_done, FOREVER if limit is None else limit
         )
         limit, _ = yield finished[count] if is_done else None

@@ -1,4 +1,4 @@
-"""The per-process workflow runtime: a background event loop, and the hooks that `rayraft.ray` installs."""
+"""The per-process workflow runtime: a background event loop, and the backend."""
 
 from __future__ import annotations
 
@@ -6,28 +6,20 @@ import asyncio
 import contextvars
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.interrupts import wait_for
 from rayraft.client.uptime import uptime
-from rayraft.coordination.journal import ThisStep
-from rayraft.errors import BadCall
+from rayraft.coordination.replay.backend import WorkflowBackend
 
 if TYPE_CHECKING:
-    from rayraft.coordination.outcomes import Outcome
     from rayraft.coordination.replay.execution import RunExecution
-    from rayraft.coordination.replay.remote import RemoteCall
 
 # A step appears in its run's status after running this long. At most this many steps are listed.
 LONG_STEP_SECONDS, MAX_REPORTED_STEPS = 1.0, 10
-
-
-def _no_workers(coordinator: Handle, modules: str = "") -> str:
-    raise BadCall("start() requires Ray workers: call result() to execute the run in this process instead")
 
 
 class WorkflowRuntime:
@@ -35,17 +27,7 @@ class WorkflowRuntime:
 
     def __init__(self) -> None:
         self.runs: set[RunExecution] = set()
-        self.has_cluster: Callable[[], bool] = lambda: False  # without a cluster, remote steps run in threads
-        self.launch_step: Callable[[RemoteCall, ThisStep], Awaitable[Outcome]]  # runs a remote step in the cluster
-        self.reference_types: tuple[type, ...] = ()  # types that refer to remote values and differ between executions
-        # Returns a handle that resolves to ``[value]`` in a task, if the cluster must serialize the value; else None.
-        self.pass_out_of_band: Callable[[Any, bool], Any] = lambda value, is_argument: None
-        self.wait_for_remote_steps: Callable[[Callable[[float], bool], float], bool] = (
-            wait_for  # waits for remote steps
-        )
-        # Creates the worker pool for this process's runtime environment and these modules, and returns its key.
-        self.ensure_workers: Callable[..., str] = _no_workers
-        self.restore_workers: Callable[[Handle], None] = lambda coordinator: None  # for runs that were started earlier
+        self.backend = WorkflowBackend()  # `rayraft.ray` installs its own
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
@@ -100,3 +82,8 @@ class WorkflowRuntime:
 
 
 workflow_runtime = WorkflowRuntime()
+
+
+def backend_for(coordinator: Handle) -> WorkflowBackend:
+    """Return the backend of a group's runs: that of its sandbox, or this process's."""
+    return getattr(coordinator._group, "run_host", workflow_runtime.backend)

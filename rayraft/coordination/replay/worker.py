@@ -11,6 +11,7 @@ from typing import Any
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import WaitGenerator, current_task_or_thread
 from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.features import features_of
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, RunCancelled, StopExecution
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
 from rayraft.coordination.outcomes import (
@@ -24,13 +25,12 @@ from rayraft.coordination.outcomes import (
 )
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import NO_STORED_CODE, Call, flag_as_archived
-from rayraft.coordination.replay.execution import RunExecution
+from rayraft.coordination.replay.execution import Host, RunExecution
 from rayraft.coordination.replay.failures import causes_of
-from rayraft.coordination.replay.hosts import workflow_environment_for
 from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.loop import replay_loops
 from rayraft.coordination.replay.remote import call_here
-from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RUNS
@@ -46,11 +46,6 @@ class ContinueAsNew(BaseException):
         self.arguments = arguments
 
 
-def supports_run_lifecycle(group: Handle) -> bool:
-    """Return whether the group's version of the coordinator supports children, cleanup, timeouts and retention."""
-    return "cancel_run" in group._group.commands
-
-
 def acquire_run(
     group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run"
 ) -> WaitGenerator[Any]:
@@ -59,7 +54,7 @@ def acquire_run(
     def make(ticket: str, answer: Any) -> Any:
         return RunExecution(Mailbox.for_handle(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
-    now = workflow_environment_for(group).now()
+    now = backend_for(group).now()
     return (yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED))
 
 
@@ -80,32 +75,28 @@ def take_queued_runs(group: Handle, count: int, pool: str, generation: int) -> l
     """Take up to ``count`` queued runs from a worker pool with a single command."""
 
     def make(ticket: str, answer: Any) -> RunExecution:
-        run = RunExecution(Mailbox.for_handle(group), ticket, *answer)
-        run.is_on_worker = True
-        return run
+        return RunExecution(Mailbox.for_handle(group), ticket, *answer)
 
     return request_many(group, "take_runs", count, pool, generation, make=make, suffix=NOTIFIED)
 
 
 def _taken_by_worker(joining: WaitGenerator[Any]) -> RunExecution | None:
     run: RunExecution | None = take_steps(joining) or None
-    if run is not None:
-        run.is_on_worker = True
     return run
 
 
-def execute_run(run: RunExecution, call: Call | None = None, classes: Classes | None = None) -> Outcome | None:
+def execute_run(
+    run: RunExecution, call: Call | None = None, classes: Classes | None = None, *, on_worker: bool = True
+) -> Outcome | None:
     """Execute a run, using its stored code if ``call`` is None. Return None unless it succeeds or fails here.
 
     Raise FlowStopped if the workflow does not match its history. Exceptions from signal handlers propagate.
     """
-    run.release_worker_slot, run.exception_being_handled = RELEASE_WORKER_SLOT.get(), sys.exc_info()[1]
-    run.await_children = partial(_await_children, run)
-    run.classes = classes or run.classes
+    run.begin(Host(on_worker, RELEASE_WORKER_SLOT.get(), sys.exc_info()[1], _await_children), classes)
     try:
         with workflow_runtime.register_run(run), run.classes.active():
             outcome = _execute(run, call)
-            run.drain()
+            run.recorder.drain()
             if run.stop_exception is None:
                 with suppress(StopExecution):
                     return _report_outcome(run, outcome)
@@ -173,11 +164,11 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
             for key in run.history.unreplayed_keys
             if (entry := run.history.entries[key]).is_step and entry.succeeded
         )
-        if not (run.cancel_reason or run.history.has_legacy_keys) and (first := next(skipped, None)):
+        if not (run.cancellation.reason or run.history.has_legacy_keys) and (first := next(skipped, None)):
             raise run.halt_on_mismatch(first, "returns without calling it")
     with suppress(RunCancelled):
-        run.raise_if_cancelled_at(run.root_branch, "end")
-        run.wait(run.root_branch, lambda: not run.has_pending_steps, "end")
+        run.cancellation.raise_at(run.root_branch, "end")
+        run.wait(run.root_branch, lambda: not run.recorder.has_pending_steps, "end")
     return outcome
 
 
@@ -188,34 +179,34 @@ def _continuation(error: BaseException) -> ContinueAsNew | None:
 
 def _report_outcome(run: RunExecution, outcome: Outcome) -> Outcome | None:
     group, dumps = run.coordinator, partial(run.classes.dumps, portable=True)
-    if outcome.error is None and not run.cancellations:
+    if outcome.error is None and not run.cancellation.errors:
         try:
             data = check_size(group, f"the result of {run.name!r}", pack(run.name, outcome.value, None, dumps))
         except BadCall as error:
             return _report_failure(run, error)
-        state = take_steps(run.send(group.end_run, True, data))
+        state = take_steps(run.recorder.send(group.end_run, True, data))
         run.mark_released()
         if state is True:
             remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
         return outcome._replace(data=data) if state is True else None
-    if outcome.error is not None and not run.cancellations and (continuation := _continuation(outcome.error)):
-        if take_steps(run.send(group.continue_run, continuation.arguments, run.inbox.read_message_keys)):
+    if outcome.error is not None and not run.cancellation.errors and (continuation := _continuation(outcome.error)):
+        if take_steps(run.recorder.send(group.continue_run, continuation.arguments, run.inbox.read_message_keys)):
             remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
         run.mark_released()
         return None
-    return _report_failure(run, outcome.error or run.cancellations[0])
+    return _report_failure(run, outcome.error or run.cancellation.errors[0])
 
 
 def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
-    plan, stored = run.failures.plan_retry(error, is_cancelled=bool(run.cancellations)), error
+    plan, stored = run.failures.plan_retry(error, is_cancelled=bool(run.cancellation.errors)), error
     for spare in plan.reusable_steps:
-        run.record_in_background(spare)
-    run.drain()
+        run.recorder.record_in_background(spare)
+    run.recorder.drain()
     run.raise_if_stopped()
-    text = "" if run.cancellations and not isinstance(error, Exception) else traceback_of(error)
+    text = "" if run.cancellation.errors and not isinstance(error, Exception) else traceback_of(error)
     if not isinstance(error, Exception):  # the error must not terminate the applications that request the result
         stored = FlowStopped(f"the function of {run.name!r} exited with {error!r}")
-    if plan.compensation and not run.cancellations:
+    if plan.compensation and not run.cancellation.errors:
         note = (
             f"the run {run.name!r} ran {plan.compensation} after its step failed, so starting it again does not retry "
             "that step. run.retry() does, and repeats no completed step; run.forget() starts over"
@@ -223,15 +214,15 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
         log.warning(note)
         text = f"{note[: MAX_ERROR // 4]}\n{text[-MAX_ERROR * 3 // 4 + 1 :]}"
     children = [name for key, name in run.awaited_runs.items() if key in plan.dropped_keys]
-    data = pack_error(stored, partial(run.classes.dumps, portable=True), run.exception_being_handled)
+    data = pack_error(stored, partial(run.classes.dumps, portable=True), run.host.exception_being_handled)
     args = (
         data,
         text,
         [*plan.dropped_keys],
         not plan.compensation,
-        *([children] if supports_run_lifecycle(run.coordinator) else []),
+        *([children] if features_of(run.coordinator).lifecycle else []),
     )
-    state = take_steps(run.send(run.coordinator.end_run, False, *args))
+    state = take_steps(run.recorder.send(run.coordinator.end_run, False, *args))
     run.mark_released()
     return Outcome(error=error, data=data) if state is True else None
 
@@ -239,10 +230,10 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
 def _await_children(run: RunExecution) -> None:
     """Wait for a cancelled run's children to clean up, and execute the cleanup of those that have no worker."""
     group = run.coordinator
-    for child in take_steps(run.call_with_retries(group.cancelled_children, run.name)):
+    for child in take_steps(run.recorder.call_with_retries(group.cancelled_children, run.name)):
         joined = None
         while joined is not False:
             run.raise_if_stopped()
             with suppress(LockLost, FlowStopped):
                 if isinstance(joined := take_steps(acquire_run(group, child, 5.0)), RunExecution):
-                    execute_run(joined)
+                    execute_run(joined, on_worker=False)

@@ -36,11 +36,6 @@ def live_workers(group: str) -> list[str]:
     return [name for name in names if not name.startswith(f"{group}:worker-{DISPATCHER}-")]
 
 
-def has_pools(coordinator: Handle) -> bool:
-    """Return whether the group's version of the coordinator has a worker pool per runtime environment."""
-    return "open_pool" in coordinator._group.commands
-
-
 @cache
 def _actor_class(cls: type) -> Any:
     return ray.remote(num_cpus=0)(cls)

@@ -21,7 +21,7 @@ import pytest
 
 import rayraft
 from rayraft.client.waiting import run_in_thread
-from rayraft.coordination.replay import execution, remote, worker
+from rayraft.coordination.replay import execution, recording, remote, suspension, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.differential import plain
@@ -87,14 +87,15 @@ class Faults:
         self.completed: dict[str, str] = {}  # by execution: the calls that were recorded as completed when it began
         self.crashes = 0
         self._chance, self._random, self._calls, self._struck = 0.0, random.Random(), list[str](), set[Any]()
-        write, init = execution.RunExecution.write, execution.RunExecution.__init__
+        write, init = recording.Recorder.write, execution.RunExecution.__init__
 
-        def crashing_write(run: Any, entry: Any) -> Any:
+        def crashing_write(recorder: Any, entry: Any) -> Any:
+            run = recorder._run
             place = run.name, entry.key, entry.call
             if place not in self._struck and self._random.random() < self._chance:
                 self._struck.add(place)
                 return self._crash(run)
-            written = yield from write(run, entry)
+            written = yield from write(recorder, entry)
             if written is not None and entry.succeeded:
                 self._calls.append(entry.call)
             if written is not None and self._random.random() < self._chance:
@@ -106,7 +107,7 @@ class Faults:
             init(run, *args)
             self.completed[run.fence] = " ".join(self._calls)
 
-        patch.setattr(execution.RunExecution, "write", crashing_write)
+        patch.setattr(recording.Recorder, "write", crashing_write)
         patch.setattr(execution.RunExecution, "__init__", noting_init)
 
     def reset(self, seed: int, chance: float) -> None:
@@ -127,12 +128,12 @@ async def launch(call: remote.RemoteCall, this: Any) -> Any:
 @contextlib.contextmanager
 def harness() -> Iterator[Harness]:
     with pytest.MonkeyPatch.context() as patch, solo() as group:
-        patch.setattr(workflow_runtime, "has_cluster", lambda: True)
-        patch.setattr(workflow_runtime, "launch_step", launch, raising=False)
-        patch.setattr(workflow_runtime, "ensure_workers", lambda *_: "")
-        patch.setattr(workflow_runtime, "restore_workers", lambda _: None)
-        patch.setattr(execution, "SUSPEND_AFTER_SECONDS", 0.0)
-        patch.setattr(execution, "REPLAY_STEPS_PER_SECOND", 1e9)
+        patch.setattr(workflow_runtime.backend, "has_cluster", lambda: True)
+        patch.setattr(workflow_runtime.backend, "launch_step", launch)
+        patch.setattr(workflow_runtime.backend, "ensure_workers", lambda *_: "")
+        patch.setattr(workflow_runtime.backend, "restore_workers", lambda _: None)
+        patch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
+        patch.setattr(suspension, "REPLAY_STEPS_PER_SECOND", 1e9)
         try:
             yield Harness(group, Faults(patch))
         finally:

@@ -17,8 +17,8 @@ from rayraft.coordination.journal import Branch
 from rayraft.coordination.replay import calls, children, loop, remote
 from rayraft.coordination.replay.changes import ArgumentMutationTracker
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.failures import FailureTracker
+from rayraft.coordination.replay.recording import Recorder
 from tests.coordination.differential.programs import Generator
 from tests.coordination.differential.runner import MODES, harness
 
@@ -103,9 +103,9 @@ def tasks_are_known_by_their_first_step(patch: pytest.MonkeyPatch) -> str:
 
 
 def timeouts_are_not_recorded(patch: pytest.MonkeyPatch) -> str:
-    record = RunExecution.record
+    record = Recorder.record
     patch.setattr(
-        RunExecution, "record", lambda run, entry: entry if entry.call.startswith("timeout") else record(run, entry)
+        Recorder, "record", lambda self, entry: entry if entry.call.startswith("timeout") else record(self, entry)
     )
     return "slow.result(timeout"
 

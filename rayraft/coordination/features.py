@@ -1,0 +1,36 @@
+"""What a group's version of `rayraft.Coordinator` supports. A group keeps its version until it is upgraded."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from itertools import accumulate
+from operator import and_
+from typing import Final, NamedTuple
+
+from rayraft.client.handle import Handle
+from rayraft.coordination.primitive import unsupported_error
+
+_MARKER_COMMANDS: Final = "join_run", "open_pool", "cancel_run", "await_run"  # the command that each feature added
+
+
+class Features(NamedTuple):
+    """The workflow features of a coordinator, oldest first. Each one implies those before it."""
+
+    runs: bool
+    pools: bool  # a worker pool per runtime environment
+    lifecycle: bool  # children, cleanup, timeouts and retention
+    ownership: bool  # parents own and await their children; progress reports; code replacement
+
+
+@lru_cache(maxsize=16)
+def _features(commands: frozenset[str]) -> Features:
+    return Features(*accumulate((marker in commands for marker in _MARKER_COMMANDS), and_))
+
+
+def features_of(coordinator: Handle) -> Features:
+    return _features(coordinator._group.commands)
+
+
+def require_lifecycle(coordinator: Handle, what: str) -> None:
+    if not features_of(coordinator).lifecycle:
+        raise unsupported_error(coordinator, what)

@@ -1,0 +1,83 @@
+"""Suspends a run that only waits, so that it occupies no process."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rayraft.client.waiting import WaitGenerator
+from rayraft.coordination.features import features_of
+from rayraft.coordination.journal import StopExecution
+from rayraft.coordination.replay.backend import CLOCK_CHECK_SECONDS
+from rayraft.coordination.replay.failures import DEADLINE_SUFFIX
+from rayraft.coordination.replay.history import HistoryEntry
+
+if TYPE_CHECKING:
+    from rayraft.coordination.replay.execution import RunExecution
+
+SUSPEND_AFTER_SECONDS = 1.0  # how long a run waits in its thread before it is suspended
+REPLAY_STEPS_PER_SECOND: Final = 100  # A long history extends that wait, because all of it is replayed on resumption.
+
+
+class Suspension(NamedTuple):
+    """A wait that needs no process: for a wall-clock time, for a message, or for whichever comes first."""
+
+    until: float | None
+    awaits_message: bool = False
+
+
+class Suspender:
+    """The waits of one execution that can continue without its process."""
+
+    def __init__(self, run: RunExecution) -> None:
+        self._run = run
+        self.waits: dict[str, Suspension] = {}
+        self.timer_deadlines: dict[str, float] = {}  # wall-clock deadlines of asyncio timers
+
+    def time_to_suspend(self, idle_since: float) -> float:
+        """Return the seconds until a workflow idle since ``idle_since`` may be suspended or should check again."""
+        if not self._run.host.is_worker or not self.waits:
+            return CLOCK_CHECK_SECONDS
+        grace_period, pause = (
+            SUSPEND_AFTER_SECONDS + len(self._run.history.entries) / REPLAY_STEPS_PER_SECOND,
+            self._next_suspension(),
+        )
+        is_busy = (
+            self._run.executor_branches
+            or any(thread.is_alive() for thread in [*self._run.threads])
+            or not self._run.history.is_settled
+        )
+        if (
+            is_busy
+            or len(self._run.recorder.operations) > len(self.waits)
+            or {*self._run.recorder.operations} - {*self.waits}
+        ):
+            return max(grace_period, 0.01)
+        if pause.until is not None and pause.until - self._run.backend.now() <= grace_period:
+            return max(grace_period, 0.01)
+        return idle_since + grace_period - time.monotonic() if pause.awaits_message else 0.0
+
+    def _next_suspension(self) -> Suspension:
+        pauses = [*self.waits.values()]
+        times = [*self.timer_deadlines.values(), *(each.until for each in pauses if each.until is not None)]
+        return Suspension(min(times, default=None), any(each.awaits_message for each in pauses))
+
+    def suspend(self) -> StopExecution:
+        """Return the exception that suspends the run, freeing its process until its next pause ends."""
+        pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self._run.history.last_seq
+        extra = (bool(self._run.cancellation.reason),) if features_of(self._run.coordinator).lifecycle else ()
+
+        def then() -> WaitGenerator[None]:
+            is_due = self._run.history.last_seq != last_seq or (
+                pause.awaits_message and (yield from self._run.inbox.has_unread())
+            )
+            for key, due in deadlines.items():
+                if key + DEADLINE_SUFFIX not in self._run.history.entries:
+                    entry = HistoryEntry(key + DEADLINE_SUFFIX, "deadline", data=repr(due).encode())
+                    yield from self._run.recorder.commit(self._run.history.assign_seq(entry), None)
+            until = 0.0 if is_due else pause.until
+            yield from self._run.recorder.send(
+                self._run.coordinator.pause_run, until, pause.awaits_message, self._run.backend.now(), *extra
+            )
+
+        return self._run.stop_execution(then())
