@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import warnings
 from collections.abc import Callable, Collection
 from functools import cache
 from typing import Any
@@ -51,6 +52,13 @@ def create_actors(
         )
         with actor_creation_lock:
             _actor_class(cls).options(name=name, get_if_exists=True, **options).remote(group, *args)
+
+
+def was_restarted() -> bool:
+    """Return whether Ray has restarted this actor. Call it before starting threads, which share the warning filters."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Ray implements this property with a deprecated one
+        return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
 def serve_group(group: str, serve: Callable[[Handle], None]) -> None:
