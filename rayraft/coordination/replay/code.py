@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import dis
 import hashlib
+import operator
 import os
+import pkgutil
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache, lru_cache, reduce
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.coordination.replay.classes import Classes, ClassPickler
+from rayraft.machine.arguments import PLAIN_TYPES, pickle_value
 from rayraft.machine.code.by_value import pickling_by_value
 from rayraft.machine.code.modules import (
     MAIN_MODULE,
@@ -86,32 +89,83 @@ def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
     run.
     """
     own = _user_modules()
-    try:
-        return _pack(call, own, parent)
-    except Exception:  # A module holds a lock or a connection, so the worker imports all but the function's package.
-        package = (getattr(call[0], "__module__", None) or MAIN_MODULE).partition(".")[0]
-        return _pack(call, [name for name in own if name.partition(".")[0] == package], parent)
+    with suppress(Exception):
+        return _pack(call, own, parent, None)
+    # A module holds a lock or a connection, so the worker imports all modules but the function's package, or all.
+    package = (getattr(call[0], "__module__", None) or MAIN_MODULE).partition(".")[0]
+    if copied := [name for name in own if name.partition(".")[0] == package]:
+        with suppress(Exception):
+            return _pack(call, copied, parent, ModuleGlobals(copied))
+    return _pack(call, (), parent, ModuleGlobals(()))
 
 
-def _pack(call: Call, copied: Collection[str], parent: Classes | None) -> PackedCode:
+def _pack(call: Call, copied: Collection[str], parent: Classes | None, shared: ModuleGlobals | None) -> PackedCode:
     with pickling_by_value(copied):
-        data = (pickler := _CodePickler((), parent)).dumps(call)
+        data = (pickler := _CodePickler((), parent, shared)).dumps(call)
         modules = _collect_module_sources(frozenset(pickler.imports))
         if modules.digest:
-            data = (pickler := _CodePickler(modules.overlay().sources, parent)).dumps(call)
+            data = (pickler := _CodePickler(modules.overlay().sources, parent, shared)).dumps(call)
             data += modules.digest.encode() + _MODULES_TRAILER
     return PackedCode(data, pickler.classes, modules)
+
+
+class _ImportedGlobal:
+    """A placeholder that unpickles as a global of a module, which the reader imports."""
+
+    def __init__(self, module: str, name: str) -> None:
+        self.module, self._name = module, name
+
+    def __reduce__(self) -> Any:
+        return pkgutil.resolve_name, (f"{self.module}:{self._name}",)
+
+
+class ModuleGlobals:
+    """Pickles by name the globals of user modules that cannot be pickled by value.
+
+    cloudpickle copies each global that a function uses, even one that it imported from another module. It also copies
+    the function of a step, whose name is bound to the step instead.
+    """
+
+    def __init__(self, copied: Collection[str]) -> None:
+        """``copied`` has the modules that are pickled by value, and that the reader does not import."""
+        self._copied = copied
+        self._names: dict[int, tuple[str, str]] = {}
+        for module in _user_modules():  # a module comes after those that it imports, so the defining one wins
+            for name, value in [*getattr(sys.modules.get(module), "__dict__", {}).items()]:
+                if name.isidentifier() and not name.startswith("__"):
+                    self._names.setdefault(id(value), (module, name))
+
+    def reduce_function(self, function: FunctionType, reduced: Any) -> Any:
+        """Adapt ``reduced``, which pickles a function by value."""
+        module = function.__module__
+        if module not in self._copied and module in _user_modules():
+            path = f"{function.__qualname__}.function"
+            with suppress(AttributeError):
+                if reduce(getattr, path.split("."), sys.modules[module]) is function:
+                    return operator.getitem, ([_ImportedGlobal(module, path)], 0)
+        make, args, (attributes, slots), *rest = reduced
+        used = {name: self._by_name_if_unpicklable(value) for name, value in slots["__globals__"].items()}
+        return make, args, (attributes, slots | {"__globals__": used}), *rest
+
+    def _by_name_if_unpicklable(self, value: Any) -> Any:
+        if type(value) in PLAIN_TYPES or (name := self._names.get(id(value))) is None or name[0] in self._copied:
+            return value
+        try:
+            pickle_value(value)
+        except Exception:
+            return _ImportedGlobal(*name)
+        return value
 
 
 class _CodePickler(ClassPickler):
     """Collects in ``imports`` the modules that loading or running the code imports."""
 
-    def __init__(self, imported: Collection[str], parent: Classes | None) -> None:
+    def __init__(self, imported: Collection[str], parent: Classes | None, shared: ModuleGlobals | None) -> None:
         """Pickle classes from the ``imported`` modules by name, because the worker imports those anyway."""
         self.classes = Classes() if parent is None else parent.copy()
         super().__init__(self.classes, registers=True)
         self.imports: set[str] = set()
-        self._imported = imported
+        self._imported, self._shared = imported, shared
 
     def reducer_override(self, obj: Any) -> Any:
         is_class = issubclass(type(obj), type)
@@ -120,6 +174,9 @@ class _CodePickler(ClassPickler):
         reduced = super().reducer_override(obj)
         if type(obj) is FunctionType and reduced is not NotImplemented:
             self.imports.update(_imported_module_names(obj.__code__, obj.__globals__.get("__package__") or ""))
+            return reduced if self._shared is None else self._shared.reduce_function(obj, reduced)
+        if type(obj) is _ImportedGlobal:
+            self.imports.add(obj.module)
         elif reduced is NotImplemented and (is_class or type(obj) is FunctionType):
             self.imports.add(obj.__module__)
         elif type(obj) is ModuleType and self.dispatch_table[ModuleType](obj)[1] == (obj.__name__,):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cloudpickle import cloudpickle
@@ -15,6 +17,7 @@ from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExe
 from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.classes import Classes, ClassPickler, external
+from rayraft.coordination.replay.code import ModuleGlobals
 from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -91,8 +94,8 @@ class RemoteCall(NamedTuple):
             target, args = target.__func__, (step.owner, *args)
         boxed = [_box(each) for each in args], {name: _box(each) for name, each in kwargs.items()}
         try:
-            function = _CallPickler(classes, externals, is_argument=False).dumps(target) if is_remote else b""
-            arguments: Any = _CallPickler(classes, externals, is_argument=True).dumps(boxed)
+            function = _pickle_code(target, classes, externals, is_argument=False) if is_remote else b""
+            arguments: Any = _pickle_code(boxed, classes, externals, is_argument=True)
         except Exception as error:
             if is_remote:
                 raise BadCall(
@@ -142,16 +145,30 @@ def _intern_function(function: bytes) -> bytes:
     return function
 
 
+def _pickle_code(value: Any, classes: Classes, externals: list[Any], *, is_argument: bool) -> bytes:
+    """Pickle a step or its arguments. If that fails, let the step's process import the globals that they use."""
+    count = len(externals)
+    with suppress(Exception):
+        return _CallPickler(classes, externals, None, is_argument=is_argument).dumps(value)
+    del externals[count:]
+    return _CallPickler(classes, externals, ModuleGlobals(()), is_argument=is_argument).dumps(value)
+
+
 class _CallPickler(ClassPickler):
-    def __init__(self, classes: Classes, externals: list[Any], *, is_argument: bool) -> None:
+    def __init__(
+        self, classes: Classes, externals: list[Any], shared: ModuleGlobals | None, *, is_argument: bool
+    ) -> None:
         super().__init__(classes, registers=True)
-        self._externals, self._is_argument = externals, is_argument
+        self._externals, self._shared, self._is_argument = externals, shared, is_argument
 
     def reducer_override(self, obj: Any) -> Any:
         is_external = isinstance(obj, (StepResult, Boxed))
         passed = obj if is_external else workflow_runtime.backend.pass_out_of_band(obj, self._is_argument)
         if passed is None:
-            return super().reducer_override(obj)
+            reduced = super().reducer_override(obj)
+            if self._shared is None or type(obj) is not FunctionType or reduced is NotImplemented:
+                return reduced
+            return self._shared.reduce_function(obj, reduced)
         self._externals.append(passed)
         return external, (len(self._externals) - 1,)
 
