@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from rayraft.client.handle import Handle
 from rayraft.coordination.primitive import unsupported_error
 
-_MARKER_COMMANDS: Final = "join_run", "open_pool", "cancel_run", "await_run"  # the command that each feature added
+_MARKER_COMMANDS: Final = "join_run", "open_pool", "cancel_run", "delete_run"  # the command that each feature added
 
 
 class Features(NamedTuple):

@@ -30,13 +30,20 @@ from rayraft.client.waiting import (
 )
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of, require_lifecycle
-from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
 from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.coordination.paused import resume_paused
 from rayraft.coordination.pauses import seconds_until
 from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
-from rayraft.coordination.replay.children import ChildResult, child_result, perform_recorded_operation, send_from_run
+from rayraft.coordination.replay.children import (
+    ChildResult,
+    ParentCall,
+    child_result,
+    perform_recorded_operation,
+    send_from_run,
+    start_child,
+)
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import NO_STORED_CODE, Call, PackedCode, flag_as_archived, pack_code
 from rayraft.coordination.replay.execution import RunExecution
@@ -73,6 +80,7 @@ RESTORE_WORKERS_TIMEOUT_SECONDS: Final = (
 )
 CANCEL_CLEANUP_WAIT_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
 PAUSE_CHECK_SECONDS = 2.0  # how long `Flow.result` waits before it checks whether the run is paused
+OMITTED_CODE: Final = b"-"  # a signature without code tells the coordinator that the caller only waits
 # This process's worker pools, keyed by the hash of their modules.
 _worker_pools_by_handle: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
 
@@ -120,6 +128,7 @@ class Flow(Primitive):
     kind = "flow"
     # Defaults for attributes that pickles from earlier versions lack.
     _timeout, _is_detached, _is_started = 0.0, False, False
+    _arguments_hash = ""  # inside a workflow, the hash of the arguments that it was started with
     _code: tuple[PackedCode, bytes] | None = None  # the submitted code and the signature of its arguments
 
     def __init__(
@@ -178,8 +187,8 @@ class Flow(Primitive):
         After `start`, this method waits for Ray's workers instead. It raises TimeoutError after ``timeout`` seconds,
         and the run continues.
 
-        If this `Flow` was given a function and the run had already failed, it is retried from the failed step. If the
-        run is paused (see `status`), this raises FlowStopped.
+        If this `Flow` was given a function and the run had already failed, it is retried from the failed step with that
+        function. Otherwise waiting changes nothing. If the run is paused (see `status`), this raises FlowStopped.
         """
         limit = check_timeout(timeout)
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
@@ -189,19 +198,24 @@ class Flow(Primitive):
     def _future(self) -> StepResult:
         """Return a future for the result, for use with `rayraft.wait` and similar functions."""
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
-            return ChildResult(scope, self).start()
+            return ChildResult.of(scope, self).start()
         future = StepResult(f"the run {self.name!r}")
         finishing = wait_async(self._run_to_completion(Timeouts(None, self._coordinator._timeout_s), None))
         workflow_runtime.submit(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
         return future
 
-    def _run_to_completion(self, limits: Timeouts, parent: RunExecution | None) -> WaitGenerator[Outcome]:
+    def _run_to_completion(self, limits: Timeouts, parent: ChildResult | None) -> WaitGenerator[Outcome]:
         """Execute the run or wait for it, and return its outcome."""
-        if self._is_started and (outcome := (yield from self._outcome(must_exist=False))) is not None:
-            return outcome
-        code, signature = (self._code if self._is_started or parent else None) or self._pack_code(
-            parent, required=False
-        )
+        if self._is_started and parent is None:
+            if (outcome := (yield from self._outcome(must_exist=False))) is not None:
+                return outcome
+            if self._code is None:
+                self._pack_code(None, required=False)  # for the classes in the outcome
+        if self._is_started or (parent and self._function is None):
+            code, signature = PackedCode(b"", self._code[0].classes if self._code else Classes()), OMITTED_CODE
+        else:
+            code, signature = (parent and self._code) or self._pack_code(None, required=False)
+        call = None if parent is None else parent.parent_call
         cleanup: Timeouts | None = None  # set once the run is known to be cancelled
         may_be_paused = parent is None  # a parent just waits, because it would take the error for its child's failure
 
@@ -210,13 +224,13 @@ class Flow(Primitive):
             wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
             if may_be_paused:
                 wait = PAUSE_CHECK_SECONDS if wait is None else min(wait, PAUSE_CHECK_SECONDS)
-            return acquire_run(
-                self._coordinator, self.name, wait, data, True, retry_failed, *submission, *awaits_cleanup
-            )
+            args = data, True, retry_failed, *submission, *awaits_cleanup
+            acquire = partial(acquire_run, self._coordinator, self.name, wait, *args)
+            return acquire() if parent is None else parent.wait_in_line(acquire)
 
         while True:
             try:
-                run = yield from self._submit(send, code, signature, parent, keep=False)
+                run = yield from self._submit(send, code, signature, call, keep=False)
             except LockLost:  # the response was missed
                 continue
             self._is_fresh, outcome = False, None
@@ -235,22 +249,28 @@ class Flow(Primitive):
                 )
                 continue
             if run is not None:
-                outcome = yield from (self._outcome() if run is False else self._execute_here(run, code, limits))
+                outcome = yield from (self._outcome() if run is False else self._execute_here(run, code, limits, call))
             if outcome is not None:
                 return outcome
             if run is None or (run is not False and limits.seconds_left == 0):
                 status, cleanup = (yield from self._status()), None
                 if status["state"] == CANCELLED and parent is None:
-                    suffix = " and has not finished cleaning up" if status.get("cleaning_up") else ""
+                    suffix = (
+                        " and has not finished cleaning up" if status.get("cleaning_up") else ""
+                    )
                     return Outcome(error=self._cancelled_error(status.get("cancelled_by", ""), suffix))
                 if limits.seconds_left == 0:
                     message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
                     raise TimeoutError(f"{message} (state: {status['state']})")
 
-    def _execute_here(self, run: RunExecution, code: PackedCode, limits: Timeouts) -> WaitGenerator[Outcome | None]:
+    def _execute_here(
+        self, run: RunExecution, code: PackedCode, limits: Timeouts, parent: ParentCall | None
+    ) -> WaitGenerator[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
+        # A suspended child resumes in its parent's replay, but its cleanup after a cancellation needs its stored code.
+        may_suspend = parent is not None and parent.may_suspend(self) and not self._is_detached and has_code(code.data)
         working = partial(
-            execute_run, run, self._function, code.classes.copy() if self._function else None, on_worker=False
+            execute_run, run, self._function, code.classes.copy() if self._function else None, on_worker=may_suspend
         )
         try:
             if limits.seconds_left is None:
@@ -272,8 +292,9 @@ class Flow(Primitive):
     def _outcome(self, *, must_exist: bool = True) -> WaitGenerator[Outcome | None]:
         record = yield from run_calls(self._coordinator).outcome(self.name)
         if record is None and must_exist:
+            problem = "has been deleted" if self._is_started else "does not exist"
             raise BadCall(
-                f"the run {self.name!r} does not exist: create it with rayraft.Flow(coordinator, name, function, ...)"
+                f"the run {self.name!r} {problem}: create it with rayraft.Flow(coordinator, name, function, ...)"
             )
         if record is None or record[0] is None:
             return None
@@ -302,16 +323,15 @@ class Flow(Primitive):
         `datetime`. An existing run keeps its arguments and switches to this version of the code.
         """
         check_delay(delay := seconds_until(delay, backend_for(self._coordinator)))
-        scope = CURRENT_WORKFLOW_SCOPE.get()
-        parent = scope.run if isinstance(scope, Branch) else None
-        yield from perform_recorded_operation(
-            self, "start", lambda: self._start(*self._pack_code(parent, required=True), delay, parent)
-        )
+        if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
+            yield from start_child(scope, self, delay)
+        else:
+            yield from self._start(*self._pack_code(None, required=True), delay, None)
         self._is_fresh, self._is_started = False, True
         return self
 
     def _start(
-        self, code: PackedCode, signature: bytes, delay: float, parent: RunExecution | None
+        self, code: PackedCode, signature: bytes, delay: float, parent: ParentCall | None
     ) -> WaitGenerator[None]:
         group, modules = self._coordinator, code.modules.digest if features_of(self._coordinator).lifecycle else ""
         host = backend_for(group)
@@ -367,15 +387,15 @@ class Flow(Primitive):
         send: Callable[..., WaitGenerator[Any]],
         code: PackedCode,
         signature: bytes,
-        parent: RunExecution | None,
+        parent: ParentCall | None,
         *,
         keep: bool,
     ) -> WaitGenerator[Any]:
         """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
         group, data = self._coordinator, code.data
-        is_child = parent is not None and parent.coordinator.name == group.name
-        submitter = parent.ticket if parent is not None and is_child else ""
+        submitter = parent.run.ticket if parent is not None and parent.shares_group(self) else ""
         submission = Submission(signature, False, self._timeout, submitter, self._is_detached, code.modules.digest)
+        submission = submission._replace(is_cleanup=parent is not None and parent.is_cleanup)
         response = UNSIGNED if data and not features_of(group).lifecycle else None
         while True:
             if response == NO_MODULES:
@@ -383,12 +403,12 @@ class Flow(Primitive):
             elif response == UNSIGNED and (yield from self._may_replace_code(signature, keep=keep)):
                 submission = submission._replace(compared=True)
             elif response is not None:
-                yield from self._report_conflict()
+                yield from self._report_conflict(parent)
                 data = b""
             response = yield from send(data, *run_calls(group).submission_arguments(submission))
             if response == STALE and parent is not None:
-                parent.lose()
-                raise parent.stop_execution()
+                parent.run.lose()
+                raise parent.run.stop_execution()
             if response not in (NO_MODULES, UNSIGNED, CONFLICT):
                 return response
 
@@ -401,9 +421,14 @@ class Flow(Primitive):
             return hash_run_arguments(loads_result(stored[0])) == signature
         return True
 
-    def _report_conflict(self) -> WaitGenerator[None]:
+    def _report_conflict(self, parent: ParentCall | None) -> WaitGenerator[None]:
         problem = f"the run {self.name!r} already exists with different arguments"
         advice = "Use another name, or forget() the run first"
+        if parent is not None:  # the workflow would go on with a result that belongs to other arguments
+            raise BadCall(
+                f"{problem}. {advice}. If {parent.run.name!r} created it, retry(step=...) from the step that did so "
+                "deletes it"
+            )
         if (yield from self._status())["state"] == FAILED:
             raise BadCall(f"{problem}. It has failed: retry() resumes it with its original arguments. {advice}")
         log.warning("%s, so the arguments of this call are ignored. %s", problem, advice)
@@ -461,7 +486,7 @@ class Flow(Primitive):
         """Cancel the run and its children. Return False if the run is already done or cancelled.
 
         `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
-        clean up.
+        clean up. If it returns without another step or wait, the run is done.
         """
         return (yield from perform_recorded_operation(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 
@@ -480,7 +505,7 @@ class Flow(Primitive):
         """Resume a failed, cancelled or paused run. For any other run, change nothing and return False.
 
         Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
-        that step and all later ones are repeated.
+        that step and all later ones are repeated, and the children that they created are terminated and deleted.
         """
         if step is not None and (type(step) is not int or step < 1):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
@@ -515,16 +540,25 @@ class Flow(Primitive):
 
     @sync_and_async
     def forget(self) -> WaitGenerator[bool]:
-        """Delete the run so that its name can be reused. Return False if the run is unknown or executing."""
-        forgotten: bool = yield from perform_recorded_operation(self, "forget", self._forget)
+        """Delete the run so that its name can be reused.
+
+        Return False if the run is unknown or executing, or if another run that is not done has it as a child.
+        """
+        forgetting = partial(self._forget, current_run_name())
+        forgotten: bool = yield from perform_recorded_operation(self, "forget", forgetting)
         self._is_started &= not forgotten
         return forgotten
 
-    def _forget(self) -> WaitGenerator[bool]:
+    def _forget(self, caller: str) -> WaitGenerator[bool]:
         files = spilled_files(entry[3] for _, entry in (yield from self._history()))
-        forgotten = bool((yield LazyCall(self._coordinator.forget_run, self.name, None)))
-        remove_files(files if forgotten else ())
-        return forgotten
+        response = yield from run_calls(self._coordinator).delete(self.name, caller)
+        if isinstance(response, str):
+            log.warning(
+                f"the run {self.name!r} is kept, because {response!r} may still need its result. Forget that run "
+                "first, or rewind it with retry(step=...)"
+            )
+        remove_files(files if response is True else ())
+        return response is True
 
     def _has_stored_code(self) -> bool:
         """Return whether the run's stored code is the code that this object submitted."""
@@ -547,6 +581,10 @@ def count_entries_before_step(history: list[tuple[str, Step]], step: int) -> int
     if step > len(steps) + 1:
         return None
     return steps[step - 2] + 1 if step > 1 else sum(key == ARGUMENTS for key, _ in history[:1])
+
+
+def has_code(data: bytes) -> bool:
+    return data not in (b"", NO_STORED_CODE, flag_as_archived(NO_STORED_CODE))
 
 
 def hash_run_arguments(call: Call) -> bytes:

@@ -11,7 +11,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
 from rayraft.coordination.features import require_lifecycle
 from rayraft.coordination.flow import Flow
-from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.paused import resume_paused
 from rayraft.coordination.replay.runtime import backend_for
@@ -86,7 +86,7 @@ class Flows:
     def forget(self, prefix: str = "", *, state: States = DONE, older_than: float | timedelta = 0) -> int:
         """Delete finished runs, by default those that succeeded, and return how many were deleted.
 
-        Their names can then be reused.
+        Their names can then be reused. A child is kept while its parent may still need it.
 
         Args:
             prefix: Delete only runs whose names start with this prefix.
@@ -96,11 +96,18 @@ class Flows:
         group, age = self._coordinator, _check_seconds("older_than", older_than, 0)
         require_lifecycle(group, "bulk deletion of runs")
         before, count = backend_for(group).now() - age, 0
-        runs = self.list(prefix, state=_check_states(state, FINISHED_STATES) or FINISHED_STATES)
-        while page := [*islice(runs, PAGE_SIZE)]:
-            old = {name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)}
-            for each in FINISHED_STATES:
-                count += self._forget({name: run["steps"] for name, run in old.items() if run["state"] == each}, each)
+        states, is_final = _check_states(state, FINISHED_STATES) or FINISHED_STATES, False
+        while not is_final:  # deleting a parent frees its children
+            runs, deleted, kept = self.list(prefix, state=states), 0, 0
+            while page := [*islice(runs, PAGE_SIZE)]:
+                old = {
+                    name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)
+                }
+                for each in FINISHED_STATES:
+                    steps = {name: run["steps"] for name, run in old.items() if run["state"] == each}
+                    deleted += (forgotten := self._forget(steps, each))
+                    kept += len(steps) - forgotten
+            count, is_final = count + deleted, not (deleted and kept and {*states} != {DONE})
         return count
 
     def _forget(self, steps: dict[str, int], state: str) -> int:
@@ -108,10 +115,10 @@ class Flows:
         group, count = self._coordinator, 0
         for name in filter(steps.get, steps):
             files = spilled_files(entry[3] for _, entry in wait(Flow(group, name)._history()))
-            count += (forgotten := group.forget_runs([name], state))
+            count += (forgotten := run_calls(group).delete_many([name], state, current_run_name()))
             remove_files(files if forgotten else ())
         names = [name for name, number in steps.items() if not number]
-        return count + (int(group.forget_runs(names, state)) if names else 0)
+        return count + (run_calls(group).delete_many(names, state, current_run_name()) if names else 0)
 
     def set_retention(self, period: float | timedelta | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""

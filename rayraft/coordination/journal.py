@@ -13,6 +13,7 @@ from rayraft.client.waiting import WaitGenerator
 from rayraft.machine.coordination.runs import INTERNAL
 
 if TYPE_CHECKING:
+    from rayraft.coordination.replay.children import ChildResult
     from rayraft.coordination.replay.execution import RunExecution
 
 event_counter = itertools.count()  # orders events across the branches of a run
@@ -59,6 +60,8 @@ class Branch:
         # True once the branch has seen a result that no earlier execution saw, so its next step is a first attempt.
         self.has_seen_new_result = False
         self.first_call_counts: dict[bytes, int] = {}  # the number of child branches named after each first call
+        self.child_results: dict[int, ChildResult] = {}  # unread outcomes of other runs, by ``id`` of the `Flow`
+        self.last_deadline: float | None = None  # the wall-clock deadline of its latest wait
         self._step_count = self._decision_count = self._children = 0
         self._event_numbers: list[int] = []
         self._event_log: list[str | Branch] = []
@@ -115,3 +118,9 @@ class Branch:
 
 
 CURRENT_WORKFLOW_SCOPE: ContextVar[Branch | ThisStep | None] = ContextVar("rayraft_scope", default=None)
+
+
+def current_run_name() -> str:
+    """Return the name of the run whose function or step is calling, or "" outside a run."""
+    scope = CURRENT_WORKFLOW_SCOPE.get()
+    return scope.run.name if isinstance(scope, Branch) else "" if scope is None else scope.run

@@ -485,6 +485,7 @@ def request(
     make: Callable[[str, Any], Any] = lambda ticket, answer: answer,
     is_final: bool = False,
     suffix: str = "",
+    on_queued: Callable[[], None] = lambda: None,
     **kwargs: Any,
 ) -> WaitGenerator[Any]:
     """Send a command that may have to queue. Return the response, or ``make(ticket, response)``.
@@ -511,6 +512,7 @@ def request(
             if command in _SINGLE_GRANT_COMMANDS and time.monotonic() - sent_at >= SPARE_POLL_LATENCY_SECONDS:
                 mailbox.expect_grant(waiter)
             RELEASE_WORKER_SLOT.get()()
+            on_queued()
             try:
                 answer = yield arrival.with_timeout(limits.seconds_left)
             except TimeoutError:

@@ -82,7 +82,9 @@ def sleep(
 
     run.suspender.waits[key] = Suspension(until)
     try:
-        yield SyncOrAsync(lambda: run.wait(branch, lambda: run.backend.now() >= until, key, until), in_loop)
+        yield SyncOrAsync(
+            lambda: run.wait(branch, lambda: run.backend.now() >= until, key, until, may_suspend=True), in_loop
+        )
     finally:
         del run.suspender.waits[key]
 

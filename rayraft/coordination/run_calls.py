@@ -20,7 +20,7 @@ class RunCalls:
 
     def submission_arguments(self, submission: Submission) -> list[Any]:
         """Return the arguments that carry a submission to ``begin_run`` or ``join_run``."""
-        return [[*submission]]
+        return [[*submission] if features_of(self._group).ownership else submission[:-1]]
 
     def outcome(self, name: str) -> WaitGenerator[Any]:
         """Return a run's outcome or None, its traceback and its cancellation reason. Return None for an unknown run."""
@@ -31,6 +31,16 @@ class RunCalls:
 
     def rewind(self, name: str, entries: int) -> WaitGenerator[bool]:
         return bool((yield LazyCall(self._group.rewind_run, name, entries)))
+
+    def delete(self, name: str, caller: str) -> WaitGenerator[Any]:
+        """Delete a run. Return whether it was deleted, or the name of a run other than ``caller`` that needs it."""
+        if features_of(self._group).ownership:
+            return (yield LazyCall(self._group.delete_run, name, caller))
+        return (yield LazyCall(self._group.forget_run, name, None))
+
+    def delete_many(self, names: list[str], state: str, caller: str) -> int:
+        """Like `delete`, for those runs that are in ``state``. Return how many were deleted."""
+        return int(self._group.forget_runs(names, state, *([caller] if features_of(self._group).ownership else [])))
 
     def statuses(self, prefix: str, states: tuple[str, ...], after: str, page_size: int) -> Iterator[tuple[str, Any]]:
         while page := self._group.list_runs(prefix, states, after, page_size):

@@ -74,7 +74,8 @@ def pause_runs(obj: Any) -> None:
 
 def _pause(flows: Any, name: str, run: Any) -> None:
     # Any other wait is in the run's history, so a replay continues it. A delayed start is not.
-    is_timed = name in flows.resting and run.until is not None and not run.listens
+    awaits_runs = hasattr(flows, "interrupt_waits") and flows.interrupt_waits(name)
+    is_timed = name in flows.resting and run.until is not None and not run.listens and not awaits_runs
     run.doing = [PAUSED, repr(run.until)] if is_timed else [PAUSED]
     run.until, run.listens = None, False
     flows.failures.pop(name, None)  # or submitting the run again would retry it

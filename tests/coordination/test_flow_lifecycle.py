@@ -332,7 +332,7 @@ def test_a_cancelled_run_frees_its_slot_while_its_step_hangs(coord: Handle) -> N
             RELEASE_WORKER_SLOT.set(freed.set),
             Flow(coord, "other", lambda: None).result(),
             freed.clear(),
-            Flow(coord, "main", hang).result(),
+            Flow(coord, "main", lambda: (hang(), do("next"))).result(),
         )
     )
     until(lambda: log)

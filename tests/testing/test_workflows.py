@@ -147,7 +147,7 @@ def test_a_blocked_step_does_not_block_the_clock(sandbox: Sandbox, coord: Any, m
 
 def test_steps_stay_in_this_process_when_ray_is_up(coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workflow_runtime.backend, "has_cluster", lambda: True)
-    monkeypatch.setattr(workflow_runtime, "launch_step", None)
+    monkeypatch.setattr(workflow_runtime.backend, "launch_step", None)
     assert Flow(coord, "run", lambda: count.remote(kv).result()).result() == 1
 
 

@@ -375,6 +375,7 @@ class _AsyncStepTask:
 
 def call_remotely(step: StepFunction[Any, Any], claim: HistorySlot, args: Any, kwargs: Any) -> StepResult:
     run, result = claim.branch.run, RecordedResult(claim)
+    run.cancellation.raise_before_call(claim)
     if claim.entry is None:
         call = RemoteCall.capture(step, args, kwargs, run.classes, run.backend)
         is_held = run.cancellation.is_undelivered(claim.branch)

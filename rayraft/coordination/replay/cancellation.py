@@ -22,6 +22,7 @@ class Cancellation:
         self._run = run
         self.reason = reason  # empty unless the run is cancelled
         self.errors: list[BaseException] = []  # those that were raised in the workflow
+        self.has_returned = False  # then it is too late for a cleanup, and the steps in flight finish
         self.delivered_to_root = WaitableFuture()
 
     def request(self, reason: str) -> None:
@@ -54,7 +55,7 @@ class Cancellation:
         if branch.is_task or branch.is_cancelled:
             return False
         entry = self._run.history.entries.get(CANCELLATION + branch.path)
-        if entry is None and is_live:
+        if entry is None and is_live and not self.has_returned:
             entry = self._run.recorder.record(
                 HistoryEntry(CANCELLATION + branch.path, "cancel", data=position.encode())
             )

@@ -6,29 +6,83 @@ import asyncio
 import contextvars
 from collections.abc import Callable
 from concurrent.futures import CancelledError
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.waiting import SyncOrAsync, Timeouts, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
 from rayraft.coordination.replay.calls import history_entry_for_outcome
-from rayraft.coordination.replay.execution import HistorySlot
+from rayraft.coordination.replay.execution import HistorySlot, RunExecution
 from rayraft.coordination.replay.history import HistoryEntry
+from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.recording import EFFECT, WAIT
 from rayraft.coordination.replay.results import RecordedResult
-from rayraft.errors import BadCall
+from rayraft.errors import BadCall, CommandTimeout, Overloaded, SessionExpired
 from rayraft.machine.arguments import pickle_value
 
 if TYPE_CHECKING:
     from rayraft.coordination.flow import Flow
 
 
-def _claim_history_slot(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -> HistorySlot:
+class ParentCall(NamedTuple):
+    """A workflow's call that submits another run or waits for it."""
+
+    run: RunExecution
+    is_cleanup: bool  # the workflow makes it to clean up after its cancellation
+
+    @classmethod
+    def of(cls, claim: HistorySlot) -> ParentCall:
+        run = claim.branch.run
+        return cls(run, bool(run.cancellation.reason) and not run.cancellation.is_undelivered(claim.branch))
+
+    def shares_group(self, flow: Flow) -> bool:
+        return flow._coordinator.name == self.run.coordinator.name
+
+    def may_suspend(self, flow: Flow) -> bool:
+        """Return whether the coordinator can resume the workflow when the other run ends."""
+        return self.run.host.is_worker and self.run.features.ownership and self.shares_group(flow)
+
+
+def _claim_history_slot(
+    scope: Branch, flow: Flow, method: str, *, has_effect: bool = True, arguments: str = ""
+) -> HistorySlot:
     run = scope.run
-    claim = run.claim_history_slot(scope, f"Flow.{method}", (flow.name,), {}, is_step=False, has_effect=has_effect)
+    claim = run.claim_history_slot(
+        scope, f"Flow.{method}", (flow.name,), {}, receiver=arguments, is_step=False, has_effect=has_effect
+    )
     run.cancellation.raise_before_call(claim)
+    if has_effect:  # an outcome that was recorded before this call may be outdated
+        claim.branch.child_results.pop(id(flow), None)
     return claim
+
+
+def _hash_arguments(run: RunExecution, flow: Flow) -> str:
+    is_schedule = run.name.startswith("schedule:")  # an update changes the arguments of the runs that it has started
+    if flow._function is None or run.history.has_legacy_rules or is_schedule:
+        return ""
+    _, args, kwargs = flow._function
+    return call_hash("", args, dict(sorted(kwargs.items()))).hash.hex()
+
+
+def _until_answered(idempotent: Callable[[], WaitGenerator[Any]]) -> WaitGenerator[Any]:
+    """Repeat an operation during an outage, which the workflow would take for the other run's error."""
+    while True:
+        with suppress(CommandTimeout, Overloaded, SessionExpired):
+            return (yield from idempotent())
+
+
+def _record(claim: HistorySlot, steps: WaitGenerator[Any]) -> None:
+    async def perform() -> HistoryEntry:
+        try:
+            outcome = Outcome(await wait_async(steps))
+        except Exception as error:
+            outcome = Outcome(error=error)
+        return history_entry_for_outcome(claim, outcome)[0]
+
+    claim.branch.run.recorder.start(claim.key, EFFECT, perform())
 
 
 def perform_recorded_operation(
@@ -39,17 +93,30 @@ def perform_recorded_operation(
     if not isinstance(scope, Branch):
         return (yield from operation())
     claim = _claim_history_slot(scope, flow, method, has_effect=has_effect)
+    if claim.entry is None:
+        _record(claim, operation())
+    return (yield RecordedResult(claim))
 
-    async def perform(steps: WaitGenerator[Any]) -> HistoryEntry:
-        try:
-            outcome = Outcome(await wait_async(steps))
-        except Exception as error:
-            outcome = Outcome(error=error)
-        return history_entry_for_outcome(claim, outcome)[0]
+
+def start_child(scope: Branch, flow: Flow, delay: float) -> WaitGenerator[None]:
+    """Start a child. A replay submits it again only if it was retried with its parent, to supply the current code."""
+    run = scope.run
+    flow._arguments_hash = _hash_arguments(run, flow)
+    claim = _claim_history_slot(scope, flow, "start", arguments=flow._arguments_hash)
+    call = ParentCall.of(claim)
+
+    def submission() -> WaitGenerator[None]:
+        return _until_answered(partial(flow._start, *flow._pack_code(run, required=True), delay, call))
 
     if claim.entry is None:
-        scope.run.recorder.start(claim.key, EFFECT, perform(operation()))
-    return (yield RecordedResult(claim))
+        _record(claim, submission())
+    elif run.features.ownership and call.shares_group(flow):
+        if run.held_children is None:
+            run.held_children = {*take_steps(run.recorder.call_with_retries(run.coordinator.held_children, run.name))}
+        if flow.name in run.held_children:
+            with suppress(BadCall):  # the child resumes with its stored code when the workflow waits for it
+                take_steps(submission())
+    yield RecordedResult(claim)
 
 
 def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall) -> WaitGenerator[None]:
@@ -80,23 +147,93 @@ class ChildResult(RecordedResult):
     """The future for the outcome of another run."""
 
     def __init__(self, scope: Branch, flow: Flow) -> None:
-        self._history_slot, self._flow = (
-            _claim_history_slot(scope, flow, "result", has_effect=flow._function is not None),
-            flow,
-        )
-        super().__init__(self._history_slot)
-        if flow._coordinator.name == self.run.coordinator.name:
+        arguments = flow._arguments_hash if flow._is_started else _hash_arguments(scope.run, flow)
+        claim = _claim_history_slot(scope, flow, "result", has_effect=flow._function is not None, arguments=arguments)
+        super().__init__(claim)
+        self._history_slot, self._flow, self.parent_call = claim, flow, ParentCall.of(claim)
+        self._is_in_background = False
+        if self.parent_call.shares_group(flow):
             self.run.awaited_runs[self.key] = flow.name
-        if self._history_slot.entry is None and not (flow._is_started and flow._code):
+        if claim.entry is None and not flow._is_started:
             flow._pack_code(self.run, required=False)
 
+    @classmethod
+    def of(cls, scope: Branch, flow: Flow) -> ChildResult:
+        """Return the future for a run. All waits share one history entry until the workflow has read the outcome."""
+        if scope.run.history.has_legacy_rules:
+            return cls(scope, flow)
+        if (result := scope.run.branch(scope, flow.name.encode).child_results.get(id(flow))) is None:
+            result = cls(scope, flow)
+            result._history_slot.branch.child_results[id(flow)] = result
+        return result
+
+    def deliver(self, branch: Branch | None) -> Outcome:
+        self._unshare()
+        return super().deliver(branch)
+
+    def _unshare(self) -> None:
+        shared = self._history_slot.branch.child_results
+        if shared.get(id(self._flow)) is self:
+            del shared[id(self._flow)]
+
     def _run_child(self) -> WaitGenerator[Outcome]:
+        run, flow = self.run, self._flow
         try:
-            return (
-                yield from self._flow._run_to_completion(Timeouts(None, self._flow._coordinator._timeout_s), self.run)
+            outcome: Outcome = yield from _until_answered(
+                lambda: flow._run_to_completion(Timeouts(None, flow._coordinator._timeout_s), self)
             )
         except BadCall as error:
             return Outcome(error=error)
+        if isinstance(outcome.error, CancelledError) and not run.cancellation.reason:
+            # The child's end may overtake the notification that its parent is cancelled.
+            answers = yield from run.recorder.call_with_retries(run.coordinator.answers, [run.ticket])
+            run.update(answers.get(run.ticket) or ())
+        return outcome
+
+    def wait_in_line(self, acquire: Callable[..., WaitGenerator[Any]]) -> WaitGenerator[Any]:
+        """Return the response to ``acquire(on_queued=...)``. The workflow may be suspended while that is queued."""
+        run = self.run
+        if not self.parent_call.may_suspend(self._flow):
+            return (yield from acquire())
+
+        def on_queued() -> None:
+            run.suspender.await_run(self.key, self._flow.name)
+            run.history.notify()
+
+        def acquiring() -> WaitGenerator[Any]:
+            try:
+                response = yield from acquire(on_queued=on_queued)
+            finally:
+                with run.history.lock:
+                    run.suspender.waits.pop(self.key, None)
+            if run.stop_exception is not None:  # no child may begin to execute after the suspension
+                if isinstance(response, RunExecution):
+                    response.abandon()
+                raise run.stop_execution()
+            return response
+
+        return (yield from acquiring()) if self._is_in_background else self._block_on(acquiring())
+
+    def _block_on(self, steps: WaitGenerator[Any]) -> Any:
+        """Take steps in the background, because a thread can be suspended only in `RunExecution.wait`."""
+        run, outcomes = self.run, list[Outcome]()
+
+        async def work() -> None:
+            try:
+                outcomes.append(Outcome(await wait_async(steps)))
+            except Exception as error:
+                outcomes.append(Outcome(error=error))
+
+        def has_ended() -> bool:
+            return self.key not in run.recorder.operations
+
+        run.recorder.start(self.key, WAIT, work())
+        with run.history.lock:  # an immediate response must not cost the run its worker slot
+            run.history.lock.wait_for(lambda: has_ended() or self.key in run.suspender.waits)
+        run.wait(self._history_slot.branch, has_ended, may_suspend=True)
+        if not outcomes:
+            raise run.stop_execution()
+        return outcomes.pop().get()
 
     def _history_entry_for(self, outcome: Outcome) -> HistoryEntry:
         entry, outcome = history_entry_for_outcome(self._history_slot, outcome)
@@ -119,14 +256,17 @@ class ChildResult(RecordedResult):
                 await self.run.cancellation.delivered_to_root
             return self._history_entry_for(outcome)
 
-        if self._history_slot.entry is None:
+        was_started, self._is_in_background = self._is_in_background, True  # before the background loop reads it
+        if self._history_slot.entry is None and not was_started:
             self.run.recorder.start(self.key, WAIT, finish())
         return self
 
     def wait_blocking(self, timeout: float | None) -> Outcome:
         """Wait for the child in this thread, executing it here if it was not started on Ray's workers."""
         run, claim, flow = self.run, self._history_slot, self._flow
-        if claim.entry is None and timeout is None and flow._function is not None and not flow._is_started:
+        is_shared = self._is_in_background
+        is_inline = flow._function is not None and not flow._is_started and not is_shared
+        if claim.entry is None and timeout is None and is_inline:
             context = contextvars.copy_context()
             context.run(CURRENT_WORKFLOW_SCOPE.set, None)
             if self._is_cascaded_cancellation(outcome := context.run(take_steps, self._run_child())):
@@ -140,11 +280,14 @@ class ChildResult(RecordedResult):
             ):
                 return Outcome(error=error)
         finally:
-            self._stop_waiting()
+            if not is_shared:
+                self._stop_waiting()
         return self.deliver(claim.branch)
 
     async def wait_in_task(self, timeout: float | None) -> Outcome:
         """Wait for the child in an asyncio task."""
+
+        is_shared = self._is_in_background
 
         async def outcome() -> Outcome:
             try:
@@ -159,17 +302,19 @@ class ChildResult(RecordedResult):
             expired.__context__ = error
             return Outcome(error=expired)
         finally:
-            self._stop_waiting()
+            if not is_shared:
+                self._stop_waiting()
 
     def _timeout_error(self, timeout: float | None) -> TimeoutError:
         return TimeoutError(f"the run {self._flow.name!r} is not done within {timeout} s")
 
     def _stop_waiting(self) -> None:
+        self._unshare()
         if (operation := self.run.recorder.operations.get(self.key)) is not None:
             operation.cancel()
 
 
 def child_result(scope: Branch, flow: Flow, timeout: float | None) -> WaitGenerator[Outcome]:
-    result = ChildResult(scope, flow)
+    result = ChildResult.of(scope, flow)
     outcome: Outcome = yield SyncOrAsync(lambda: result.wait_blocking(timeout), lambda: result.wait_in_task(timeout))
     return outcome

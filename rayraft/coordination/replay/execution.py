@@ -19,6 +19,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import WaitGenerator, current_task_or_thread
 from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.features import features_of
 from rayraft.coordination.held import NO_EXPIRY, Holding
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, raising
 from rayraft.coordination.mailbox import Mailbox
@@ -27,7 +28,7 @@ from rayraft.coordination.replay.backend import CLOCK_CHECK_SECONDS
 from rayraft.coordination.replay.cancellation import Cancellation
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import is_flagged_as_archived
-from rayraft.coordination.replay.failures import FailureTracker
+from rayraft.coordination.replay.failures import DEADLINE_SUFFIX, FailureTracker
 from rayraft.coordination.replay.history import FLAG_REUSED_AFTER_RETRY, FLAG_SKIP_ARGUMENT_CHECK, History, HistoryEntry
 from rayraft.coordination.replay.identity import (
     CallHash,
@@ -68,7 +69,7 @@ class HistorySlot(NamedTuple):
         return HistoryEntry(self.key, self.call, self.hash, succeeded, data, flags)
 
 
-class Host(NamedTuple):
+class RunHost(NamedTuple):
     """The thread that executes a run."""
 
     is_worker: bool = False  # whether a worker will resume the run, so that it may be suspended
@@ -92,11 +93,12 @@ class RunExecution(Holding):
         self.name, self.start_count = name, start_count
         self.coordinator: Handle = mailbox.coordinator
         self.code: bytes | None = code
-        self.history, self.classes = History(), Classes()
+        self.features = features_of(self.coordinator)
+        self.history, self.classes = History(is_legacy_group=not self.features.ownership), Classes()
         self.failures = FailureTracker(self.history)
         self.implicit_inputs = ImplicitStepInputs()
         self.root_branch = Branch(self, None)
-        self.host = Host()
+        self.host = RunHost()
         self.recorder, self.suspender, self.cancellation = Recorder(self), Suspender(self), Cancellation(self, cancel)
         self.stop_exception: StopExecution | None = None
         self.step_retry_times: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
@@ -104,6 +106,7 @@ class RunExecution(Holding):
         self.unawaited_futures: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
         self.awaited_runs: dict[str, str] = {}  # run names, by the key of the entry that holds their outcome
+        self.held_children: set[str] | None = None  # see `Coordinator.held_children`; None until it is needed
         self.event_loops: dict[Any, ReplayLoop] = {}
         self.executor_branches: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
         self.threads: set[threading.Thread] = set()  # user threads in which branches have started
@@ -122,7 +125,7 @@ class RunExecution(Holding):
             self._inbox = self._inbox or Inbox(self)
             return self._inbox
 
-    def begin(self, host: Host, classes: Classes | None) -> None:
+    def begin(self, host: RunHost, classes: Classes | None) -> None:
         """Bind the run to the thread that is about to execute it."""
         self.host, self.classes = host, classes or self.classes
 
@@ -135,7 +138,7 @@ class RunExecution(Holding):
             )
             stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
-                self.history, self.code = History(stored), code
+                self.history, self.code = History(stored, is_legacy_group=not self.features.ownership), code
                 self.failures = FailureTracker(self.history)
         return self.code
 
@@ -294,7 +297,8 @@ class RunExecution(Holding):
             entry is not None and entry.flags & FLAG_SKIP_ARGUMENT_CHECK and entry.call.startswith(f"{name}(")
         )
         if entry is not None and entry.hash != hashed.hash and not is_unchecked:
-            where = " on an object with different attributes" if receiver and entry.call == text else ""
+            difference = " on an object with different attributes" if is_step else " with different arguments"
+            where = difference if receiver and entry.call == text else ""
             raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
         history.unreplayed_keys.pop(key, None)
         if (
@@ -349,11 +353,19 @@ class RunExecution(Holding):
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 
-    def wait(self, branch: Branch, is_ready: Callable[[], Any], position: str = "", until: float | None = None) -> bool:
+    def wait(
+        self,
+        branch: Branch,
+        is_ready: Callable[[], Any],
+        position: str = "",
+        until: float | None = None,
+        *,
+        may_suspend: bool = False,
+    ) -> bool:
         """Block this thread until ``is_ready()``. Return False if the wall-clock time ``until`` comes first.
 
-        With a ``position``, the run's cancellation may interrupt the wait. The run may be suspended if ``pauses``
-        allows it.
+        With a ``position``, the run's cancellation may interrupt the wait. With ``may_suspend``, the run may be
+        suspended, so the `Suspender` must know everything that can end the wait.
         """
         began = time.monotonic()
         self.cancellation.raise_at(branch, position, is_live=False)
@@ -365,12 +377,20 @@ class RunExecution(Holding):
             self.cancellation.raise_at(branch, position)
             if (left := CLOCK_CHECK_SECONDS if until is None else self.backend.seconds_to_wait(until)) <= 0:
                 return False
-            suspend_in = self.suspender.time_to_suspend(began)
-            if suspend_in <= 0 and (running_loop() is None or len(asyncio.all_tasks()) == 1):
-                raise self.suspender.suspend()
+            with self.history.lock:
+                suspend_in = self.suspender.time_to_suspend(began) if may_suspend else CLOCK_CHECK_SECONDS
+                is_due = suspend_in <= 0 and version == self.history.version
+                if is_due and (running_loop() is None or len(asyncio.all_tasks()) == 1):
+                    raise self.suspender.suspend()
             self.host.release_slot()
             seconds = min(left, suspend_in if suspend_in > 0 else CLOCK_CHECK_SECONDS)
             workflow_runtime.backend.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
+
+    def deadline_for(self, key: str, seconds: float) -> float:
+        """Return the wall-clock deadline of a timeout. It is stored if the run was suspended while it was pending."""
+        self.history.unreplayed_keys.pop(key + DEADLINE_SUFFIX, None)
+        stored = self.history.entries.get(key + DEADLINE_SUFFIX)
+        return self.backend.now() + seconds if stored is None else float(stored.data)
 
     def wait_with_recorded_timeout(
         self, branch: Branch, is_ready: Callable[[], Any], timeout: float | None, error: Any = None, awaited: str = ""
@@ -380,12 +400,18 @@ class RunExecution(Holding):
         Cancellation does not interrupt a wait for the operation ``awaited`` if that operation continues anyway.
         """
         key, entry = self.next_decision(branch)
+        until = branch.last_deadline = None if timeout is None else self.deadline_for(key, timeout)
         if entry is None:
             operation = self.recorder.operations.get(awaited)
             self.cancellation.raise_at(branch, key, is_live=False)
             position = "" if operation is not None and operation.kind == EFFECT else key
-            if self.wait(branch, is_ready, position, None if timeout is None else self.backend.now() + timeout):
-                return False
+            if until is not None:
+                self.suspender.timer_deadlines[key] = until
+            try:
+                if self.wait(branch, is_ready, position, until, may_suspend=True):
+                    return False
+            finally:
+                self.suspender.timer_deadlines.pop(key, None)
             self.recorder.record(HistoryEntry(key, f"timeout({timeout:g})"))
         self.failures.record_failure(error, branch, key)
         return True

@@ -18,6 +18,7 @@ FLAG_REUSED_AFTER_RETRY: Final = 8  # the entry is a copy of a step that complet
 FLAG_LEGACY_KEYS: Final = 16  # the run names its branches like versions that predate `_HEADER`
 FLAG_CONCURRENT_MUTATIONS: Final = 32  # the changes may include those of other tasks
 FLAG_SKIP_ARGUMENT_CHECK: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
+FLAG_CURRENT_RULES: Final = 128  # see `History.has_legacy_rules`
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
 REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
@@ -60,9 +61,13 @@ class History:
     2. Sequence numbers increase, and each number that is assigned but not yet committed is in flight.
     """
 
-    def __init__(self, stored: Iterable[HistoryEntry] = ()) -> None:
+    def __init__(self, stored: Iterable[HistoryEntry] = (), *, is_legacy_group: bool = False) -> None:
         self.entries = {entry.key: entry for entry in stored}
         self.has_legacy_keys = any(entry.flags & FLAG_LEGACY_KEYS for entry in self.entries.values())
+        # Earlier versions claim an entry for each wait on a child, and do not hash its arguments. A history keeps the
+        # rules that it began with. A group that has not been upgraded may still have workers of those versions.
+        ordered = [entry.flags & FLAG_CURRENT_RULES for entry in self.entries.values() if entry.seq]
+        self.has_legacy_rules = self.has_legacy_keys or (not all(ordered) if ordered else is_legacy_group)
         self.last_seq = self.last_loaded_seq = max((entry.seq for entry in self.entries.values()), default=0)
         # The loaded entries that the function has not reached yet, in order.
         self.unreplayed_keys = dict.fromkeys(
@@ -90,6 +95,7 @@ class History:
             self.last_seq += 1
             self._in_flight[self.last_seq] = None
             flags = entry.flags | (FLAG_LEGACY_KEYS if self.has_legacy_keys else 0)
+            flags |= 0 if self.has_legacy_rules else FLAG_CURRENT_RULES
             return HistoryEntry(*entry[:5], flags, self.last_seq)
 
     def finish_commit(self, entry: HistoryEntry, *, committed: bool) -> None:

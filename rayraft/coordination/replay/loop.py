@@ -25,7 +25,6 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution
-from rayraft.coordination.replay.failures import DEADLINE_SUFFIX
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import CANCELLATION
@@ -211,11 +210,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             return super().call_at(when, callback, *args, context=context)
         context = context or contextvars.copy_context()
         key, _ = run.next_decision(branch)
-        run.history.unreplayed_keys.pop(key + DEADLINE_SUFFIX, None)
-        stored = run.history.entries.get(key + DEADLINE_SUFFIX)  # the timer kept running while the run was suspended
-        run.suspender.timer_deadlines[key] = until = (
-            run.backend.now() + when - self.time() if stored is None else float(stored.data)
-        )
+        run.suspender.timer_deadlines[key] = until = run.deadline_for(key, when - self.time())
         timer = _Timer(when, callback, args, self, context)
 
         def deliver() -> None:
@@ -415,10 +410,15 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         run.host.release_slot()
         if run.host.is_worker and run.suspender.waits:
             self._idle_since = self._idle_since or time.monotonic()
-            if (left := run.suspender.time_to_suspend(self._idle_since)) > 0:
-                self._recheck_after(left)
-            elif len(run.event_loops) == 1 and all(map(self._is_suspendable, asyncio.all_tasks(self))):
-                run.suspender.suspend()
+            with run.history.lock:
+                if (left := run.suspender.time_to_suspend(self._idle_since)) > 0:
+                    self._recheck_after(left)
+                elif (
+                    not self._newly_committed_entries
+                    and len(run.event_loops) == 1
+                    and all(map(self._is_suspendable, asyncio.all_tasks(self)))
+                ):
+                    run.suspender.suspend()
 
     def _is_suspendable(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task waits for `rayraft.sleep`, `rayraft.receive` or other tasks."""

@@ -226,7 +226,10 @@ def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Gen
         while not branch.run.wait_with_recorded_timeout(branch, is_ready, limit, error):
             with history.lock:
                 at = heapq.heappop(finished)[1]
+            until = branch.last_deadline  # on replay, earlier than the caller's deadline
             limit, error = yield at
+            if until is not None:
+                limit = min(limit, max(0.0, until - branch.run.backend.now()))
         yield None
     finally:
         with history.lock:

@@ -6,7 +6,6 @@ import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rayraft.client.waiting import WaitGenerator
-from rayraft.coordination.features import features_of
 from rayraft.coordination.journal import StopExecution
 from rayraft.coordination.replay.backend import CLOCK_CHECK_SECONDS
 from rayraft.coordination.replay.failures import DEADLINE_SUFFIX
@@ -20,10 +19,11 @@ REPLAY_STEPS_PER_SECOND: Final = 100  # A long history extends that wait, becaus
 
 
 class Suspension(NamedTuple):
-    """A wait that needs no process: for a wall-clock time, for a message, or for whichever comes first."""
+    """A wait that needs no process: for a wall-clock time, a message or another run, whichever comes first."""
 
     until: float | None
     awaits_message: bool = False
+    runs: tuple[str, ...] = ()
 
 
 class Suspender:
@@ -32,16 +32,25 @@ class Suspender:
     def __init__(self, run: RunExecution) -> None:
         self._run = run
         self.waits: dict[str, Suspension] = {}
-        self.timer_deadlines: dict[str, float] = {}  # wall-clock deadlines of asyncio timers
+        self.timer_deadlines: dict[str, float] = {}  # wall-clock deadlines of timers and timeouts
+        self._progress: tuple[int, float] | None = None  # once it awaits runs: the latest entry, and when it was seen
+
+    def await_run(self, key: str, name: str) -> None:
+        self._progress = self._progress or (0, 0.0)
+        self.waits[key] = Suspension(None, runs=(name,))
 
     def time_to_suspend(self, idle_since: float) -> float:
         """Return the seconds until a workflow idle since ``idle_since`` may be suspended or should check again."""
         if not self._run.host.is_worker or not self.waits:
             return CLOCK_CHECK_SECONDS
-        grace_period, pause = (
-            SUSPEND_AFTER_SECONDS + len(self._run.history.entries) / REPLAY_STEPS_PER_SECOND,
-            self._next_suspension(),
-        )
+        history = self._run.history
+        grace_period = SUSPEND_AFTER_SECONDS + len(history.entries) / REPLAY_STEPS_PER_SECOND
+        if self._progress is not None:  # checked first, because the rest takes time proportional to the waits
+            if self._progress[0] != history.last_seq:
+                self._progress = history.last_seq, time.monotonic()
+            if (left := self._progress[1] + grace_period - time.monotonic()) > 0:
+                return left
+        pause = self._next_suspension()
         is_busy = (
             self._run.executor_branches
             or any(thread.is_alive() for thread in [*self._run.threads])
@@ -60,12 +69,14 @@ class Suspender:
     def _next_suspension(self) -> Suspension:
         pauses = [*self.waits.values()]
         times = [*self.timer_deadlines.values(), *(each.until for each in pauses if each.until is not None)]
-        return Suspension(min(times, default=None), any(each.awaits_message for each in pauses))
+        runs = tuple(dict.fromkeys(name for each in pauses for name in each.runs))
+        return Suspension(min(times, default=None), any(each.awaits_message for each in pauses), runs)
 
     def suspend(self) -> StopExecution:
         """Return the exception that suspends the run, freeing its process until its next pause ends."""
         pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self._run.history.last_seq
-        extra = (bool(self._run.cancellation.reason),) if features_of(self._run.coordinator).lifecycle else ()
+        extra: list[object] = [bool(self._run.cancellation.reason)] if self._run.features.lifecycle else []
+        extra += [pause.runs] if pause.runs else []
 
         def then() -> WaitGenerator[None]:
             is_due = self._run.history.last_seq != last_seq or (

@@ -25,7 +25,7 @@ from rayraft.coordination.outcomes import (
 )
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import NO_STORED_CODE, Call, flag_as_archived
-from rayraft.coordination.replay.execution import Host, RunExecution
+from rayraft.coordination.replay.execution import RunExecution, RunHost
 from rayraft.coordination.replay.failures import causes_of
 from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.loop import replay_loops
@@ -47,7 +47,7 @@ class ContinueAsNew(BaseException):
 
 
 def acquire_run(
-    group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run"
+    group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run", **options: Any
 ) -> WaitGenerator[Any]:
     """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
 
@@ -55,7 +55,9 @@ def acquire_run(
         return RunExecution(Mailbox.for_handle(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
     now = backend_for(group).now()
-    return (yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED))
+    return (
+        yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED, **options)
+    )
 
 
 def take_run_from_shared_pool(group: Handle, limit: float | None, ticket: str = "") -> RunExecution | None:
@@ -92,7 +94,7 @@ def execute_run(
 
     Raise FlowStopped if the workflow does not match its history. Exceptions from signal handlers propagate.
     """
-    run.begin(Host(on_worker, RELEASE_WORKER_SLOT.get(), sys.exc_info()[1], _await_children), classes)
+    run.begin(RunHost(on_worker, RELEASE_WORKER_SLOT.get(), sys.exc_info()[1], _await_children), classes)
     try:
         with workflow_runtime.register_run(run), run.classes.active():
             outcome = _execute(run, call)
@@ -157,8 +159,10 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
         return outcome
     run.root_branch.owner_thread_or_task = current_task_or_thread()
     if outcome.error is None or _continuation(outcome.error):
-        for step in [] if run.root_branch.is_cancelled else [*run.unawaited_futures]:
-            step.result()
+        if not run.root_branch.is_cancelled:
+            run.cancellation.has_returned = outcome.error is None
+            for step in [*run.unawaited_futures]:
+                step.result()
         skipped = (
             entry
             for key in run.history.unreplayed_keys

@@ -6,6 +6,7 @@ A ticket is the ID of one client request that waits for or holds a lock, a job o
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
@@ -58,6 +59,7 @@ class Coordinator(HandleMembers):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _places=Places(state["_places"]))
+        self._places.get(RUNS)  # migrate now, so that the digest does not depend on which node has answered a query
         vars(self).setdefault("_alarms", {})  # last, as in __init__, because attribute order affects the digest
 
     # --- primitives ---------------------------------------------------------------------------------------------------
@@ -558,7 +560,7 @@ class Coordinator(HandleMembers):
             return self._settled(refusal)
         self._register(ticket, name)
         if run:
-            again &= flows.submit(run, code, False, 0.0, SHARED_POOL, details, self)
+            again = flows.submit(run, code, False, 0.0, SHARED_POOL, details, self, again)
         is_cancelled = not awaits_cleanup and flows.is_in(run, [CANCELLED]) and flows.runs[run].is_cleaning_up
         answer = CANCELLED if is_cancelled else flows.ask(ticket, run, works, again, self)
         if answer is False or is_cancelled:
@@ -604,11 +606,38 @@ class Coordinator(HandleMembers):
         self._settle(RUNS)
 
     @command
+    def note_progress(self, ticket: str, doing: list[str], attempts: dict[str, Any], waits: Sequence[str]) -> None:
+        """Like `note_steps`, but also record the attempts of retried steps, by history key, and the run's waits."""
+        flows = self._flows()
+        if ticket in flows.taken:
+            run = flows.runs[flows.taken[ticket]]
+            run.doing, run.waits = doing, waits
+            run.attempts.update(attempts)
+        self._settle(RUNS)
+
+    @command
+    def replace_run_code(
+        self, run: str, expected: bytes, code: bytes, pool: str, submission: Sequence[Any]
+    ) -> bool | str:
+        """Give a run new code. See `Workflows.replace_code`, and `begin_run` for the rejections."""
+        flows = self._flows()
+        if pool != SHARED_POOL and not flows.generation_of(pool):
+            return self._settled(CLOSED)
+        refusal = flows.refusal(run, b"", details := Submission(*submission), keep=True)
+        return self._settled(refusal or flows.replace_code(run, expected, code, pool, details, self))
+
+    @command
     def pause_run(
-        self, ticket: str, until: float | None, listens: bool, clock: float, knows_cancel: bool = False
+        self,
+        ticket: str,
+        until: float | None,
+        listens: bool,
+        clock: float,
+        knows_cancel: bool = False,
+        awaited: Sequence[str] = (),
     ) -> bool:
-        """Suspend a run until a wall-clock time, or until a message arrives."""
-        return self._settled(self._flows(clock).suspend(ticket, until, listens, knows_cancel, self))
+        """Suspend a run until a wall-clock time, until a message arrives, or until one of the ``awaited`` runs ends."""
+        return self._settled(self._flows(clock).suspend(ticket, until, listens, knows_cancel, awaited, self))
 
     @command
     def end_run(
@@ -656,10 +685,20 @@ class Coordinator(HandleMembers):
         return self._settled(self._flows().rewind(run, entries, self))
 
     @command
-    def forget_runs(self, runs: Sequence[str], state: str) -> int:
-        """Delete those of ``runs`` that are in ``state``. Return how many were deleted."""
+    def forget_runs(self, runs: Sequence[str], state: str, caller: str = "") -> int:
+        """Delete those of ``runs`` that are in ``state``, unless a run other than ``caller`` needs them.
+
+        Return how many were deleted.
+        """
         flows = self._flows()
-        return self._settled(sum(flows.forget(run, None, self) for run in runs if flows.is_in(run, [state])))
+        unneeded = (run for run in runs if flows.is_in(run, [state]) and not flows.needed_by(run, caller))
+        return self._settled(sum(flows.forget(run, None, self) for run in unneeded))
+
+    @command
+    def delete_run(self, run: str, caller: str) -> bool | str:
+        """Like `forget_run`, but if a run other than ``caller`` needs the run, keep it and return that run's name."""
+        flows = self._flows()
+        return self._settled((run in flows.runs and flows.needed_by(run, caller)) or flows.forget(run, None, self))
 
     @command
     def retain_runs(self, seconds: float | None) -> None:
@@ -697,6 +736,26 @@ class Coordinator(HandleMembers):
         """Return the children of a run whose cleanup is pending."""
         flows = self._places.get(RUNS)
         return flows.cancelled_children(run) if isinstance(flows, Workflows) else []
+
+    @query
+    def held_children(self, run: str) -> list[str]:
+        """Return the children that were retried with a run, and wait for it to submit their current code."""
+        flows = self._places.get(RUNS)
+        return flows.held_children(run) if isinstance(flows, Workflows) else []
+
+    @query
+    def run_steps(self, name: str, start: int, limit: int, max_bytes: int) -> list[Any] | None:
+        """Return a run's history length, its reported attempts, and up to ``limit`` entries from ``start``.
+
+        An entry is its key, its call, whether it succeeded, the first ``max_bytes`` of its data, its size and its time.
+        """
+        flows = self._places.get(RUNS)
+        if not isinstance(flows, Workflows) or name not in flows.runs:
+            return None
+        run = flows.runs[name]
+        page = islice(run.steps.items(), start, start + limit)
+        entries = [[key, call, well, data[:max_bytes], len(data), at] for key, (call, _, well, data, at) in page]
+        return [len(run.steps), run.attempts, entries]
 
     @query
     def run_modules(self, digest: str) -> bytes | None:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 DEATHS: Final = 10  # consecutive worker crashes at one step before the run fails
 FAR: Final = 9e8  # seconds; effectively forever
 DRIFT: Final = 1.0  # seconds of clock drift tolerated before wake-up times are corrected
+FIRST_INDEX_FIELD: Final = Run.__struct_fields__.index("dependents")
 
 
 class Scheduling(Pooling):
@@ -59,6 +60,7 @@ class Scheduling(Pooling):
         coord: Coordinator,
         pool: str = SHARED_POOL,
         retries: bool = True,
+        revision: int = 0,
     ) -> bool:
         """Create a run, or replace the code of a run that is not executing. Return whether the run exists.
 
@@ -68,7 +70,7 @@ class Scheduling(Pooling):
         run = self.runs.get(name)
         if run is None:
             if code:
-                self.runs[name] = Run(code=code, kept=keep, since=now())
+                self.runs[name] = Run(code=code, kept=keep, since=now(), revision=revision)
                 self._assign(name, pool)
                 if delay:
                     self._suspend(name, self.ahead + now() + delay, False)
@@ -78,7 +80,7 @@ class Scheduling(Pooling):
         if keep and self.state(name) != DONE and (not run.kept or (code and not run.ticket)):
             self._move(name, pool, coord)
         if code and self.state(name) not in (WORKING, DONE) and code != run.code:
-            run.code, run.former = code, (run.former or run.code) if run.steps else b""
+            run.replace_code(code, revision)
         elif not code and self.state(name) == FAILED and run.former and not run.again[1]:
             run.code, run.former = run.former, b""
             self._try_again(name, coord, told=False)
@@ -103,8 +105,18 @@ class Scheduling(Pooling):
             return False
         if works and self.state(name) == LEFT:
             return self._give(ticket, name, coord)
-        self.asking[ticket] = name, works
+        self.asking[ticket], self.runs[name].askers[ticket] = (name, works), None
         return None
+
+    def _stop_asking(self, ticket: str) -> None:
+        if (asked := self.asking.pop(ticket, None)) is not None:
+            del self.runs[asked[0]].askers[ticket]
+
+    def _dismiss(self, ticket: str, answer: Any, coord: Coordinator) -> None:
+        """Answer a ticket that waits for a run, without granting the run."""
+        self._stop_asking(ticket)
+        coord.tell(ticket, answer)
+        coord.end(ticket)
 
     def serve(self, ticket: str, key: str, generation: int, coord: Coordinator) -> list[Any] | bool | None:
         """Assign a pool's next workflow run to a worker.
@@ -137,10 +149,10 @@ class Scheduling(Pooling):
         if run.kept:
             ticket = next(self._idle_workers(self.pool_of(name)), None)
         else:
-            ticket = next((each for each, asked in self.asking.items() if asked == (name, True)), None)
+            ticket = next((each for each in run.askers if self.asking[each][1]), None)
         if ticket is not None:
             self.workers.pop(ticket, None)
-            self.asking.pop(ticket, None)
+            self._stop_asking(ticket)
             coord.tell(ticket, self._give(ticket, name, coord))
         elif run.kept:
             self.line[name] = None
@@ -259,6 +271,7 @@ class Scheduling(Pooling):
         if key not in run.steps:
             run.steps[key] = call, mark, well, data, run.since
             run.internal += key.startswith(INTERNAL)
+            run.size += len(data)
             run.again = (), True
         self.failures.pop(name, None)
         return True
@@ -269,11 +282,16 @@ class Scheduling(Pooling):
             return False
         run = self.runs[self.taken[own]]
         if key not in run.steps and not run.mail:
-            self.listeners[ticket] = own, key, call, mark
+            self.listeners[ticket], run.receivers[ticket] = (own, key, call, mark), None
             return None
         if key not in run.steps:
             self.record(own, key, call, mark, True, run.mail.pop(0))
         return [run.steps[key][3]]
+
+    def _stop_listening(self, ticket: str) -> tuple[str, str, str, bytes]:
+        listener = self.listeners.pop(ticket)
+        del self.runs[self.taken[listener[0]]].receivers[ticket]
+        return listener
 
     def pause(self, ticket: str, until: float | None, listens: bool, coord: Coordinator) -> bool:
         """Suspend a workflow run until a wall-clock time or a message. Return False if the caller has lost the run."""
@@ -297,11 +315,11 @@ class Scheduling(Pooling):
         name = self.taken.pop(ticket)
         self.limits.pop(ticket, None)
         run = self.runs[name]
-        run.ticket, run.doing, run.since = "", [], now()
+        run.ticket, run.doing, run.waits, run.since = "", [], (), now()
         if name in self.assigned:
             self.pools[self.assigned[name]].last_active = now()
-        for listener in [each for each, (own, *_) in self.listeners.items() if own == ticket]:
-            del self.listeners[listener]
+        for listener in [*run.receivers]:
+            del self.listeners[listener], run.receivers[listener]
             coord.tell(listener, False)
             coord.end(listener)
         coord.end(ticket)
@@ -321,22 +339,22 @@ class Scheduling(Pooling):
         run.again = again
         if well:
             self.failures.pop(name, None)
-            run.steps, run.internal, run.mail, run.code, run.former, run.modules = {}, 0, [], b"", b"", ()
+            run.steps, run.internal, run.size, run.attempts = {}, 0, 0, {}
+            run.mail, run.code, run.former, run.modules = [], b"", b"", ()
             self._assign(name, SHARED_POOL)
         self._conclude(name, DONE if well else FAILED, data, coord)
         return True
 
     def _conclude(self, name: str, state: str, outcome: bytes, coord: Coordinator) -> None:
         self.runs[name].outcome = state, outcome
-        for ticket in [ticket for ticket, (asked, _) in self.asking.items() if asked == name]:
-            del self.asking[ticket]
-            coord.tell(ticket, False)
-            coord.end(ticket)
+        for ticket in [*self.runs[name].askers]:
+            self._dismiss(ticket, False, coord)
 
     def leave(self, ticket: str, coord: Coordinator, error: str | None = None, *, begun: bool = True) -> None:
         self.workers.pop(ticket, None)
-        self.asking.pop(ticket, None)
-        self.listeners.pop(ticket, None)
+        self._stop_asking(ticket)
+        if ticket in self.listeners:
+            self._stop_listening(ticket)
         name = self.taken.get(ticket)
         if name is None:
             coord.end(ticket)
@@ -372,9 +390,9 @@ class Scheduling(Pooling):
         if run is None or run.outcome is not None:
             return False
         run.mail.append(message)
-        listener = next((each for each, (own, *_) in self.listeners.items() if own == run.ticket), None)
+        listener = next(iter(run.receivers), None)
         if listener is not None:
-            coord.tell(listener, self.read(listener, *self.listeners.pop(listener)))
+            coord.tell(listener, self.read(listener, *self._stop_listening(listener)))
             coord.end(listener)
         elif run.listens and name in self.resting:
             del self.resting[name]
@@ -485,9 +503,21 @@ class Scheduling(Pooling):
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Scheduling:
         made: Scheduling = super().load(values)
+        lacks_indexes = any(len(run) <= FIRST_INDEX_FIELD for run in made.runs.values())  # type: ignore[arg-type]
         made.runs = {name: Run(*run) for name, run in made.runs.items()}  # type: ignore[misc]
         made.pools = {key: Pool(*pool) for key, pool in made.pools.items()}  # type: ignore[misc]
+        if lacks_indexes:
+            made.rebuild_indexes()
         return made
+
+    def rebuild_indexes(self) -> None:
+        """Fill the derived fields of runs that an earlier version has stored."""
+        for ticket, (name, _) in self.asking.items():
+            self.runs[name].askers[ticket] = None
+        for ticket, (own, *_) in self.listeners.items():
+            self.runs[self.taken[own]].receivers[ticket] = None
+        for run in self.runs.values():
+            run.size = sum(len(step[3]) for step in run.steps.values())
 
     def check(self) -> None:
         super().check()
@@ -498,6 +528,7 @@ class Scheduling(Pooling):
             assert (name in self.aside) == (self.state(name) == FAILED), "1: what has failed can be tried again"
             assert not (run.kept and self.state(name) == LEFT), "1: what Ray keeps workers for waits for them"
             assert run.internal == sum(key.startswith(INTERNAL) for key in run.steps)
+            assert run.size == sum(len(step[3]) for step in run.steps.values())
             assert not (run.listens and run.mail and name in self.resting), "3: nor rests until it comes"
         assert not any(any(self._idle_workers(self.pool_of(name))) for name in self.line), (
             "2: a worker takes what waits"
@@ -506,6 +537,10 @@ class Scheduling(Pooling):
         assert all(self.generation_of(key) for key in self.workers.values() if key), "4: a closed pool has no workers"
         for key, pool in self.pools.items():
             assert [*pool.line] == [name for name in self.line if self.pool_of(name) == key], "4: it has its own line"
+        asking = {ticket: name for name, run in self.runs.items() for ticket in run.askers}
+        assert asking == {ticket: name for ticket, (name, _) in self.asking.items()}, "2: each run knows its askers"
+        listening = {ticket: run.ticket for run in self.runs.values() for ticket in run.receivers}
+        assert listening == {ticket: own for ticket, (own, *_) in self.listeners.items()}, "3: and its receivers"
         for own, *_ in self.listeners.values():
             assert not self.runs[self.taken[own]].mail, "3: nobody waits for a message that is there"
         for name, works in self.asking.values():

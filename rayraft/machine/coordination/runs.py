@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
 
@@ -44,16 +45,39 @@ class Run(Struct):
     modules: Sequence[str] = ()  # the hashes of the module sources that its code needs
     internal: int = 0  # how many of ``steps`` are `INTERNAL`
     parent: str = ""  # the run that created it and cancels it
-    children: dict[str, None] = {}  # the runs that it has submitted
+    # The runs that it has submitted or awaited. One that it created maps to the length of its history at that time.
+    children: dict[str, int | None] = {}
     again_children: Sequence[str] = ()  # the runs to retry together with ``again``
     cancel: str = ""  # the cancellation reason; without an outcome, cleanup is pending
     resumes: bool = False  # whether it is retried as soon as its cleanup ends
     timeout: float = 0.0
     timer: int = 0  # enforces the timeout
+    dependents: dict[str, None] = {}  # the runs that have it among their ``children``
+    awaits: dict[str, None] = {}  # the runs whose end resumes it
+    held_by: str = ""  # the retried parent that has yet to supply its current code
+    revision: int = 0  # orders the versions of code; a child inherits that of its parent
+    askers: dict[str, None] = {}  # its tickets in `Scheduling.asking`
+    receivers: dict[str, None] = {}  # its tickets in `Scheduling.listeners`
+    size: int = 0  # the bytes of data in ``steps``
+    attempts: dict[str, Sequence[Any]] = {}  # what its workers have reported about retried steps, by history key
+    waits: Sequence[str] = ()  # what its current worker waits for
 
     def keep_steps(self, steps: dict[str, Step]) -> None:
         """Replace the run's history of recorded steps."""
+        if self.children:
+            dropped = [at for at, key in enumerate(self.steps) if key not in steps]
+            self.children = {name: at and at - bisect_left(dropped, at) for name, at in self.children.items()}
         self.steps, self.internal = steps, sum(key.startswith(INTERNAL) for key in steps)
+        self.size = sum(len(step[3]) for step in steps.values())
+        self.attempts = {key: each for key, each in self.attempts.items() if key in steps}
+
+    def replace_code(self, code: bytes, revision: int) -> None:
+        self.code, self.former, self.revision = code, (self.former or self.code) if self.steps else b"", revision
+
+    @property
+    def executing_revision(self) -> int:
+        """The revision that its worker executes, which may predate ``code``. An application executes its own code."""
+        return min(self.revision, self.token) if self.kept else self.token
 
     @property
     def is_cleaning_up(self) -> bool:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import heapq
 from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.machine.coordination.flows import Scheduling
+from rayraft.machine.coordination.children import Parenting
+from rayraft.machine.coordination.flows import FAR
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
     BY_PARENT,
@@ -20,15 +22,18 @@ from rayraft.machine.coordination.runs import (
     NOTIFIED,
     REQUESTED,
     STALE,
+    TIMED_OUT,
     UNSIGNED,
+    Run,
 )
-from rayraft.machine.moment import after, cancel, now
+from rayraft.machine.moment import after, cancel, new_token, now
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
 INLINE_CODE: Final = 32 << 10  # bytes of code that are sent along with a new run, which saves its worker a query
 EXPIRE_AT_ONCE: Final = 1000  # runs per command
+LISTED_AWAITED_RUNS: Final = 10  # in a status
 
 
 class Submission(NamedTuple):
@@ -41,14 +46,16 @@ class Submission(NamedTuple):
     detached: bool = False
     modules: str = ""  # the hash of the module sources that the code needs
     sources: bytes = b""
+    is_cleanup: bool | None = None  # whether the submitter is cleaning up after its cancellation; None if unknown
 
 
-class Workflows(Scheduling, kw_only=True):
-    """Extends `Scheduling` with argument checks, parent-child relationships, timeouts and retention.
+class Workflows(Parenting, kw_only=True):
+    """Extends `Parenting` with argument checks, cancellation, timeouts and retention.
 
     1. The arguments of a run served by a worker pool never change, except by continue-as-new.
-    2. A canceled run stays schedulable until its cleanup ends, and can only end as canceled.
+    2. A canceled run stays schedulable until its cleanup ends, and ends as canceled unless its function returns.
     3. With a retention period, ``finished`` holds exactly the runs that have an outcome, oldest first.
+    4. Waiting for a run changes neither its code nor its state.
     """
 
     modules: dict[str, bytes] = {}  # module sources by hash, shared by the runs that need them
@@ -74,28 +81,84 @@ class Workflows(Scheduling, kw_only=True):
         return NO_MODULES if lacks_modules else ""
 
     def submit(
-        self, name: str, code: bytes, keep: bool, delay: float, pool: str, submission: Submission, coord: Coordinator
+        self,
+        name: str,
+        code: bytes,
+        keep: bool,
+        delay: float,
+        pool: str,
+        submission: Submission,
+        coord: Coordinator,
+        retries: bool = True,
     ) -> bool:
-        """Create a run or update its code, as `plan` does. Return False if the same run has submitted it before.
+        """Create a run or update its code, as `plan` does. Return whether the call may retry a failed run.
 
-        Such a call is part of a replay, and must not retry the child.
+        A parent's repeated submission is part of a replay, and must not retry the child.
         """
         submitter = self.taken.get(submission.submitter, "")
-        is_first = not submitter or name not in self.runs[submitter].children
-        is_new = name not in self.runs
-        was_left_out = not code and not keep and submission.signature  # omitted code must not restore the previous code
-        if was_left_out or not self.plan(name, code, keep, delay, coord, pool, is_first):
-            return is_first
-        run = self.runs[name]
-        if submitter:
-            self.runs[submitter].children[name] = None
-        if code and code == run.code:
+        parent, run = self.runs.get(submitter), self.runs.get(name)
+        is_first = parent is None or name not in parent.children
+        is_late = parent is not None and self._is_late(parent, submission)
+        retries = retries and is_first and not is_late
+        revision = new_token() if parent is None else parent.executing_revision
+        is_new, is_waiting = run is None, not code and not keep and (submission.signature or parent is not None)
+        if code and run is not None and not self._takes_code(name, keep, retries, is_first, revision):
+            code, pool, submission = run.code, self.pool_of(name), Submission()
+        # A late child is created suspended, so that no worker sees it before it is cancelled.
+        is_cancelled = is_new and is_late and not submission.detached
+        if not is_waiting:  # omitted code must not restore the previous code
+            self.plan(name, code, keep, FAR if is_cancelled else delay, coord, pool, retries, revision)
+        if (run := self.runs.get(name)) is None:
+            return retries
+        if parent is not None:
+            self._link(submitter, name, len(parent.steps) if is_new else None)
+        if code and code == run.code and (submission.signature or submission.modules):
             run.signature = submission.signature
             self._add_modules(name, submission)
         if is_new:
             run.parent, run.timeout = "" if submission.detached else submitter, submission.timeout
             self._start_timer(name, delay, coord)
-        return is_first
+        if is_cancelled:
+            self.cancel(name, True, coord, BY_PARENT)
+        elif run.held_by and (keep or submitter == run.held_by or (code and not run.kept)):
+            self._release(name, coord)
+        return retries
+
+    def _is_late(self, parent: Run, submission: Submission) -> bool:
+        """Return whether a parent made a submission before it learned of its cancellation."""
+        if not parent.cancel or parent.resumes:
+            return False
+        return not (parent.cancellations() if submission.is_cleanup is None else submission.is_cleanup)
+
+    def _takes_code(self, name: str, keep: bool, retries: bool, is_first: bool, revision: int) -> bool:
+        """Return whether an existing run gets the submitted code."""
+        run = self.runs[name]
+        if retries and self._has_failed(name):
+            return True
+        if not run.kept and (keep or run.outcome is None):  # the caller executes it, or hands it to the workers
+            return True
+        return (keep and is_first) or ((keep or bool(run.held_by and not is_first)) and revision > run.revision)
+
+    def replace_code(
+        self, name: str, expected: bytes, code: bytes, pool: str, submission: Submission, coord: Coordinator
+    ) -> bool:
+        """Replace the code of a run that is not done, if its SHA-256 is ``expected``. Nothing is retried or resumed.
+
+        A run that is executing gets the code at its next replay.
+        """
+        run = self.runs.get(name)
+        if run is None or self.state(name) == DONE or hashlib.sha256(run.code).digest() != expected:
+            return False
+        run.replace_code(code, new_token())
+        run.signature = submission.signature or run.signature
+        self._add_modules(name, submission)
+        if run.kept:
+            self._move(name, pool, coord)
+        return True
+
+    def _release(self, name: str, coord: Coordinator) -> None:
+        self._start_timer(name, 0.0, coord)
+        super()._release(name, coord)
 
     def _add_modules(self, name: str, submission: Submission) -> None:
         run, digest = self.runs[name], submission.modules
@@ -131,20 +194,27 @@ class Workflows(Scheduling, kw_only=True):
             return not self.drop(self.taken[ticket], coord)
         return reason or True
 
-    def suspend(self, ticket: str, until: float | None, listens: bool, knows_cancel: bool, coord: Coordinator) -> bool:
+    def suspend(
+        self,
+        ticket: str,
+        until: float | None,
+        listens: bool,
+        knows_cancel: bool,
+        awaited: Sequence[str],
+        coord: Coordinator,
+    ) -> bool:
         """Suspend a workflow run like `pause`, but reschedule it immediately if it was canceled meanwhile."""
         name = self.taken.get(ticket, "")
         if not self.pause(ticket, until, listens, coord):
             return False
+        self._release_children(name, coord)
         if self.runs[name].cancel and not ticket.endswith(NOTIFIED):
             self.drop(name, coord)
         elif self.runs[name].cancel and not knows_cancel:
             self._wake_now(name, coord)
+        elif awaited:
+            self._await_runs(name, awaited, coord)
         return True
-
-    def _wake_now(self, name: str, coord: Coordinator) -> None:
-        if self.resting.pop(name, None) is not None:
-            self._offer(name, coord)
 
     def finish(
         self,
@@ -164,10 +234,11 @@ class Workflows(Scheduling, kw_only=True):
         if name is None:
             return False
         run = self.runs[name]
+        self._release_children(name, coord)
         run.again_children = children or ()
         if children is not None:
             run.former = b""
-        if not run.cancel or (well and run.resumes):
+        if not run.cancel or well:  # a worker reports success only if the function has not seen the cancellation
             return self.end(ticket, well, data, error, again, coord)
         resumes = run.resumes
         self.end(ticket, False, b"", error, ([*again[0], *run.cancellations()], True), coord)
@@ -184,7 +255,11 @@ class Workflows(Scheduling, kw_only=True):
         gone = {*read}
         run.mail[:0] = [step[3] for key, step in run.steps.items() if key.startswith(MAIL) and key not in gone]
         run.keep_steps({ARGUMENTS: ("continue_as_new()", b"", True, arguments, now())})
-        run.children = {each: None for each in run.children if each in self.runs and not self.runs[each].outcome}
+        self._release_children(name, coord)
+        for each in [*run.children]:
+            run.children[each] = None  # no rewind reaches the call that created it
+            if all(self.runs[member].outcome for member in self._family([each], self._children)):
+                self._unlink(name, each)
         run.begun, run.former = 0, b""
         self.failures.pop(name, None)
         self._offer(name, coord)
@@ -196,7 +271,7 @@ class Workflows(Scheduling, kw_only=True):
             state, outcome = CANCELLED, b""
             self.aside.pop(name, None)
         if state == DONE:
-            run.cancel, run.children = "", {}
+            run.cancel = ""
         if run.timer:
             cancel(run.timer)
         run.timer, run.resumes = 0, False
@@ -209,23 +284,25 @@ class Workflows(Scheduling, kw_only=True):
     # --- cancellation and retries -------------------------------------------------------------------------------------
 
     def cancelled_children(self, name: str) -> list[str]:
-        """Return the children of a run whose cleanup is pending."""
-        return [each for each in self._children(name) if self.runs[each].is_cleaning_up] if name in self.runs else []
-
-    def _children(self, name: str) -> list[str]:
-        return [each for each in self.runs[name].children if each in self.runs and self.runs[each].parent == name]
+        """Return the children of a run whose cleanup is pending, and such descendants of its finished children."""
+        if name not in self.runs:
+            return []
+        family = self._family(
+            [name], lambda each: self._children(each) if each == name or self.runs[each].outcome else ()
+        )
+        return [each for each in family[1:] if self.runs[each].is_cleaning_up]
 
     def cancel(self, name: str, cleanup: bool, coord: Coordinator, reason: str = REQUESTED) -> bool:
         """Cancel a run and its unfinished descendants. Without ``cleanup`` their functions do not run again."""
         run = self.runs.get(name)
         if run is None or self.state(name) in (DONE, CANCELLED) or (cleanup and self.shown_state(name) == CANCELLED):
             return False
-        family = [name]
-        for member in family:  # grows during iteration; parents are notified before their children end
-            family += [each for each in self._children(member) if self.runs[each].outcome is None and each != name]
+        # Parents are notified before their children end.
+        family = [each for each in self._family([name], self._children) if each == name or not self.runs[each].outcome]
         for member in family:
             self.runs[member].cancel = self.runs[member].cancel or (reason if member == name else BY_PARENT)
             self.runs[member].resumes = False
+            self.runs[member].held_by = ""  # or its parent's end would start it
         for member in family:
             run = self.runs[member]
             # Its workflow function has started.
@@ -236,13 +313,9 @@ class Workflows(Scheduling, kw_only=True):
                 coord.tell(run.ticket, self.answer(run.ticket))
             else:
                 self._wake_now(member, coord)
-        members = {*family}
-        for ticket in [
-            each for each, (asked, _) in self.asking.items() if asked in members and each.endswith(NOTIFIED)
-        ]:
-            del self.asking[ticket]  # its caller waits only a limited time for the cleanup
-            coord.tell(ticket, CANCELLED)
-            coord.end(ticket)
+        for member in family:
+            for ticket in [each for each in self.runs[member].askers if each.endswith(NOTIFIED)]:
+                self._dismiss(ticket, CANCELLED, coord)  # its caller waits only a limited time for the cleanup
         return True
 
     def shown_state(self, name: str) -> str:
@@ -257,16 +330,35 @@ class Workflows(Scheduling, kw_only=True):
 
     def _try_again(self, name: str, coord: Coordinator, *, told: bool) -> None:
         """Retry a run, with the children that made it fail and those that were canceled with it."""
-        family = {name: None}
+        family = {name: ""}  # with the parent that holds each
         for member in (queue := [name]):  # grows during iteration
             run = self.runs[member]
-            if told or member != name or run.again[1]:
-                failed = [each for each in run.again_children if self.is_in(each, [FAILED])]
-                cancelled = [each for each in self._children(member) if self.runs[each].cancel == BY_PARENT]
-                queue += [each for each in dict.fromkeys(failed + cancelled) if each not in family]
-                family |= dict.fromkeys(failed + cancelled)
+            if run.outcome is not None and run.outcome[0] == DONE:
+                causes = []
+            elif told or member != name or run.again[1]:
+                causes = [each for each in run.again_children if self._is_retried_with_parent(each, told=told)]
+            else:
+                continue
+            has_new_code = bool(family[member]) or not run.kept
+            holds = {each: has_new_code or run.revision > self.runs[each].revision for each in causes}
+            below = [
+                each
+                for each in self._children(member)
+                if self.runs[each].cancel == BY_PARENT or self.state(each) == DONE
+            ]
+            for each in [*causes, *below]:
+                if each not in family:
+                    family[each] = member if holds.get(each) and not self.runs[each].is_cleaning_up else ""
+                    queue.append(each)
         for member in reversed(family):
-            self._retry_one(member, coord, told=told)
+            if self.state(member) != DONE:
+                self.runs[member].held_by = family[member]
+                self._retry_one(member, coord, told=told)
+
+    def _is_retried_with_parent(self, name: str, *, told: bool) -> bool:
+        """Return whether a run that made its parent fail is retried too. Only an operator undoes a cancellation."""
+        is_cancelled = self.is_in(name, [CANCELLED]) and (told or self.runs[name].cancel == TIMED_OUT)
+        return is_cancelled or self.is_in(name, [FAILED])
 
     def _retry_one(self, name: str, coord: Coordinator, *, told: bool) -> None:
         """Retry one run. A cleanup in progress finishes first, because the history cannot be replayed without it."""
@@ -278,15 +370,25 @@ class Workflows(Scheduling, kw_only=True):
         run.resumes = bool(run.cancel and {*run.cancellations()} - {*run.again[0]})
         run.cancel = run.cancel if run.resumes else ""
         self.finished.pop(name, None)
-        self._start_timer(name, 0.0, coord)
+        if not run.held_by:
+            self._start_timer(name, 0.0, coord)
         super()._try_again(name, coord, told=told)
 
     def rewind(self, name: str, entries: int, coord: Coordinator) -> bool:
+        """Retry a run from a position in its history, and delete the runs that it created from there on."""
         run = self.runs.get(name)
         if run is None or not (self._has_failed(name) or self.shown_state(name) == CANCELLED):
             return False
         if run.is_cleaning_up:
             self.drop(name, coord)
+        later = [each for each, position in run.children.items() if position is not None and position >= entries]
+        for each in later:
+            self._unlink(name, each)
+        later = [each for each in self._family(later, self._created_by) if each != name]
+        while unneeded := [each for each in later if each in self.runs and not self.needed_by(each)]:
+            for each in unneeded:
+                self.cancel(each, False, coord)
+                self.forget(each, None, coord)
         self.forget(name, entries, coord)
         self._try_again(name, coord, told=True)
         return True
@@ -313,7 +415,21 @@ class Workflows(Scheduling, kw_only=True):
             "parent": run.parent,
             "cancelled_by": run.cancel,
             "cleaning_up": run.is_cleaning_up,
+            "history_bytes": run.size,
+            "waits_for": self._waits(name),
         }
+
+    def _waits(self, name: str) -> list[str]:
+        """Describe what a run waits for, other than a time or a worker."""
+        run = self.runs[name]
+        waits = [*run.waits, *(f"run {each!r}" for each in islice(run.awaits, LISTED_AWAITED_RUNS))]
+        if len(run.awaits) > LISTED_AWAITED_RUNS:
+            waits.append(f"{len(run.awaits) - LISTED_AWAITED_RUNS} more runs")
+        if run.held_by:
+            waits.append(f"the retry of its parent {run.held_by!r}")
+        if run.receivers or (run.listens and name in self.resting):
+            waits.append("a message")
+        return waits
 
     def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
         if steps is None and self.is_in(name, [CANCELLED]):
@@ -343,8 +459,7 @@ class Workflows(Scheduling, kw_only=True):
         for name, at in [*islice(self.finished.items(), EXPIRE_AT_ONCE)]:
             if self.retention is None or at + self.retention > now():
                 break
-            parent = self.runs.get(self.runs[name].parent)
-            if parent is not None and name in parent.children:
+            if self.needed_by(name):
                 del self.finished[name]
                 self.finished[name] = now()
             else:
@@ -361,7 +476,7 @@ class Workflows(Scheduling, kw_only=True):
     def check(self) -> None:
         super().check()
         for name, run in self.runs.items():
-            assert not run.cancel or self.state(name) not in (DONE, FAILED), "2: it can only end as cancelled"
+            assert not run.cancel or self.state(name) not in (DONE, FAILED), "2: it does not fail"
             assert not run.resumes or run.is_cleaning_up, "2: only a cleanup delays a retry"
             assert {*run.modules} <= self.modules.keys(), "1: its modules are stored"
         ended = {name for name, run in self.runs.items() if run.outcome is not None}
