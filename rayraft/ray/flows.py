@@ -42,7 +42,7 @@ from rayraft.ray.context import ray_is_up, require_ray
 from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.scheduling import colocation_options, is_misplaced
-from rayraft.ray.workflows.actors import create_actors, pool_actors, serve_group
+from rayraft.ray.workflows.actors import create_actors, pool_actors, serve_group, was_restarted
 from rayraft.ray.workflows.dispatching import PoolReconciler
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve_environment
 from rayraft.ray.workflows.tasks import externalize, launch, wait_releasing_cpus
@@ -179,7 +179,7 @@ class PoolWorker(FlowWorker):
         self._pool, self._generation = pool, generation
         self._environment = Environment.current()
         self._idle_s = idle_timeout(os.environ.get(IDLE_VARIABLE))
-        self._may_be_misplaced = ray.get_runtime_context().was_current_actor_reconstructed
+        self._may_be_misplaced = was_restarted()
         self._threads: list[threading.Thread] = []
         super().__init__(group)
 
@@ -249,7 +249,7 @@ class FlowDispatcher:
 
     def __init__(self, group: str, generation: int) -> None:
         self._group, self._generation = group, generation
-        self._was_restarted = ray.get_runtime_context().was_current_actor_reconstructed
+        self._was_restarted = was_restarted()
         threading.Thread(target=serve_group, args=(group, self._serve), name="rayraft-dispatcher", daemon=True).start()
 
     def _serve(self, coordinator: Handle) -> None:
