@@ -14,23 +14,19 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from pathlib import Path
 from types import MemberDescriptorType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from rayraft.client.handle import Handle
 from rayraft.coordination.spill_storage import delete_results, read_result, write_result
-from rayraft.errors import BadCall, CommandFailed, Unreadable
-from rayraft.machine.arguments import pickle_value
+from rayraft.errors import BadCall, CommandFailed, FlowStopped, Unreadable
+from rayraft.machine.arguments import PLAIN_TYPES, pickle_value
 from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
 
 Serializer: TypeAlias = Callable[[Any], bytes]
 COMMAND_OVERHEAD_BYTES: Final = 4096  # bytes that a command needs in addition to the step's result
 SPILL_THRESHOLD_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir
-MAX_ERROR_BYTES: Final = 1 << 20
-SMALL_ERROR_BYTES: Final = 16 << 10  # limit for each further error once a chain or group has exceeded `MAX_ERROR_BYTES`
-LOST_TYPE_ATTRIBUTE: Final = (
-    "rayraft_lost_type"  # attribute set on the substitute for an error that cannot be recreated
-)
+LOST_TYPE_ATTRIBUTE: Final = "rayraft_lost_type"  # set on the substitute for an error that cannot be recreated
 # Python 3.11+.
 _EXCEPTION_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))
 _SPILL_PREFIX: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path or URL follow
@@ -137,10 +133,65 @@ def with_remote_traceback(error: BaseException, trace: str, *, as_cause: bool = 
 
 
 def pack_error(error: BaseException, dumps: Serializer = pickle_value, outer: BaseException | None = None) -> bytes:
-    """Serialize an error with its cause, its context and, for an exception group, its members.
+    """Serialize a whole error with its cause, its context and, for an exception group, its members.
 
-    ``outer`` is the error that the caller was already handling. The chain ends before it.
+    ``outer`` is the error that the caller was already handling. The chain ends before it. `CommandFailed` replaces each
+    error that cannot be recreated.
     """
+    return _pack_chain(error, dumps, outer)[0]
+
+
+def pack_step_error(error: BaseException, dumps: Serializer, outer: BaseException | None = None) -> bytes:
+    """Serialize an error that a workflow sees. If it cannot be recreated, return data that stops a replay."""
+    data, lost = _pack_chain(error, dumps, outer)
+    return _unreadable(f"it raised a {lost}, which cannot be pickled") if lost else data
+
+
+def fit_step_error(coordinator: Handle, error: BaseException, data: bytes, spill_dir: str | None) -> bytes:
+    """Return a serialized error if it fits in a command. Otherwise spill it, or return data that stops a replay.
+
+    Smaller errors are not spilled, because a retry drops their entries without deleting any file.
+    """
+    try:
+        return check_size(coordinator, f"the {type(error).__name__} that it raised", data)
+    except BadCall as too_large:
+        reason = str(too_large)
+    try:
+        spilled = spill(data, spill_dir)
+    except Exception as failure:
+        return _unreadable(f"the {type(error).__name__} that it raised could not be written to {spill_dir} ({failure})")
+    return _unreadable(reason) if spilled is data else spilled
+
+
+def pack_run_error(
+    coordinator: Handle, name: str, error: BaseException, dumps: Serializer, outer: BaseException | None, others: Any
+) -> tuple[bytes, bool]:
+    """Serialize the error that fails a run, for a command that also carries ``others``.
+
+    Also return whether the data is the error itself. FlowStopped replaces an error that is too large.
+    """
+    data, lost = _pack_chain(error, dumps, outer)
+    limit = coordinator._access.config.max_call_bytes
+    if len(data) + len(pickle_value(others)) + COMMAND_OVERHEAD_BYTES <= limit:
+        return data, not lost
+    why = (
+        f"the run {name!r} failed with a {type(error).__name__} that takes {len(data)} bytes, but a command is limited "
+        f"to {limit} (ClientConfig.max_call_bytes): raise an error that holds less data. status() has the traceback"
+    )
+    return pack_error(FlowStopped(why)), False
+
+
+def _unreadable(reason: str) -> bytes:
+    return pickle_value(_PicklesAsCall(raise_unreadable, reason))
+
+
+def raise_unreadable(reason: str) -> NoReturn:
+    """Fail the unpickling of an error that could not be stored. Stored pickles refer to this function by name."""
+    raise Unreadable(reason)
+
+
+def _pack_chain(error: BaseException, dumps: Serializer, outer: BaseException | None) -> tuple[bytes, str]:
+    """Return a serialized error, and the class name of the first error in it that had to be replaced, if any."""
     errors, index = [error], {id(error): 0}
 
     def link(other: BaseException | None) -> int | None:
@@ -150,45 +201,45 @@ def pack_error(error: BaseException, dumps: Serializer = pickle_value, outer: Ba
             errors.append(other)
         return index[id(other)]
 
-    nodes, size = [], 0
+    nodes, lost = [], ""
     for each in errors:  # the list grows during iteration
         members = [link(member) for member in each.exceptions] if isinstance(each, _EXCEPTION_GROUPS) else None
-        data = _pack_single_error(each, dumps, MAX_ERROR_BYTES if size < MAX_ERROR_BYTES else SMALL_ERROR_BYTES)
-        size += len(data)
+        if (data := _pack_single_error(each, dumps)) is None:
+            substitute, lost = CommandFailed(traceback_of(each)), lost or type(each).__name__
+            vars(substitute)[LOST_TYPE_ATTRIBUTE] = type(each).__name__
+            data = pickle_value(substitute)
         nodes.append((data, members, link(each.__cause__), link(each.__context__), each.__suppress_context__))
     if nodes[0][1:4] == (None, None, None):
-        return nodes[0][0]
-    return pickle_value(_PicklesAsCall(rebuild_chain, nodes))
+        return nodes[0][0], lost
+    return pickle_value(_PicklesAsCall(rebuild_chain, nodes)), lost
 
 
-def _pack_single_error(error: BaseException, dumps: Serializer, limit: int) -> bytes:
-    """Serialize one error so that the same ``except`` clause catches it on replay.
+def _pack_single_error(error: BaseException, dumps: Serializer, enclosing: tuple[int, ...] = ()) -> bytes | None:
+    """Serialize one error so that the same ``except`` clause catches it on replay. Return None if that is impossible.
 
-    Many exception classes cannot be recreated from their ``args``, as pickle attempts, or they hold a connection or a
-    whole document. Such errors are stored without the parts that do not fit.
+    Many exception classes cannot be recreated from their ``args``, as pickle attempts, or they hold a connection. Such
+    errors are stored in parts, without those that cannot be pickled. ``enclosing`` has the IDs of the errors that hold
+    this one.
     """
-    small, usable = partial(_storable_part, dumps, limit // 16), []
+    part, usable = partial(_picklable_part, dumps, (*enclosing, id(error))), None
 
     def in_parts() -> bytes:
-        attributes = {name: small(value) for name, value in vars(error).items()}
+        attributes = {name: part(value) for name, value in vars(error).items()}
         if isinstance(error, _EXCEPTION_GROUPS):
             return dumps((type(error), error.message, attributes))
-        slots = {name: small(value) for name, value in _slot_attributes(error).items()}
-        return dumps(_PicklesAsCall(rebuild_error, type(error), tuple(map(small, error.args)), attributes, slots))
+        slots = {name: part(value) for name, value in _slot_attributes(error).items()}
+        return dumps(_PicklesAsCall(rebuild_error, type(error), tuple(map(part, error.args)), attributes, slots))
 
     for pack_it in (in_parts,) if isinstance(error, _EXCEPTION_GROUPS) else (partial(dumps, error), in_parts):
         with contextlib.suppress(Exception):
-            if len(data := pack_it()) <= (MAX_ERROR_BYTES if pack_it is in_parts else limit):
-                if isinstance(error, _EXCEPTION_GROUPS) or _is_faithful_copy(copy := unpack(data), error):
-                    return data
-                usable += (
-                    [data] if isinstance(copy, BaseException) and type(copy).__name__ == type(error).__name__ else []
-                )
-    if usable:
-        return usable[-1]
-    substitute = CommandFailed(traceback_of(error))
-    vars(substitute)[LOST_TYPE_ATTRIBUTE] = type(error).__name__
-    return pickle_value(substitute)
+            data = pack_it()
+            if isinstance(error, _EXCEPTION_GROUPS):
+                return data
+            if isinstance(copy := unpack(data), BaseException) and type(copy).__name__ == type(error).__name__:
+                usable = data
+                if _is_faithful_copy(copy, error):
+                    break
+    return usable
 
 
 def _slot_attributes(error: BaseException) -> dict[str, Any]:
@@ -200,7 +251,8 @@ def _slot_attributes(error: BaseException) -> dict[str, Any]:
 
 def _is_faithful_copy(copy: Any, error: BaseException) -> bool:
     def shape(each: Any) -> Any:
-        return type(each), str(each), len(each.args), vars(each).keys(), _slot_attributes(each).keys()
+        parts = dict(enumerate(each.args)) | vars(each) | _slot_attributes(each)
+        return type(each), str(each), {name: type(part) not in PLAIN_TYPES or (part,) for name, part in parts.items()}
 
     return bool(shape(copy) == shape(error))
 
@@ -215,13 +267,16 @@ class _PicklesAsCall:
         return self._call
 
 
-def _storable_part(dumps: Serializer, limit: int, value: Any) -> Any:
-    """Return a value if it can be stored, a truncated copy of a long string, or None."""
-    if isinstance(value, (str, bytes)):
-        return value[:limit]
+def _picklable_part(dumps: Serializer, enclosing: tuple[int, ...], value: Any) -> Any:
+    """Return what to pickle for an argument or attribute of an error, or None if it cannot be pickled."""
+    if type(value) in PLAIN_TYPES:
+        return value
+    if isinstance(value, BaseException) and not isinstance(value, _EXCEPTION_GROUPS) and id(value) not in enclosing:
+        data = _pack_single_error(value, dumps, enclosing)
+        return data and _PicklesAsCall(rebuild_chain, [(data, None, None, None, False)])
     with contextlib.suppress(Exception):
-        if len(data := dumps(value)) <= limit:
-            return unpack(data)
+        unpack(dumps(value))
+        return value
     return None
 
 

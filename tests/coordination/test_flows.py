@@ -443,7 +443,7 @@ class Refused(Exception):
         lambda: Refused(404),
         lambda: Refused(404, connection=threading.Lock()),
         lambda: urllib.error.HTTPError("here", 404, "Not Found", {}, None),
-        lambda: json.JSONDecodeError("no value", " " * (17 << 20), 3),
+        lambda: json.JSONDecodeError("no value", " " * (2 << 20), 3),
         lambda: FileNotFoundError(2, "No such file", "data.csv"),
     ],
 )

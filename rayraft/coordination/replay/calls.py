@@ -20,12 +20,13 @@ from rayraft.coordination.outcomes import (
     LOST_TYPE_ATTRIBUTE,
     Outcome,
     check_size,
+    fit_step_error,
     pack,
     pack_error,
+    pack_step_error,
     remove_files,
     spill,
     spilled_files,
-    traceback_of,
 )
 from rayraft.coordination.replay.changes import ArgumentMutationTracker, Patch, UnreplayableMutation
 from rayraft.coordination.replay.classes import Classes
@@ -41,7 +42,7 @@ from rayraft.coordination.replay.recording import EFFECT, STEP
 from rayraft.coordination.replay.remote import RemoteCall, attempt_in_this_thread, launch_step, timed_out
 from rayraft.coordination.replay.results import RecordedResult, StepResult, entry_future, load_outcome
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.errors import BadCall, CommandFailed, FlowStopped, NonRetryableError
+from rayraft.errors import BadCall, FlowStopped, NonRetryableError
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE
 from rayraft.machine.coordination.retries import LONGEST_REST, backoff
@@ -106,12 +107,8 @@ def history_entry_for_outcome(
             outcome = Outcome(error=error)
     assert outcome.error is not None
     with run.classes.active():
-        data = outcome.data or pack_error(outcome.error, run.classes.dumps, outer)
-    try:
-        return claim.make_entry(False, check_size(run.coordinator, "", data)), outcome
-    except BadCall:
-        outcome = Outcome(error=CommandFailed(traceback_of(outcome.error)))
-        return history_entry_for_outcome(claim, outcome)
+        data = outcome.data or pack_step_error(outcome.error, run.classes.dumps, outer)
+    return claim.make_entry(False, fit_step_error(run.coordinator, outcome.error, data, spill_dir)), outcome
 
 
 # --- inline steps -----------------------------------------------------------------------------------------------------
@@ -174,14 +171,12 @@ class InlineStepCall:
 
     def _entry_with(self, watch: ArgumentMutationTracker, outcome: Outcome, patches: list[Patch] | str) -> HistoryEntry:
         claim, run, succeeded = self._history_slot, self._run, outcome.error is None
-        result = (
-            outcome.value
-            if succeeded
-            else history_entry_for_outcome(claim, outcome, None, self._exception_being_handled)[0].data
-        )
+        result = None if isinstance(patches, str) else outcome.value  # with a reason, a replay stops anyway
+        if outcome.error is not None and not isinstance(patches, str):
+            with run.classes.active():
+                result = pack_step_error(outcome.error, run.classes.dumps, self._exception_being_handled)
         patches = patches if isinstance(patches, str) else watch.storable_patches(run.classes, patches)
         data, is_watched = watch.dumps(run.classes, result, patches)
-        data = data if succeeded or is_watched else result
         data = check_size(run.coordinator, "the outcome", spill(data, self._step.spill_dir))
         return claim.make_entry(
             succeeded, data, self._history_entry_flags | (FLAG_REFERS_TO_ARGUMENTS if is_watched else 0)
@@ -393,7 +388,9 @@ async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedRe
     if isinstance(ready, RemoteCall):
         attempt: Any = partial(launch_step, ready)
         ready = await wait_async(_run_with_retries(call.step, claim, attempt, time.sleep))
-    entry, outcome = history_entry_for_outcome(claim, ready)
+    make_entry = partial(history_entry_for_outcome, claim, ready, call.step.spill_dir)
+    may_write_file = ready.error is not None and call.step.spill_dir is not None
+    entry, outcome = await run_in_thread(make_entry).with_timeout(None) if may_write_file else make_entry()
     result.outcome = None if outcome.error is None else outcome
     return entry
 

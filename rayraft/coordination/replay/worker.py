@@ -18,7 +18,7 @@ from rayraft.coordination.outcomes import (
     Outcome,
     check_size,
     pack,
-    pack_error,
+    pack_run_error,
     remove_files,
     spilled_files,
     traceback_of,
@@ -218,17 +218,18 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
         log.warning(note)
         text = f"{note[: MAX_ERROR // 4]}\n{text[-MAX_ERROR * 3 // 4 + 1 :]}"
     children = [name for key, name in run.awaited_runs.items() if key in plan.dropped_keys]
-    data = pack_error(stored, partial(run.classes.dumps, portable=True), run.host.exception_being_handled)
     args = (
-        data,
         text,
         [*plan.dropped_keys],
         not plan.compensation,
         *([children] if features_of(run.coordinator).lifecycle else []),
     )
-    state = take_steps(run.recorder.send(run.coordinator.end_run, False, *args))
+    dumps, outer = partial(run.classes.dumps, portable=True), run.host.exception_being_handled
+    data, is_whole = pack_run_error(run.coordinator, run.name, stored, dumps, outer, args)
+    state = take_steps(run.recorder.send(run.coordinator.end_run, False, data, *args))
     run.mark_released()
-    return Outcome(error=error, data=data) if state is True else None
+    # A parent that sees the error itself must not record a substitute.
+    return Outcome(error=error, data=data if is_whole and stored is error else None) if state is True else None
 
 
 def _await_children(run: RunExecution) -> None:

@@ -79,11 +79,7 @@ def changes_are_lost(patch: pytest.MonkeyPatch) -> str:
 
 
 def causes_are_lost(patch: pytest.MonkeyPatch) -> str:
-    patch.setattr(
-        calls,
-        "pack_error",
-        lambda error, dumps=outcomes.pickle_value, _=None: outcomes._pack_single_error(error, dumps, 1 << 20),
-    )
+    patch.setattr(calls, "pack_step_error", lambda error, dumps, _: outcomes._pack_single_error(error, dumps))
     return "describe("
 
 
