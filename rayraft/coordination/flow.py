@@ -255,9 +255,7 @@ class Flow(Primitive):
             if run is None or (run is not False and limits.seconds_left == 0):
                 status, cleanup = (yield from self._status()), None
                 if status["state"] == CANCELLED and parent is None:
-                    suffix = (
-                        " and has not finished cleaning up" if status.get("cleaning_up") else ""
-                    )
+                    suffix = " and has not finished cleaning up" if status.get("cleaning_up") else ""
                     return Outcome(error=self._cancelled_error(status.get("cancelled_by", ""), suffix))
                 if limits.seconds_left == 0:
                     message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
