@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import WaitGenerator, current_task_or_thread
+from rayraft.client.waiting import WaitGenerator, current_task_or_thread, run_in_thread
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, RunCancelled, StopExecution
@@ -241,4 +241,5 @@ def _await_children(run: RunExecution) -> None:
             run.raise_if_stopped()
             with suppress(LockLost, FlowStopped):
                 if isinstance(joined := take_steps(acquire_run(group, child, 5.0)), RunExecution):
-                    execute_run(joined, on_worker=False)
+                    # Not in this thread: it may be running the parent's event loop, and the child may need its own.
+                    run_in_thread(partial(execute_run, joined, on_worker=False)).with_timeout(None).result()
