@@ -46,6 +46,7 @@ from rayraft.lab.bench.sections.sharding import (
     scaling_results,
 )
 from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results
+from rayraft.lab.bench.sections.workflow_scaling import scaling_rows
 from rayraft.lab.bench.sections.workflows import workflow_results
 from rayraft.lab.bench.sections.workloads import workload_results
 from rayraft.lab.bench.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
@@ -157,7 +158,12 @@ def everything(speed: float) -> dict[str, Results]:
             locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05] * 2, 0.5, [1.5] * 2)]
         ),
         "workflows": workflow_results(
-            500, {"rayraft": [0.001], "DBOS": [0.002]}, {"rayraft": [400], "DBOS": [100]}, "DBOS 3"
+            500,
+            {"rayraft": [0.001], "DBOS": [0.002]},
+            {"rayraft": [400], "DBOS": [100]},
+            "DBOS 3",
+            bulk_rates={"rayraft": [800], "DBOS": [200]},
+            scaling=scaling_rows(100, [(0.1, 1.2, 0.3)], 1000, [(0.5, 0), (5.0, 0)], "rayraft"),
         ),
         "archive": example_results(speed),
         "disk": example_disk_results(speed),

@@ -16,7 +16,6 @@ from rayraft.errors import RayraftError
 from rayraft.lab.bench import dbos_peer
 from rayraft.lab.bench.dbos_peer import (
     POSTGRES_BINARY_NAMES,
-    WorkflowEngine,
     postgres_binaries,
     start_dbos,
     start_postgres,
@@ -28,6 +27,9 @@ from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.sections.workflows import throughput, workflow_results, workflows
 from rayraft.lab.bench.session import DataDirSettings
 from tests.bench.test_sections import named, text
+
+KEYS = "step_p50", "rate", "bulk_rate"
+SCALING = {"agent.growth", "agent.replay", "cancel.growth", "cancel.elections"}
 
 
 @pytest.fixture
@@ -56,7 +58,7 @@ def measure(directory: Path) -> Results:
 def test_both_systems_are_measured(directory: Path, ray_cluster: None) -> None:
     results = measure(directory)
     systems = ("rayraft", "DBOS", "of_dbos")
-    assert named(results).keys() == {f"{system}.{key}" for system in systems for key in ("step_p50", "rate")}
+    assert named(results).keys() == {f"{system}.{key}" for system in systems for key in KEYS} | SCALING
     assert "on Postgres" in results.notes[0]
 
 
@@ -67,7 +69,7 @@ def test_without_dbos_rayraft_is_measured_alone(
 ) -> None:
     monkeypatch.setitem(sys.modules, "dbos", None)
     results = measure(tmp_path)
-    assert named(results).keys() == {"rayraft.step_p50", "rayraft.rate"}
+    assert named(results).keys() == {f"rayraft.{key}" for key in KEYS} | SCALING
     assert "rayraft[peers]" in text(results.table())
 
 
@@ -113,7 +115,9 @@ def test_a_ratio_is_the_median_of_the_per_round_ratios() -> None:
 
 
 def test_a_wrong_result_ends_the_measurement() -> None:
-    engine = WorkflowEngine("", lambda count: [], lambda count: (0.5, [0, 1]))
-    assert throughput("DBOS", engine, 2) == 4
+    def time_runs(count: int) -> tuple[float, list[int]]:
+        return 0.5, [0, 1]
+
+    assert throughput("DBOS", time_runs, 2) == 4
     with pytest.raises(RayraftError, match="DBOS returned wrong results"):
-        throughput("DBOS", engine, 3)
+        throughput("DBOS", time_runs, 3)

@@ -33,6 +33,7 @@ class WorkflowEngine(NamedTuple):
     version: str
     time_steps: Callable[[int], list[float]]  # timestamps before a workflow's first step and after each step
     time_runs: Callable[[int], tuple[float, list[int]]]  # the elapsed seconds, and the result of each started run
+    time_bulk_runs: Callable[[int], tuple[float, list[int]]]  # the same, with the engine's fastest pattern
 
 
 @contextlib.contextmanager
@@ -59,6 +60,7 @@ def start_dbos(directory: Path) -> Iterator[WorkflowEngine]:
             f"DBOS {version('dbos')} on {server}",
             lambda count: ask(load="steps", count=count),
             lambda count: tuple(ask(load="runs", count=count)),
+            lambda count: tuple(ask(load="bulk", count=count)),
         )
 
 

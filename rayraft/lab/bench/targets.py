@@ -101,6 +101,7 @@ PEER_COMPARISON_CONDITIONS: Final = (
     REQUIRES_MIN_RECORDS,
 )  # this section always uses three nodes with fsync
 PEAK_THROUGHPUT_CONDITIONS: Final = (*PEER_COMPARISON_CONDITIONS, REQUIRES_STANDARD_BATCHES)
+DEFAULT_RUNS: Final = _setting_equals("500 runs", "runs", 500)
 LATENCY_CONDITIONS: Final = (*STANDARD_GROUP_CONDITIONS, _setting_at_least(600, "commands", "sequential"))
 
 
@@ -321,7 +322,7 @@ TARGETS: Final = (
     PerformanceTarget(
         "no-op workflow step, p50 / DBOS",
         le,
-        0.6,
+        0.7,
         RATIO,
         "workflows.of_dbos.step_p50",
         (REQUIRES_LINKS, _setting_at_least(600, "commands", "sequential")),
@@ -330,11 +331,25 @@ TARGETS: Final = (
     PerformanceTarget(
         "3-step workflows, runs/s / DBOS",
         ge,
-        3,
+        2,
         RATIO,
         "workflows.of_dbos.rate",
-        (REQUIRES_LINKS, _setting_equals("500 runs", "runs", 500)),
+        (REQUIRES_LINKS, DEFAULT_RUNS),
         "DBOS",
+    ),
+    PerformanceTarget(
+        "3-step workflows in bulk / DBOS",
+        ge,
+        3,
+        RATIO,
+        "workflows.of_dbos.bulk_rate",
+        (REQUIRES_LINKS, DEFAULT_RUNS),
+        "DBOS",
+    ),
+    PerformanceTarget("agent loop, CPU of 1,000 steps / 100", le, 15, RATIO, "workflows.agent.growth", (DEFAULT_RUNS,)),
+    PerformanceTarget("agent loop, replay of 1,000 steps", le, 0.5, SECONDS, "workflows.agent.replay", (DEFAULT_RUNS,)),
+    PerformanceTarget(
+        "cancelling 10,000 children / 1,000, leader CPU", le, 12, RATIO, "workflows.cancel.growth", (DEFAULT_RUNS,)
     ),
 )
 

@@ -8,11 +8,14 @@ from __future__ import annotations
 import json
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
 
 from dbos import DBOS
 
 DATABASE_POOL_SIZE: Final = 20  # DBOS's default
+STARTING_THREADS: Final = 4
 
 
 @DBOS.step()  # type: ignore[untyped-decorator]
@@ -42,6 +45,27 @@ def time_concurrent_runs(count: int) -> tuple[float, list[int]]:
     return time.perf_counter() - begin, results
 
 
+def time_bulk_starts(count: int) -> tuple[float, list[int]]:
+    """Like `time_concurrent_runs`, but several threads start the workflows, so their commits overlap."""
+    with ThreadPoolExecutor(STARTING_THREADS) as pool:
+        begin = time.perf_counter()
+        handles = [*pool.map(partial(DBOS.start_workflow, three_steps), range(count))]
+        results = [handle.get_result() for handle in handles]
+        return time.perf_counter() - begin, results
+
+
+def time_direct_calls(count: int) -> tuple[float, list[int]]:
+    """Call the workflow from several threads, which saves the hand-off to DBOS's executor."""
+    with ThreadPoolExecutor(STARTING_THREADS) as pool:
+        begin = time.perf_counter()
+        results = [*pool.map(three_steps, range(count))]
+        return time.perf_counter() - begin, results
+
+
+def time_best_pattern(count: int) -> tuple[float, list[int]]:
+    return min(pattern(count) for pattern in (time_concurrent_runs, time_bulk_starts, time_direct_calls))
+
+
 def main() -> None:
     DBOS(
         config={
@@ -56,7 +80,7 @@ def main() -> None:
     )
     DBOS.launch()
     print(json.dumps(True), flush=True)
-    loads = {"steps": timed_steps, "runs": time_concurrent_runs}
+    loads = {"steps": timed_steps, "runs": time_concurrent_runs, "bulk": time_best_pattern}
     for request in map(json.loads, sys.stdin):
         print(json.dumps(loads[request["load"]](request["count"])), flush=True)
     DBOS.destroy()

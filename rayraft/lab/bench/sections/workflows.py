@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from statistics import median
 from typing import Final
 
-from rayraft import Coordinator, Flow, step
+from rayraft import Coordinator, Flow, step, wait
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.dbos_peer import WorkflowEngine, start_dbos
@@ -27,6 +29,7 @@ from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.sections.workflow_scaling import measure_scaling
 from rayraft.lab.bench.stats import clock
 
 RAYRAFT, PEER = "rayraft", "DBOS"
@@ -64,6 +67,17 @@ def _time_runs(coord: Handle, count: int) -> tuple[float, list[int]]:
     return clock() - begin, results
 
 
+def _time_bulk_runs(coord: Handle, count: int) -> tuple[float, list[int]]:
+    async def start_all() -> list[Flow]:
+        flows = (Flow(coord, f"{prefix}/{number}", three_steps, number) for number in range(count))
+        return await asyncio.gather(*(flow.start.remote() for flow in flows))
+
+    prefix, begin = f"bulk/{secrets.token_hex(8)}", clock()
+    with ThreadPoolExecutor(1) as pool:  # in a notebook, this thread already has an event loop
+        results = wait(pool.submit(asyncio.run, start_all()).result())
+    return clock() - begin, results
+
+
 def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
     """Workflow latency and throughput, next to DBOS on Postgres.
 
@@ -75,7 +89,8 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
         plan.disks.directory() as directory,
         contextlib.ExitStack() as stack,
     ):
-        engines = {RAYRAFT: WorkflowEngine("this", partial(_time_steps, coord), partial(_time_runs, coord))}
+        timers = partial(_time_steps, coord), partial(_time_runs, coord), partial(_time_bulk_runs, coord)
+        engines = {RAYRAFT: WorkflowEngine("this", *timers)}
         try:
             engines[PEER] = stack.enter_context(
                 stage.enter_with_progress("Starting Postgres and DBOS", start_dbos(directory))
@@ -83,7 +98,7 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
             peer = engines[PEER].version
         except NotInstalled as missing:
             peer = str(missing)
-        p50s, rates = ({name: list[float]() for name in engines} for _ in range(2))
+        p50s, rates, bulk_rates = ({name: list[float]() for name in engines} for _ in range(3))
         for _ in stage.track("Steps of one workflow, in alternating rounds", range(STEP_LATENCY_ROUNDS)):
             for name, engine in engines.items():
                 times = engine.time_steps(WARM_UP_CALLS + plan.sequential // STEP_LATENCY_ROUNDS)[WARM_UP_CALLS:]
@@ -93,16 +108,18 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
             f"{plan.runs:,} started runs, in alternating rounds", range(1 + RUN_THROUGHPUT_ROUNDS)
         ):
             for name, engine in engines.items():
-                throughput(name, engine, min(plan.runs, WARM_UP_RUNS))  # idle workers may have exited
-                measured = throughput(name, engine, plan.runs)
-                if number:
-                    rates[name].append(measured)
-    return workflow_results(plan.runs, p50s, rates, peer, plan.sequential // STEP_LATENCY_ROUNDS - 1)
+                throughput(name, engine.time_runs, min(plan.runs, WARM_UP_RUNS))  # idle workers may have exited
+                for time_runs, rounds in ((engine.time_runs, rates), (engine.time_bulk_runs, bulk_rates)):
+                    measured = throughput(name, time_runs, plan.runs)
+                    rounds[name] += [measured] if number else []
+        scaling = measure_scaling(coord, plan.runs, RAYRAFT, stage)
+    steps_per_round = plan.sequential // STEP_LATENCY_ROUNDS - 1
+    return workflow_results(plan.runs, p50s, rates, peer, steps_per_round, bulk_rates, scaling)
 
 
-def throughput(name: str, engine: WorkflowEngine, count: int) -> float:
+def throughput(name: str, time_runs: Callable[[int], tuple[float, list[int]]], count: int) -> float:
     """Return the runs/s of ``count`` started runs. Raises RayraftError if a result is wrong."""
-    elapsed, results = engine.time_runs(count)
+    elapsed, results = time_runs(count)
     if results != list(range(count)):
         raise RayraftError(f"{name} returned wrong results for {count:,} started runs")
     return count / elapsed
@@ -114,6 +131,8 @@ def workflow_results(
     rates: Mapping[str, Sequence[float]],
     peer: str,
     steps_per_round: int = 2,
+    bulk_rates: Mapping[str, Sequence[float]] | None = None,
+    scaling: Sequence[Row] = (),
 ) -> Results:
     """Build the results from each system's per-round step latency and runs/s.
 
@@ -127,7 +146,10 @@ def workflow_results(
     for title, key, rounds, figure, ratio in (
         ("no-op step, p50", "step_p50", p50s, step_metric, latency_ratio),
         (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate_metric, throughput_ratio),
+        ("the same in bulk, runs/s", "bulk_rate", bulk_rates, rate_metric, throughput_ratio),
     ):
+        if rounds is None:
+            continue
         cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
         if PEER in rounds:
             ratios = (ours / theirs for ours, theirs in zip(rounds[RAYRAFT], rounds[PEER], strict=True))
@@ -136,5 +158,7 @@ def workflow_results(
             cells[PEER] = "not measured"
         rows.append(Row(title, cells))
     notes = [peer, f"{RATIO_ROW_LABEL}: the median of the per-round ratios"] if PEER in rates else [peer]
-    details = {"runs": runs, "p50s": p50s, "rates": rates, "peer": peer}
-    return Results("Workflows: rayraft with 3 replicas, DBOS with one Postgres", rows, notes, details=details)
+    details = {"runs": runs, "p50s": p50s, "rates": rates, "bulk_rates": bulk_rates, "peer": peer}
+    return Results(
+        "Workflows: rayraft with 3 replicas, DBOS with one Postgres", [*rows, *scaling], notes, details=details
+    )
