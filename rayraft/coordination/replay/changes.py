@@ -9,20 +9,24 @@ import operator
 import sys
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from itertools import compress
 from pathlib import PurePath
 from types import BuiltinFunctionType, CellType, FunctionType, GeneratorType, MethodType, ModuleType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
+from rayraft.coordination.replay.attributes import attributes_of, has_own_attributes
 from rayraft.coordination.replay.classes import Classes, ClassPickler
-from rayraft.coordination.replay.identity import attributes_of, has_own_attributes, stable_value
+from rayraft.coordination.replay.identity import stable_value
+from rayraft.coordination.replay.lists import Block, HashedArguments
+from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.digest import digest_of
@@ -36,17 +40,28 @@ _IMMUTABLE_TYPES: Final = (
     *(date, time, timedelta, tzinfo, Decimal, UUID, PurePath),
 )
 _PATCHES_SEPARATOR: Final = "changes"  # separates the result from the patches, by identity
+_MAX_BLOCK_SEARCHES: Final = 1000  # beyond this, walking the blocks is faster than searching them for each object
 
 
 class UnreplayableMutation(Exception):
     """A step's changes to its arguments cannot be replayed."""
 
 
+class _PlacedBlock(NamedTuple):
+    """Items of a list among a step's inputs."""
+
+    block: Block
+    parent: int  # the ID of the list
+    start: int
+    is_hashed: bool
+
+
 class ArgumentMutationTracker:
     """The mutable objects that a step can reach through its inputs, and their content before it runs.
 
     Containers and instances of user classes are traversed. Other objects are compared as a whole, and those that cannot
-    be pickled, such as connections, are ignored.
+    be pickled, such as connections, are ignored. The items of a cached list are traversed only once they turn out to
+    matter, from the snapshot in their `Block`.
     """
 
     def __init__(self, covered: list[Any], others: list[Any], outer_cells: set[int], *, snapshots: bool) -> None:
@@ -55,21 +70,36 @@ class ArgumentMutationTracker:
         A replay verifies only the inputs in ``covered``, so the step's result may refer only to those.
         """
         self.nodes: dict[int, tuple[Any, int, Any]] = {}  # object id -> (object, parent id, position in the parent)
-        # The nodes of steps that ran concurrently in other threads.
-        self.concurrently_used_objects: list[dict[int, Any]] = []
+        self.concurrent_trackers: list[ArgumentMutationTracker] = []  # of steps that ran meanwhile in other threads
         self.is_shared = False  # another task's step may be changing the objects, so patches carry their full content
         self._workflow_closure_cells = outer_cells  # variables that outlive the run
         self._callback_captures: list[tuple[int, Any, Any]] = []  # objects reachable from functions among the inputs
         self._children: dict[tuple[int, Any], Any] = {}
         self._snapshots_before_step: list[tuple[Any, str, Any]] = []
-        self._walk([(0, at, value) for at, value in enumerate(covered)], snapshots)
-        self._hashed_object_ids = {*self.nodes}
+        self._hashed_object_ids: set[int] = set()
+        self._has_snapshots, self._block_searches = snapshots, 0
+        self._lists = covered if isinstance(covered, HashedArguments) else None
+        # A coroutine starts after its call was hashed, and a step waits for the futures among its arguments.
+        if self._lists is not None and (
+            asyncio._get_running_loop() or any(isinstance(each, StepResult) for each in covered)
+        ):
+            self._lists.expire()
+        self._blocks: list[Block] = []
+        self._unwalked: list[_PlacedBlock] = []  # the hashed ones come first
+        self._walk([(0, at, value) for at, value in enumerate(covered)], is_hashed=True)
         self._callback_captures += [(0, -1 - at, value) for at, value in enumerate(others)]
         while self._callback_captures:
             pending, self._callback_captures = self._callback_captures, []
-            self._walk(pending, snapshots)
+            self._walk(pending, is_hashed=False)
 
-    def _walk(self, pending: list[tuple[int, Any, Any]], snapshots: bool) -> None:
+    def object_ids(self) -> set[int]:
+        """Return the IDs of all objects that the step can reach."""
+        return {*self.nodes}.union(*(block.contents for block in self._blocks))
+
+    def reaches(self, value: Any) -> bool:
+        return id(value) in self.nodes or any(id(value) in block.contents for block in self._blocks)
+
+    def _walk(self, pending: list[tuple[int, Any, Any]], *, is_hashed: bool, block: Block | None = None) -> None:
         for parent, place, value in pending:  # the list grows during iteration
             if type(value) in PLAIN_TYPES or id(value) in self._workflow_closure_cells:
                 continue
@@ -79,16 +109,25 @@ class ArgumentMutationTracker:
             if isinstance(value, _IMMUTABLE_TYPES) or _is_handle(value):
                 continue
             self._children[parent, place] = value
+            if not is_hashed and self._unwalked and self._unwalked[0].is_hashed:
+                self._find_in_blocks(value, hashed_only=True)  # a path that the hash verifies takes precedence
             if id(value) in self.nodes:
                 continue
             self.nodes[id(value)] = value, parent, place
+            if is_hashed:
+                self._hashed_object_ids.add(id(value))
             if isinstance(value, tuple):
                 pending += _mutable_children(id(value), value, enumerate(value))
             for kind in _content_kinds(value):
-                content: Any = _snapshot_content(value, kind) if snapshots or kind != OPAQUE else None
+                content: Any = None
+                if block is not None:
+                    content = block.contents[id(value)]
+                elif self._has_snapshots or kind != OPAQUE:
+                    content = _snapshot_content(value, kind)
                 self._snapshots_before_step.append((value, kind, content))
                 if kind == ITEMS:
-                    pending += _mutable_children(id(value), content, enumerate(content))
+                    if block is not None or not self._defer_items(value, content, is_hashed):
+                        pending += _mutable_children(id(value), content, enumerate(content))
                 elif kind == PAIRS:
                     pending += _mutable_children(id(value), content.values(), enumerate(content.values()))
                     pending += _mutable_children(
@@ -97,9 +136,39 @@ class ArgumentMutationTracker:
                 elif kind in (ATTRIBUTES, CELL):
                     pending += _mutable_children(id(value), content.values(), content.items())
 
+    def _defer_items(self, parent: Any, items: list[Any], is_hashed: bool) -> bool:
+        """Postpone the traversal of a list's items if they are cached. Return whether they are."""
+        if self._lists is None or type(parent) is not list or PLAIN_TYPES.issuperset(map(type, items)):
+            return False
+        start = 0
+        for block in (blocks := self._lists.blocks_of(parent) or []):
+            self._unwalked.append(_PlacedBlock(block, id(parent), start, is_hashed))
+            start += len(block.items)
+        self._blocks += blocks
+        return bool(blocks)
+
+    def _walk_blocks(self, is_needed: Callable[[_PlacedBlock], bool]) -> None:
+        needed = [*map(is_needed, self._unwalked)]
+        if any(needed):
+            chosen = [*compress(self._unwalked, needed)]
+            self._unwalked = [*compress(self._unwalked, map(operator.not_, needed))]
+            for block, parent, start, is_hashed in chosen:
+                pending = [*_mutable_children(parent, block.items, enumerate(block.items, start))]
+                self._walk(pending, is_hashed=is_hashed, block=block)
+
+    def _find_in_blocks(self, value: Any, *, hashed_only: bool = False) -> None:
+        """Add an object to ``nodes`` if a block has it."""
+        if self._unwalked and type(value) not in PLAIN_TYPES and id(value) not in self.nodes:
+            self._block_searches += 1
+            walks_all = self._block_searches > _MAX_BLOCK_SEARCHES
+            self._walk_blocks(
+                lambda each: (each.is_hashed or not hashed_only) and (walks_all or id(value) in each.block.contents)
+            )
+
     # --- first execution ----------------------------------------------------------------------------------------------
 
     def changes(self) -> list[Patch]:
+        self._walk_blocks(lambda each: not each.block.is_unchanged())
         candidates = (
             (value, kind, _diff_content(value, kind, before, self.is_shared))
             for value, kind, before in self._snapshots_before_step
@@ -111,6 +180,7 @@ class ArgumentMutationTracker:
 
         Also return whether the data must be loaded with `replay`.
         """
+        self._find_in_blocks(result)
         alias = (
             self._path(id(result)) if id(result) in self.nodes and id(result) not in self._hashed_object_ids else None
         )
@@ -128,7 +198,7 @@ class ArgumentMutationTracker:
             name = type(value).__name__
             if kind == GENERATOR and change != inspect.GEN_CLOSED:
                 raise UnreplayableMutation("it consumed part of a generator")
-            if kind != OPAQUE and any(id(value) in rival for rival in self.concurrently_used_objects):
+            if kind != OPAQUE and any(rival.reaches(value) for rival in self.concurrent_trackers):
                 raise UnreplayableMutation(f"a step in another thread used the same {name}")
             for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
                 if _content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN_TYPES and id(new) not in self.nodes:
@@ -165,8 +235,13 @@ class ArgumentMutationTracker:
     def _resolve_path(self, path: InputPath) -> Any:
         value = None
         for place in path:
-            value = self._children[0 if value is None else id(value), place]
+            value = self._child(0 if value is None else id(value), place)
         return value
+
+    def _child(self, parent: int, place: Any) -> Any:
+        if (parent, place) not in self._children:
+            self._walk_blocks(lambda each: each.parent == parent and place - each.start in range(len(each.block.items)))
+        return self._children[parent, place]
 
 
 class _AliasPickler(ClassPickler):
@@ -181,6 +256,8 @@ class _AliasPickler(ClassPickler):
     def persistent_id(self, obj: Any) -> InputPath | None:
         if obj is _PATCHES_SEPARATOR:
             self._aliased = self._watch.nodes
+        if self._watch._unwalked:
+            self._watch._find_in_blocks(obj)
         if id(obj) not in self._aliased or type(obj) is tuple:
             return None
         self.has_aliases = True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import marshal
 import sys
 import weakref
@@ -10,24 +9,22 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from enum import Enum
-from functools import cache
+from functools import partial
 from hashlib import blake2b
 from reprlib import Repr
-from types import CellType, FrameType, MemberDescriptorType, SimpleNamespace
+from types import CellType, FrameType
 from typing import Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import current_task_or_thread
+from rayraft.coordination.replay.attributes import attributes_of, has_own_attributes
+from rayraft.coordination.replay.lists import HashedArguments, ListCache
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
 from rayraft.machine.digest import digest_of
-from rayraft.machine.state import cached_property_names
 
 HASH_BYTES: Final = 8
-_PICKLE_METHODS: Final = frozenset({"__getstate__", "__reduce__", "__reduce_ex__"})
 _repr = Repr()
 _repr.maxother = _repr.maxstring = 40
 
@@ -49,11 +46,15 @@ def _short_repr(value: Any) -> str:
 
 
 def call_hash(
-    name: str, args: tuple[Any, ...], kwargs: dict[str, Any], visit: Callable[[Any], None] = lambda value: None
+    name: str,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    visit: Callable[[Any], None] = lambda value: None,
+    lists: ListCache | None = None,
 ) -> CallHash:
     """Return a hash that is equal for equal calls in every process. ``visit`` sees each object in the arguments.
 
-    Process-local arguments, such as connections, are ignored.
+    Process-local arguments, such as connections, are ignored. With ``lists``, ``visit`` may skip objects it has seen.
     """
     if not kwargs and PLAIN_TYPES.issuperset(map(type, args)):  # version 2 of marshal ignores which objects are shared
         return CallHash(blake2b(marshal.dumps((name, args), 2), digest_size=HASH_BYTES).digest(), [])
@@ -64,10 +65,12 @@ def call_hash(
             value.mark_awaited()
         return stable_value(value)
 
-    parts, covered = list[Any](), list[Any]()
+    parts, covered = list[Any](), HashedArguments(lists)
     for value in (*args, *kwargs.values()):
         try:
-            parts.append(value if type(value) in PLAIN_TYPES else digest_of(value, stand_in))
+            parts.append(
+                value if type(value) in PLAIN_TYPES else digest_of(value, stand_in, partial(covered.encode, stand_in))
+            )
             covered.append(value)
         except Exception:
             parts.append(None)
@@ -124,6 +127,10 @@ class ImplicitStepInputs:
         self._run_arguments: dict[int, tuple[Any, str]] = {}  # the objects passed to the run, with their names
         self._self_identities: dict[int, tuple[weakref.ref[Any], str]] = {}
         self.workflow_closure_cells: set[int] = set()
+        self.lists = ListCache()
+        # The watches of the async steps in flight. Their objects are counted only when another step overlaps.
+        self._uncounted: dict[Any, bool] = {}
+        self._counted: dict[Any, set[int]] = {}
         self._in_flight: Counter[int] = Counter()  # the number of async steps using each object, by id
         self._mutation_trackers: dict[Any, None] = {}  # the watches of inline steps that are running in any thread
 
@@ -157,17 +164,22 @@ class ImplicitStepInputs:
 
     def is_shared(self, watch: Any) -> bool:
         """Return whether an async step in flight uses any of the same objects."""
-        return not self._in_flight.keys().isdisjoint(watch.nodes)
+        for other in [*self._uncounted]:
+            if self._uncounted.pop(other, False):
+                self._counted[other] = ids = other.object_ids()
+                self._in_flight.update(ids)
+        return bool(self._in_flight) and not self._in_flight.keys().isdisjoint(watch.object_ids())
 
     @contextmanager
     def track_shared_objects(self, watch: Any) -> Generator[None]:
         """Track the objects of an async step until its outcome is delivered."""
-        nodes = [*watch.nodes] if watch is not None else []
-        self._in_flight.update(nodes)
+        if watch is not None:
+            self._uncounted[watch] = True
         try:
             yield
         finally:
-            for node in nodes:
+            self._uncounted.pop(watch, None)
+            for node in self._counted.pop(watch, ()):
                 self._in_flight[node] -= 1
                 if not self._in_flight[node]:
                     del self._in_flight[node]
@@ -178,50 +190,12 @@ class ImplicitStepInputs:
         self._mutation_trackers[watch] = None
         for other in [*self._mutation_trackers]:
             if other is not watch:
-                other.concurrently_used_objects.append(watch.nodes)
-                watch.concurrently_used_objects.append(other.nodes)
+                other.concurrent_trackers.append(watch)
+                watch.concurrent_trackers.append(other)
         try:
             yield
         finally:
             self._mutation_trackers.pop(watch, None)
-
-
-# --- user objects -----------------------------------------------------------------------------------------------------
-
-
-def is_library_class(cls: type) -> bool:
-    """Return whether a class comes from the standard library or an installed package."""
-    return cls.__module__ != MAIN_MODULE and cls.__module__ in sys.modules and not _is_user_module(cls.__module__)
-
-
-@cache
-def _is_user_module(module: str) -> bool:
-    return is_user_module(module)
-
-
-def has_own_attributes(cls: type) -> bool:
-    """Return whether an instance's state is its attributes, as opposed to a custom pickled form."""
-    if cls is SimpleNamespace:
-        return True
-    if issubclass(cls, (Enum, type)) or (is_library_class(cls) and not dataclasses.is_dataclass(cls)):
-        return False
-    return dataclasses.is_dataclass(cls) or all(
-        _PICKLE_METHODS.isdisjoint(vars(b)) for b in cls.__mro__ if not is_library_class(b)
-    )
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    """Return an object's attributes and slots, without cached properties."""
-    cls: type = type(value)
-    attributes = dict(getattr(value, "__dict__", ()))
-    for base in cls.__mro__:
-        for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
-            if type(slot) is MemberDescriptorType and name != "__dict__":
-                with suppress(AttributeError):
-                    attributes[name] = slot.__get__(value)
-    for name in cached_property_names(cls):
-        attributes.pop(name, None)
-    return attributes
 
 
 # --- histories from earlier versions ----------------------------------------------------------------------------------
