@@ -283,7 +283,7 @@ class RunExecution(Holding):
         if (handled := sys.exc_info()[1]) is not None and self.is_crash(handled):
             raise self.stop_as_crashed(handled)
         history, text = self.history, format_call(name, args, kwargs)
-        hashed = call_hash(name + receiver, args, kwargs, self.classes.register_classes_of)
+        hashed = call_hash(name + receiver, args, kwargs, self.classes.register_classes_of, self.implicit_inputs.lists)
         branch = self.branch(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
         if not history.has_legacy_keys:
             key = branch.next_step_key()

@@ -1,0 +1,56 @@
+"""A workflow that passes its growing conversation to a step in each iteration."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rayraft import Flow, FlowStopped, step
+from rayraft.machine import digest
+from tests.coordination.support import Processes
+from tests.coordination.test_flows import anew, crash, do, log  # noqa: F401
+
+STEPS = 150
+
+
+@step
+def ask(messages: list[dict[str, str]]) -> dict[str, str]:
+    messages.append({"role": "assistant", "content": str(log.do(len(messages)))})
+    if len(messages) == STEPS - 5:
+        messages[3]["content"] = "summarized"
+    return messages[0]
+
+
+def agent(edited_at: int = -1) -> list[dict[str, str]]:
+    messages: list[dict[str, str]] = []
+    for number in range(STEPS):
+        if number == edited_at:
+            messages[1]["content"] = "edited"
+        assert ask(messages) is messages[0]
+    do("end")
+    return messages
+
+
+def test_a_replay_hashes_each_message_a_few_times(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, coord = processes.new()
+    crash(run := Flow(coord, "agent", agent), before="end")
+    hashed: list[Any] = []
+    original = digest._hash_compound
+
+    def hash_compound(hasher: Any, value: Any, walk: Any) -> None:
+        hashed.append(type(value))
+        original(hasher, value, walk)
+
+    monkeypatch.setattr(digest, "_hash_compound", hash_compound)
+    contents = [message["content"] for message in run.result()]
+    assert contents == ["summarized" if number == 3 else str(number) for number in range(STEPS)]
+    assert log == [*range(STEPS), "end"]
+    assert hashed.count(dict) < 3 * STEPS
+
+
+def test_an_edit_of_an_old_message_stops_the_replay(processes: Processes) -> None:
+    _, coord = processes.new()
+    crash(Flow(coord, "agent", agent), before="end")
+    with pytest.raises(FlowStopped, match="step 141 "):
+        Flow(coord, "agent", agent, 140).result()
