@@ -57,6 +57,9 @@ class Branch:
         self.path: str = "" if parent is None else f"{parent.path}/{name}"
         self.is_task = False  # asyncio propagates cancellation to tasks
         self.is_cancelled = False  # the branch has seen the run's cancellation, or was created during cleanup
+        # The task may clean up: the cancellation has reached it through asyncio, or a cleanup created it. Unlike
+        # ``is_cancelled``, this may differ on replay, so it affects only calls that have no history entry.
+        self.is_cleanup = False
         # True once the branch has seen a result that no earlier execution saw, so its next step is a first attempt.
         self.has_seen_new_result = False
         self.first_call_counts: dict[bytes, int] = {}  # the number of child branches named after each first call
@@ -86,6 +89,7 @@ class Branch:
             self.is_cancelled,
             self.has_seen_new_result,
         )
+        child.is_cleanup = self.run.cancellation.is_cleanup(self) and not self.run.history.first_unreplayed_seq()
         return child
 
     def release_to_next_thread(self) -> Branch:

@@ -7,6 +7,7 @@ import contextvars
 import inspect
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -30,7 +31,7 @@ from rayraft.coordination.outcomes import (
 )
 from rayraft.coordination.replay.changes import ArgumentMutationTracker, Patch, UnreplayableMutation
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.execution import HistorySlot
+from rayraft.coordination.replay.execution import HistorySlot, StepAttempt
 from rayraft.coordination.replay.history import (
     FLAG_CANCELLED_DURING_STEP,
     FLAG_CONCURRENT_MUTATIONS,
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from rayraft.coordination.steps import StepFunction
 
 MAX_STEP_CRASHES: Final = 3  # crashes of a remote step's process that are tolerated before the step fails
+MAX_ERROR_TEXT: Final = 500  # characters in a `StepAttempt`
 NO_MUTATION_TRACKING: Final = nullcontext()
 
 
@@ -59,22 +61,30 @@ def _run_with_retries(
     claim: HistorySlot,
     attempt: Callable[[ThisStep], Waitable],
     pause: Callable[[float], Any],
+    may_start: Callable[[], Any],
 ) -> WaitGenerator[Outcome]:
-    """Attempt a step until it succeeds or may not be retried."""
-    run, failures, crashes = claim.branch.run, 0, 0
+    """Attempt a step until it succeeds or may not be retried.
+
+    In a cancelled run, each attempt first waits for the result of ``may_start()``.
+    """
+    run, failures, crashes, error_text = claim.branch.run, 0, 0, ""
     while True:
+        if run.cancellation.reason and not (yield may_start()):
+            return Outcome(error=asyncio.CancelledError())
         run.raise_if_stopped()
+        if (number := claim.attempt + failures + crashes) > 1:
+            run.step_attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
         run.running_steps[claim.key] = claim.call, uptime()
         try:
-            outcome: Outcome = yield attempt(
-                ThisStep(run.name, claim.call, claim.attempt + failures + crashes, run.fence)
-            )
+            outcome: Outcome = yield attempt(ThisStep(run.name, claim.call, number, run.fence))
         finally:
             del run.running_steps[claim.key]
         if (error := outcome.error) is None:
             return outcome
         if run.is_crash(error) and outcome.data is None:
             raise run.stop_as_crashed(error)
+        error_text = "".join(traceback.format_exception_only(error)).strip()[:MAX_ERROR_TEXT]
+        failed = run.step_attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
         if not isinstance(error, Exception) or isinstance(error, (BadCall, NonRetryableError, *step.non_retryable)):
             return outcome
         crashes += isinstance(error, FlowStopped)
@@ -88,10 +98,12 @@ def _run_with_retries(
             delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + crashes - 1, 100))
         if delay:
             until = run.step_retry_times[claim.key] = run.backend.now() + delay
+            run.step_attempts[claim.key] = failed._replace(next_retry=until)
             try:
                 yield SyncOrAsync(partial(pause, delay), partial(run.backend.sleep_until, until))
             finally:
                 del run.step_retry_times[claim.key]
+                run.step_attempts[claim.key] = failed
 
 
 def history_entry_for_outcome(
@@ -126,6 +138,7 @@ class InlineStepCall:
         self._outcome: Outcome | None = None
         self._exception_being_handled = sys.exc_info()[1]
         self._history_entry_flags = 0
+        self._is_cleanup = bool(self._run.cancellation.reason) and self._run.cancellation.is_cleanup(claim.branch)
 
     def _future_arguments(self) -> Iterable[StepResult]:
         return [each for each in (*self._args, *self._kwargs.values()) if isinstance(each, StepResult)]
@@ -225,7 +238,9 @@ class InlineStepCall:
                 if self._mutation_tracker is None
                 else run.implicit_inputs.link_mutation_tracker(self._mutation_tracker)
             ):
-                outcome = take_steps(_run_with_retries(self._step, claim, self._attempt, self._back_off))
+                outcome = take_steps(
+                    _run_with_retries(self._step, claim, self._attempt, self._back_off, self._may_start)
+                )
                 entry = self._make_history_entry(outcome)
             run.recorder.record(entry)
         return self._deliver_outcome(claim.branch).get()
@@ -244,7 +259,19 @@ class InlineStepCall:
         run, branch = self._run, self._history_slot.branch
         until = run.backend.now() + seconds
         run.wait(branch, lambda: run.cancellation.is_undelivered(branch), until=until)
-        run.cancellation.raise_at(branch, self._history_slot.key, is_live=run.cancellation.is_undelivered(branch))
+
+    def _may_start(self) -> Waitable:
+        def in_thread() -> bool:
+            self._run.cancellation.raise_before_call(self._history_slot)
+            return True
+
+        async def in_task() -> bool:
+            loop = self._run.event_loops.get(asyncio.get_running_loop())
+            if loop is not None and not self._is_cleanup:
+                await loop.wait_for_cancellation()
+            return self._is_cleanup
+
+        return SyncOrAsync(in_thread, in_task)
 
     # --- in an event loop ---------------------------------------------------------------------------------------------
 
@@ -254,12 +281,16 @@ class InlineStepCall:
         branch = run.branch(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
         self._prepare_arguments({each: await each for each in self._future_arguments()})
         loop, body = run.event_loops.get(asyncio.get_running_loop()), _AsyncStepTask(self)
+        if loop is None and not self._is_cleanup:  # no loop delivers the cancellation
+            run.cancellation.raise_before_call(claim)
         if claim.entry is None:
             self._history_entry_flags |= FLAG_CONCURRENT_MUTATIONS if loop is None or loop.has_other_tasks else 0
             if self._mutation_tracker is not None:
                 self._mutation_tracker.is_shared = run.implicit_inputs.is_shared(self._mutation_tracker)
             body.start() if loop is None else loop.call_after_replay(body.start)
-        cancelled, cause = None, ""
+            if loop is not None and self._is_cleanup:
+                loop.postpone_cancellation(claim.key)
+        cancelled, cause, is_run_cancelled = None, "", False
         awaits_cancel = loop is None and claim.entry is not None and claim.entry.flags & FLAG_CANCELLED_DURING_STEP
         turn = asyncio.wrap_future(entry_future(run, claim.key))
         with run.implicit_inputs.track_shared_objects(self._mutation_tracker if claim.entry is None else None):
@@ -268,7 +299,8 @@ class InlineStepCall:
                     await (asyncio.Future() if turn.done() else asyncio.shield(turn))
                 except asyncio.CancelledError as error:
                     cancelled, cause = error, cause or (loop.last_timeout_key if loop is not None else "")
-                    if claim.entry is None:
+                    is_run_cancelled |= (is_now := loop is not None and loop.is_propagating_cancellation)
+                    if claim.entry is None and not (is_now and self._is_cleanup):
                         body.cancel()
                 except StopExecution:
                     break
@@ -277,9 +309,12 @@ class InlineStepCall:
             raise run.stop_execution()
         outcome = self._deliver_outcome(branch, *filter(None, [cause]))
         if cancelled is None:
+            branch.is_cleanup |= bool(run.cancellation.errors) and isinstance(outcome.error, asyncio.CancelledError)
             return outcome.get()
-        if run.history.entries[claim.key].flags & FLAG_CANCELLED_DURING_STEP and not isinstance(
-            outcome.error, asyncio.CancelledError
+        if (
+            run.history.entries[claim.key].flags & FLAG_CANCELLED_DURING_STEP
+            and not isinstance(outcome.error, asyncio.CancelledError)
+            and (not is_run_cancelled or run.history.has_legacy_rules)  # a step cannot hide that from the workflow
         ):
             return outcome.get()
         run.failures.record_failure(cancelled, branch, claim.key, *filter(None, [cause]))
@@ -325,7 +360,9 @@ class _AsyncStepTask:
         if self._is_finished:
             return
         call = self._call
-        work = wait_async(_run_with_retries(call._step, call._history_slot, call._attempt, call._back_off))
+        work = wait_async(
+            _run_with_retries(call._step, call._history_slot, call._attempt, call._back_off, call._may_start)
+        )
         self._task = self._context.run(asyncio.ensure_future, work)
         self._task.add_done_callback(self._on_task_done, context=self._context)
         if self._loop is not None:
@@ -373,21 +410,22 @@ def call_remotely(step: StepFunction[Any, Any], claim: HistorySlot, args: Any, k
     run.cancellation.raise_before_call(claim)
     if claim.entry is None:
         call = RemoteCall.capture(step, args, kwargs, run.classes, run.backend)
-        is_held = run.cancellation.is_undelivered(claim.branch)
-        kind = EFFECT if run.cancellation.reason and not is_held and not run.root_branch.is_cancelled else STEP
+        is_cleanup = run.cancellation.is_cleanup(claim.branch)
+        kind = EFFECT if is_cleanup and not run.root_branch.is_cancelled else STEP
         cancelled = claim.make_entry(False, pack_error(asyncio.CancelledError())) if kind == STEP else None
-        run.recorder.start(claim.key, kind, _remote_entry(call, claim, result, is_held), cancelled)
+        run.recorder.start(claim.key, kind, _remote_entry(call, claim, result, is_cleanup), cancelled)
     run.unawaited_futures[result] = None
     return result
 
 
-async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedResult, is_held: bool) -> HistoryEntry:
-    if is_held:  # block until the cancellation ends this task
-        await asyncio.Future()
+async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedResult, is_cleanup: bool) -> HistoryEntry:
+    async def may_start() -> bool:
+        return is_cleanup or await claim.branch.run.cancellation.is_too_late
+
     ready = await _resolve_dependencies(call)
     if isinstance(ready, RemoteCall):
         attempt: Any = partial(launch_step, ready)
-        ready = await wait_async(_run_with_retries(call.step, claim, attempt, time.sleep))
+        ready = await wait_async(_run_with_retries(call.step, claim, attempt, time.sleep, may_start))
     make_entry = partial(history_entry_for_outcome, claim, ready, call.step.spill_dir)
     may_write_file = ready.error is not None and call.step.spill_dir is not None
     entry, outcome = await run_in_thread(make_entry).with_timeout(None) if may_write_file else make_entry()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from asyncio import _get_running_loop as running_loop
 from typing import TYPE_CHECKING
 
 from rayraft.client.waiting import WaitableFuture
@@ -16,14 +17,27 @@ if TYPE_CHECKING:
 
 
 class Cancellation:
-    """The cancellation state of one execution."""
+    """The cancellation state of one execution. Once ``reason`` is set, only calls that are `is_cleanup` start."""
 
     def __init__(self, run: RunExecution, reason: str) -> None:
         self._run = run
         self.reason = reason  # empty unless the run is cancelled
         self.errors: list[BaseException] = []  # those that were raised in the workflow
-        self.has_returned = False  # then it is too late for a cleanup, and the steps in flight finish
         self.delivered_to_root = WaitableFuture()
+        # True if the function returned first, and False if the cancellation was raised first.
+        self.is_too_late = WaitableFuture()
+        self._has_returned = False
+
+    @property
+    def has_returned(self) -> bool:
+        """Whether the function has returned. Then it is too late for a cleanup, and its remote steps finish."""
+        return self._has_returned
+
+    @has_returned.setter
+    def has_returned(self, has_returned: bool) -> None:
+        self._has_returned = has_returned
+        if has_returned:
+            self.is_too_late.resolve(True)
 
     def request(self, reason: str) -> None:
         self.reason = reason
@@ -32,9 +46,13 @@ class Cancellation:
 
     def is_undelivered(self, branch: Branch) -> bool:
         """Return whether the run is cancelled, but this thread or task has not seen that or started cleaning up."""
-        if not self.reason or branch.is_cancelled or (branch.is_task and self._run.root_branch.is_cancelled):
+        if not self.reason or branch.is_cancelled or branch.is_cleanup:
             return False
         return not is_cleaning_up(self._run.host.exception_being_handled)
+
+    def is_cleanup(self, branch: Branch) -> bool:
+        """Return whether the run is cancelled, and the call that this thread or task is making may start anyway."""
+        return bool(self.reason) and not self.is_undelivered(branch)
 
     def raise_at(self, branch: Branch, position: str, *, is_live: bool = True) -> None:
         """Raise the run's cancellation if the workflow should be cancelled at this history position.
@@ -52,8 +70,10 @@ class Cancellation:
             self.raise_at(claim.branch, claim.key, is_live=is_live)
 
     def occurs_at(self, branch: Branch, position: str, *, is_live: bool) -> bool:
-        if branch.is_task or branch.is_cancelled:
+        if branch.is_cancelled:
             return False
+        if is_live and branch.is_task and self.errors:
+            is_live = self.is_undelivered(branch)
         entry = self._run.history.entries.get(CANCELLATION + branch.path)
         if entry is None and is_live and not self.has_returned:
             entry = self._run.recorder.record(
@@ -64,9 +84,12 @@ class Cancellation:
     def deliver(self, branch: Branch) -> RunCancelled:
         """Return the exception that cancels a workflow thread or task.
 
-        In the workflow's main thread, remote steps and child runs end first.
+        In the workflow's main thread, remote steps and child runs end first. A task's main task is cancelled first.
         """
         branch.is_cancelled = True
+        loop = self._run.event_loops.get(running_loop()) if branch.is_task else None
+        if loop is not None:
+            loop.cancel_main_task()
         self._run.history.unreplayed_keys.pop(CANCELLATION + branch.path, None)
         if branch is self._run.root_branch:
             self.delivered_to_root.resolve(None)
@@ -76,5 +99,8 @@ class Cancellation:
                 branch, lambda: self._run.recorder.operations.keys().isdisjoint(steps) and self._run.history.is_settled
             )
         verb = "has timed out" if self.reason == TIMED_OUT else "was cancelled"
-        self.errors.append(error := RunCancelled(f"the run {self._run.name!r} {verb}"))
+        error = RunCancelled(f"the run {self._run.name!r} {verb}")
+        if not branch.is_task:  # a task may outlive a main task that has returned
+            self.errors.append(error)
+        self.is_too_late.resolve(False)
         return error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import signal
 import sys
@@ -29,7 +30,14 @@ from rayraft.coordination.replay.cancellation import Cancellation
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import is_flagged_as_archived
 from rayraft.coordination.replay.failures import DEADLINE_SUFFIX, FailureTracker
-from rayraft.coordination.replay.history import FLAG_REUSED_AFTER_RETRY, FLAG_SKIP_ARGUMENT_CHECK, History, HistoryEntry
+from rayraft.coordination.replay.history import (
+    FLAG_REUSED_AFTER_RETRY,
+    FLAG_SKIP_ARGUMENT_CHECK,
+    HISTORY_LIMIT_BYTES,
+    HISTORY_WARNING_BYTES,
+    History,
+    HistoryEntry,
+)
 from rayraft.coordination.replay.identity import (
     CallHash,
     ImplicitStepInputs,
@@ -49,6 +57,7 @@ from rayraft.errors import (
 if TYPE_CHECKING:
     from rayraft.coordination.replay.loop import ReplayLoop
 
+log = logging.getLogger("rayraft")
 THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
 THREAD_WAIT_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
 
@@ -67,6 +76,15 @@ class HistorySlot(NamedTuple):
 
     def make_entry(self, succeeded: bool, data: bytes, flags: int = 0) -> HistoryEntry:
         return HistoryEntry(self.key, self.call, self.hash, succeeded, data, flags)
+
+
+class StepAttempt(NamedTuple):
+    """The latest attempt of a step that has been retried."""
+
+    call: str
+    attempt: int
+    error_text: str  # of the latest attempt that failed in this execution
+    next_retry: float | None  # a wall-clock time, during a backoff
 
 
 class RunHost(NamedTuple):
@@ -102,6 +120,7 @@ class RunExecution(Holding):
         self.recorder, self.suspender, self.cancellation = Recorder(self), Suspender(self), Cancellation(self, cancel)
         self.stop_exception: StopExecution | None = None
         self.step_retry_times: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
+        self.step_attempts: dict[str, StepAttempt] = {}  # by key; kept after the step ends
         self.backend = backend_for(mailbox.coordinator)
         self.unawaited_futures: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
@@ -112,6 +131,7 @@ class RunExecution(Holding):
         self.threads: set[threading.Thread] = set()  # user threads in which branches have started
         self.running_steps: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
         self.reported_steps: list[str] = []  # the running steps that have been reported to the group
+        self._has_warned_of_size = False
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
 
@@ -308,10 +328,29 @@ class RunExecution(Holding):
             and history.unreplayed_keys
         ):
             self._await_other_threads(scope, name, text)
+        if entry is None and history.size >= HISTORY_WARNING_BYTES:
+            self._check_history_size(text)
         branch.record_call_key(key)
         self.failures.record_call(key, has_effect=has_effect)
         claim = HistorySlot(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
         return claim if entry is not None else self._reuse_saved_outcome(claim, name)
+
+    def _check_history_size(self, call: str) -> None:
+        """Warn once about a large history, and halt before a new call extends one that has reached the limit."""
+        history = self.history
+        is_exempt = self.cancellation.reason or (history.has_legacy_rules and history.loaded_size > HISTORY_LIMIT_BYTES)
+        is_full = history.size > HISTORY_LIMIT_BYTES and not is_exempt
+        if not is_full and (self._has_warned_of_size or history.loaded_size >= HISTORY_WARNING_BYTES):
+            return
+        message = (
+            f"the history of the run {self.name!r} has grown to {history.size / 2**20:.1f} MiB, and the limit is "
+            f"{HISTORY_LIMIT_BYTES / 2**20:g} MiB. Call rayraft.continue_as_new() to start an empty history, and give "
+            "steps with large results a spill_dir"
+        )
+        if is_full:
+            raise self.halt(f"{message}. To resume, call continue_as_new() before {call}, then run.retry()", [])
+        self._has_warned_of_size = True
+        log.warning(message)
 
     def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
         """Stop the run if a replay cannot tell whether this thread is new or is a recorded thread that changed."""

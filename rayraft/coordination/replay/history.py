@@ -22,6 +22,8 @@ FLAG_CURRENT_RULES: Final = 128  # see `History.has_legacy_rules`
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
 REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
+# The size of a history is that of its entries' data, plus an estimate for each entry's key, call and header.
+HISTORY_WARNING_BYTES, HISTORY_LIMIT_BYTES, ENTRY_OVERHEAD_BYTES = 64 << 20, 256 << 20, 200
 NO_HASH: Final = bytes(8)
 _HEADER: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
 
@@ -69,6 +71,7 @@ class History:
         ordered = [entry.flags & FLAG_CURRENT_RULES for entry in self.entries.values() if entry.seq]
         self.has_legacy_rules = self.has_legacy_keys or (not all(ordered) if ordered else is_legacy_group)
         self.last_seq = self.last_loaded_seq = max((entry.seq for entry in self.entries.values()), default=0)
+        self.size = self.loaded_size = sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in self.entries.values())
         # The loaded entries that the function has not reached yet, in order.
         self.unreplayed_keys = dict.fromkeys(
             key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, REUSABLE_STEP_PREFIX))
@@ -103,6 +106,7 @@ class History:
             del self._in_flight[entry.seq]
             if committed:
                 self.entries.setdefault(entry.key, entry)
+                self.size += len(entry.data) + ENTRY_OVERHEAD_BYTES
                 if (arrival := self._commit_futures.pop(entry.key, None)) is not None:
                     arrival.resolve(None)
             self.notify(entry if committed else None)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from rayraft.client.waiting import WaitGenerator, wait_async
 from rayraft.coordination.mailbox import request
-from rayraft.coordination.replay.history import FLAG_RECEIVED_MESSAGE, HistoryEntry
+from rayraft.coordination.replay.history import ENTRY_OVERHEAD_BYTES, FLAG_RECEIVED_MESSAGE, HistoryEntry
 from rayraft.errors import CommandTimeout, LockLost
 from rayraft.machine.coordination.runs import MAIL, RUNS
 
@@ -86,6 +86,8 @@ class Inbox:
         if response is False:
             run.lose()
         elif response is not None:
+            with run.history.lock:
+                run.history.size += len(response[0]) + ENTRY_OVERHEAD_BYTES
             with self._lock:
                 self.messages[key], self._next_message_number = response[0], self._next_message_number + 1
                 self._unread.append(_message_number(key))

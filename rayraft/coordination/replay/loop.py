@@ -24,7 +24,7 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import CANCELLATION
@@ -55,6 +55,15 @@ class _Task(asyncio.Task[Any]):
     def __hash__(self) -> int:
         return self._number
 
+    def cancel(self, msg: Any = None) -> bool:
+        loop: Any = self.get_loop()
+        if loop.is_propagating_cancellation and not self.done():
+            branch = loop.branch_of(self)
+            if branch.is_task and branch.is_cancelled:  # one of its calls has raised it, and it is cleaning up
+                return True
+            branch.is_cleanup = True
+        return super().cancel(msg)
+
 
 class _Timer(asyncio.TimerHandle):
     on_cancel: Callable[[], None]
@@ -71,6 +80,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     1. A task or thread is named after where it was created.
     2. An entry is delivered only when no workflow callback is ready and all earlier entries are settled.
     3. No new work starts while the history has more to replay, because a later entry may cancel that work.
+    4. The run's cancellation reaches the main task before any other task. Until then, nothing new starts or is recorded
+       except cleanup, so even a busy loop runs out of entries to deliver.
     """
 
     def __init__(self, branch: Branch) -> None:
@@ -91,6 +102,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._clock_skew = 0.0
         self.running_steps = 0
+        self.is_propagating_cancellation = False  # from the run's cancellation until the tasks are idle again
+        self._cleanup_keys: set[str] = set()  # the cleanup steps in flight
+        self._postponed_events: list[tuple[HistoryEntry, Callable[[], bool]]] = []
+        self._cancellation_delivered = asyncio.Event()
         self.last_timeout_key = ""  # the key of the last delivered entry, if that entry was a timeout
         super().__init__()
         self.set_exception_handler(self._on_exception)
@@ -103,6 +118,13 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             with self._run.history.lock:
                 self._run.history.listeners.remove(self._on_change)
         super().close()
+
+    def run_forever(self) -> None:
+        before = CURRENT_WORKFLOW_SCOPE.set(None)  # the loop itself reads the real `time`
+        try:
+            super().run_forever()
+        finally:
+            CURRENT_WORKFLOW_SCOPE.reset(before)
 
     def run_until_complete(self, future: Any) -> Any:
         with _interruptible():
@@ -177,8 +199,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         def finished(_: Any) -> None:
             if not job.cancelled():
                 job.exception()  # asyncio would log it if the job was abandoned
-            if entry is None and not future.done() and run.stop_exception is None:
-                run.recorder.record_in_background(HistoryEntry(key, "thread"))
+            if entry is None:
+                self.call_after_replay(partial(self._record_event, HistoryEntry(key, "thread"), future.done))
             self._wake()
 
         def deliver() -> None:
@@ -187,7 +209,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             elif (error := job.exception()) is None:
                 future.set_result(job.result())
             else:
-                future.set_exception(error)
+                if isinstance(error, RunCancelled) and not run.history.has_legacy_rules:
+                    self.cancel_main_task()
+                if not future.done():
+                    future.set_exception(error)
 
         job = super().run_in_executor(executor, contextvars.copy_context().run, in_thread)
         job.add_done_callback(finished, context=self._internal_context)
@@ -199,15 +224,18 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     # --- timers -------------------------------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Return the skewed loop time. A replay fires timers early, and their callbacks may check the clock."""
-        return super().time() + self._clock_skew
+        """Return the monotonic time. Only the workflow sees it advance when a replay fires a timer early."""
+        return super().time() + self._caller_skew()
+
+    def _caller_skew(self) -> float:
+        return self._clock_skew if self._clock_skew and isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch) else 0.0
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
         frame = sys._getframe(1)
         caller = (frame.f_back or frame) if frame.f_code.co_name == "call_later" else frame
         branch, run = self._calling_branch(), self._run
         if branch is None or caller.f_globals.get("__name__", "").startswith("rayraft."):
-            return super().call_at(when, callback, *args, context=context)
+            return super().call_at(when - self._caller_skew(), callback, *args, context=context)
         context = context or contextvars.copy_context()
         key, _ = run.next_decision(branch)
         run.suspender.timer_deadlines[key] = until = run.deadline_for(key, when - self.time())
@@ -215,7 +243,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
         def deliver() -> None:
             del run.suspender.timer_deadlines[key]
-            self._clock_skew += max(0.0, when - self.time() + 1e-6)
+            self._clock_skew = max(self._clock_skew, when - time.monotonic() + 1e-6)
             if caller_name != "sleep":
                 self.last_timeout_key = key
                 run.failures.record_failure(None, branch, key)
@@ -252,7 +280,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             if (left := self._run.backend.seconds_to_wait(until)) > 0:
                 handle = self._real_timer(min(left, 60.0), arm)
             else:
-                self._run.recorder.record_in_background(HistoryEntry(key, "timer"))
+                self._record_event(HistoryEntry(key, "timer"), waiter.is_obsolete)
 
         def disarm() -> None:
             self._waiters_by_key.pop(key, None)
@@ -265,7 +293,57 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return disarm
 
     def _real_timer(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
-        return super().call_at(self.time() + seconds, callback, context=self._internal_context)
+        return super().call_at(time.monotonic() + seconds, callback, context=self._internal_context)
+
+    def _record_event(self, entry: HistoryEntry, is_obsolete: Callable[[], bool]) -> None:
+        """Record the end of a timer or a thread."""
+        if self._is_cancellation_due:
+            self._postponed_events.append((entry, is_obsolete))
+            self._wake()
+        elif not is_obsolete() and self._run.stop_exception is None:
+            self._run.recorder.record_in_background(entry)
+
+    # --- the run's cancellation ---------------------------------------------------------------------------------------
+
+    @property
+    def _is_cancellation_pending(self) -> bool:
+        return (
+            bool(self._run.cancellation.reason)
+            and not self._branch.is_cancelled
+            and self._main_task is not None
+            and not self._main_task.done()
+            and CANCELLATION + self._branch.path not in self._run.history.entries
+        )
+
+    @property
+    def _is_cancellation_due(self) -> bool:
+        return self._is_cancellation_pending and not self._cleanup_keys
+
+    def postpone_cancellation(self, key: str) -> None:
+        """Let a cleanup step finish before the main task is cancelled."""
+        self._cleanup_keys.add(key)
+
+    async def wait_for_cancellation(self) -> None:
+        """Wait until the run's cancellation has been delivered, or the main task has ended."""
+        self._cancellation_delivered.clear()
+        self._wake()
+        await self._cancellation_delivered.wait()
+
+    def _release_postponed_work(self) -> None:
+        if not self._is_cancellation_pending:
+            self._cancellation_delivered.set()
+        if not self._is_cancellation_due:
+            events, self._postponed_events = self._postponed_events, []
+            for event in events:
+                self._record_event(*event)
+
+    def cancel_main_task(self) -> None:
+        """Deliver the run's cancellation to the main task, unless that has seen it or has ended."""
+        if self._main_task is not None and not self._main_task.done() and not self._branch.is_cancelled:
+            error = self._run.cancellation.deliver(self._branch)
+            self.is_propagating_cancellation = True
+            self._main_task.cancel(str(error))
+            self._wake()
 
     # --- interface for steps ------------------------------------------------------------------------------------------
 
@@ -343,7 +421,9 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                 deque(),
                 history.settled_below_seq,
             )
+        self.is_propagating_cancellation = False
         for entry in arrived:
+            self._cleanup_keys.discard(entry.key)
             for waiter in self._waiters_by_key.pop(entry.key, ()):
                 heapq.heappush(self._deliverable_waiters, (entry.seq, next(self._tiebreakers), waiter))
         while self._deliverable_waiters and self._deliverable_waiters[0][2].is_obsolete():
@@ -357,6 +437,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             return
         if is_live and run.cancellation.reason and self._deliver_cancellation(seq, is_live=True):
             return
+        if run.cancellation.reason:
+            self._release_postponed_work()
         if self._after_delivery_callbacks and not self._deliverable_waiters and history.is_settled:
             self._after_delivery_callbacks.popleft()()
             self._wake()
@@ -380,13 +462,14 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             or (entry is None and (not is_live or self._deliverable_waiters))
         ):
             return False
-        if entry is None and (branch.is_cancelled or not run.history.is_settled):
+        with run.history.lock:
+            is_drained = run.history.is_settled and not self._newly_committed_entries
+        if entry is None and not (is_drained and self._is_cancellation_due):
             return False
         if (entry is None or entry.seq < seq) and run.cancellation.occurs_at(
             branch, self._cancellation_key, is_live=is_live
         ):
-            self._main_task.cancel(str(run.cancellation.deliver(branch)))
-            self._wake()
+            self.cancel_main_task()
             return True
         return False
 
