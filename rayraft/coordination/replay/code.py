@@ -141,7 +141,8 @@ class ModuleGlobals:
         if module not in self._copied and module in _user_modules():
             path = f"{function.__qualname__}.function"
             with suppress(AttributeError):
-                if reduce(getattr, path.split("."), sys.modules[module]) is function:
+                found: Any = reduce(getattr, path.split("."), sys.modules[module])
+                if found is function:
                     return operator.getitem, ([_ImportedGlobal(module, path)], 0)
         make, args, (attributes, slots), *rest = reduced
         used = {name: self._by_name_if_unpicklable(value) for name, value in slots["__globals__"].items()}
