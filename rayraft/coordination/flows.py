@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from itertools import islice
 from typing import Any, Final
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
-from rayraft.coordination.features import require_lifecycle
+from rayraft.coordination.features import features_of, require_lifecycle
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.paused import resume_paused
+from rayraft.coordination.primitive import unsupported_error
 from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.run_calls import run_calls
+from rayraft.coordination.run_upgrade import RunUpgrade
+from rayraft.coordination.schedules import RUN_PREFIX
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.paused_runs import describe_pause
@@ -27,7 +30,7 @@ States = str | Iterable[str] | None
 
 
 class Flows:
-    """Lists, counts, resumes and deletes the workflow runs of a coordinator.
+    """Lists, counts, resumes, upgrades and deletes the workflow runs of a coordinator.
 
     ```python
     runs = rayraft.Flows(coord)
@@ -82,6 +85,26 @@ class Flows:
         if count := wait(resume_paused(group, prefix, exact=False)):
             backend_for(group).restore_workers(group)
         return count
+
+    def upgrade(self, function: Callable[..., Any], prefix: str = "") -> int:
+        """Move the runs of ``function`` that are not done to its current code, and return how many were moved.
+
+        Each run keeps its arguments, including its ``self`` and those of a partial, and its history, state, timers and
+        messages. A run that is executing gets the code at its next replay. Started runs move to this process's runtime
+        environment. A run that cannot be moved keeps its code, and a warning gives the reason.
+
+        Args:
+            function: The workflow. Its runs are found by its module and name.
+            prefix: Move only runs whose names start with this prefix. With a prefix, a function that was defined in a
+                script is found by its name alone.
+        """
+        if function is None or not isinstance(prefix, str):
+            raise BadCall(f"upgrade() takes a workflow function and a string prefix, not {function!r} and {prefix!r}")
+        Flow(group := self._coordinator, "any", function)
+        if not features_of(group).ownership:
+            raise unsupported_error(group, "upgrading runs")
+        runs = self.list(prefix, state=[state for state in STATES if state != DONE])
+        return RunUpgrade(group, function, prefix).apply(name for name, _ in runs if not name.startswith(RUN_PREFIX))
 
     def forget(self, prefix: str = "", *, state: States = DONE, older_than: float | timedelta = 0) -> int:
         """Delete finished runs, by default those that succeeded, and return how many were deleted.

@@ -1,0 +1,144 @@
+"""Moves unfinished runs to the current code of their workflow function."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import logging
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from rayraft.client.handle import Handle
+from rayraft.coordination.flow import hash_run_arguments
+from rayraft.coordination.outcomes import check_size
+from rayraft.coordination.replay.code import PackedCode, flag_as_archived, is_flagged_as_archived, pack_code
+from rayraft.coordination.replay.rebinding import CurrentFunction, Rebound
+from rayraft.coordination.replay.runtime import backend_for
+from rayraft.coordination.run_calls import run_calls
+from rayraft.errors import BadCall
+from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
+from rayraft.machine.coordination.runs import ARGUMENTS, NO_MODULES
+from rayraft.machine.coordination.workflows import Submission
+
+log = logging.getLogger("rayraft")
+BATCH_SIZE: Final = 32  # runs in flight; the code of each may be as large as a command
+ATTEMPTS: Final = 5  # per run, if other programs replace its code at the same time
+LISTED_RUNS: Final = 10  # per warning
+
+
+class _Replacement(NamedTuple):
+    name: str
+    expected: bytes  # the hash of the stored code
+    code: PackedCode
+    signature: bytes  # empty if the stored one still applies
+    is_started: bool
+
+
+class RunUpgrade:
+    """One call of `rayraft.Flows.upgrade`. Each run is replaced atomically, and only if its code is still as read."""
+
+    def __init__(self, group: Handle, function: Callable[..., Any], prefix: str) -> None:
+        self._group, self._function = group, CurrentFunction(function, any_script=bool(prefix))
+        self._pools: dict[str, str] = {}  # by the hash of their modules
+        self._moved: set[str] = set()
+        self._skipped: dict[str, list[str]] = defaultdict(list)  # by reason
+
+    def apply(self, names: Iterator[str]) -> int:
+        """Move those of the runs that call the function, warn about any that cannot be moved, and return the count."""
+        while batch := [*islice(names, BATCH_SIZE)]:
+            for _ in range(ATTEMPTS):
+                batch = self._replace([*self._prepare_all(batch)])
+            for name in batch:
+                self._skipped["another program keeps replacing its code. Try again"].append(name)
+        for reason, runs in self._skipped.items():
+            listed = ", ".join(map(repr, runs[:LISTED_RUNS])) + (", ..." if len(runs) > LISTED_RUNS else "")
+            log.warning(f"{len(runs)} run(s) were not upgraded to {self._function.name} ({listed}): {reason}")
+        return len(self._moved)
+
+    def _prepare_all(self, names: list[str]) -> Iterator[_Replacement]:
+        group = self._group
+        replies = [(name, group.run.remote(name, sys.maxsize)) for name in names]
+        found = []
+        for name, reply in replies:
+            if (stored := reply.result()) is None:
+                continue
+            code, _, _, entries, _ = stored
+            try:
+                if (rebound := self._function.rebind(code)) is not None:
+                    first = group.run_steps.remote(name, 0, 1, 0) if entries else None
+                    found.append((name, code, rebound, first, group.runs.remote(name, exact=True)))
+            except Exception as error:
+                self._skip(name, error)
+        for name, code, rebound, first, statuses in found:
+            keys = [entry[0] for entry in (first.result() or [[]])[-1]] if first is not None else []
+            continued = group.run_steps(name, 0, 1, sys.maxsize) if keys == [ARGUMENTS] else None
+            is_started = statuses.result().get(name, {}).get("kept", False)
+            try:
+                packed = self._pack(code, rebound, has_history=bool(keys))
+                arguments = packed.classes.loads(continued[-1][0][3]) if continued else rebound.call[1:]
+                _check_arguments(rebound.call[0], *arguments)
+                signature = hash_run_arguments(rebound.call) if rebound.moved_classes else b""
+            except Exception as error:
+                self._skip(name, error)
+            else:
+                yield _Replacement(name, hashlib.sha256(code).digest(), packed, signature, is_started)
+
+    def _pack(self, stored: bytes, rebound: Rebound, *, has_history: bool) -> PackedCode:
+        if has_history and rebound.moved_classes:
+            raise BadCall(
+                f"the class {rebound.moved_classes[0]} has moved, and the history identifies values by the names of "
+                "their classes. Let the run finish with its stored code"
+            )
+        code = pack_code(rebound.call, rebound.classes)
+        check_size(self._group, "its new code, including its arguments,", code.data + code.modules.sources)
+        return code._replace(data=flag_as_archived(code.data)) if is_flagged_as_archived(stored) else code
+
+    def _skip(self, name: str, error: Exception) -> None:
+        problem = f"its stored call cannot be loaded here ({type(error).__name__}: {error})"
+        self._skipped[str(error) if isinstance(error, BadCall) else problem].append(name)
+
+    def _replace(self, replacements: list[_Replacement]) -> list[str]:
+        """Send the replacements, and return the runs that have changed since they were read."""
+        changed = []
+        for each, reply in [(each, self._send(each)) for each in replacements]:
+            response = reply.result()
+            if response in (CLOSED, NO_MODULES):
+                response = self._resend(each)
+            if response is True:
+                self._moved.add(each.name)
+            if response is not True or (not each.is_started and self._is_started(each.name)):  # it needs a pool
+                changed.append(each.name)
+        return changed
+
+    def _resend(self, each: _Replacement) -> Any:
+        """Send a replacement on its own, so that a batch reopens its pool and uploads its modules only once."""
+        sources = b""
+        while (response := self._send(each, sources).result()) in (CLOSED, NO_MODULES):
+            if response == CLOSED:
+                del self._pools[each.code.modules.digest]
+            else:
+                sources = each.code.modules.sources
+        return response
+
+    def _send(self, each: _Replacement, sources: bytes = b"") -> Any:
+        group, modules = self._group, each.code.modules.digest
+        if each.is_started and modules not in self._pools:
+            self._pools[modules] = backend_for(group).ensure_workers(group, modules)
+        pool = self._pools[modules] if each.is_started else SHARED_POOL
+        submission = run_calls(group).submission_arguments(Submission(each.signature, modules=modules, sources=sources))
+        return group.replace_run_code.remote(each.name, each.expected, each.code.data, pool, *submission)
+
+    def _is_started(self, name: str) -> bool:
+        return bool(self._group.runs(name, exact=True).get(name, {}).get("kept"))
+
+
+def _check_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
+    except TypeError as error:
+        raise BadCall(
+            f"the function does not accept its arguments ({error}). Keep the old parameters, and give new ones defaults"
+        ) from error

@@ -1,0 +1,280 @@
+"""`Flows.upgrade` moves the unfinished runs of a function to its current code."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft import BadCall, Flow, Flows
+from rayraft.coordination import run_upgrade
+from rayraft.coordination.replay.code import flag_as_archived, is_flagged_as_archived, modules_digest, pack_code
+from rayraft.machine.code.modules import unpack_sources
+from rayraft.testing import Sandbox
+from tests.coordination.support import PATIENCE, solo, until
+
+SHOP = """
+import dataclasses, rayraft
+
+@dataclasses.dataclass
+class Item:
+    name: str
+    def label(self): return "VERSION " + self.name
+
+@rayraft.step
+def note(what): return "VERSION", what
+
+def order(item, count=1): return note(item), rayraft.receive(), note(count)
+def reorder(item): return rayraft.receive(), note(item)
+def label(item):
+    noted = note(item)[1]
+    rayraft.receive()
+    return item.label(), noted.label(), type(item) is type(noted) is Item
+def count_down(left):
+    if left: rayraft.continue_as_new(left - 1)
+    return rayraft.receive(), note(left)
+def check(item):
+    if "VERSION" == "v1": raise ValueError(item)
+    return item
+def parent(coord): return rayraft.Flow(coord, "child", reorder, "tea").start().result(), note("parent")
+def make(customer):
+    def serve(): return "VERSION", customer
+    return serve
+
+class Shop:
+    def __init__(self, city): self.city = city
+    def sell(self, item): return "VERSION", self.city, item
+    def __call__(self, item): return "VERSION", self.city, item
+    @classmethod
+    def open(cls, item): return "VERSION", cls.__name__, item
+"""
+
+
+class Deployment:
+    """A coordinator in a sandbox, and the versions of a user's modules."""
+
+    def __init__(self, sandbox: Sandbox, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self.sandbox, self._folder, self._patch = sandbox, folder, patch
+        self.coord: Any = sandbox.start(rayraft.Coordinator)
+        self.runs = Flows(self.coord)
+        patch.syspath_prepend(folder)
+        patch.setattr(sys, "dont_write_bytecode", True)
+
+    def module(self, version: str, source: str = SHOP, name: str = "upgraded_shop") -> Any:
+        (self._folder / f"{name}.py").write_text(source.replace("VERSION", version))
+        self._patch.setitem(sys.modules, name, None)  # removed after the test
+        del sys.modules[name]
+        importlib.invalidate_caches()
+        return importlib.import_module(name)
+
+    def script(self, version: str, file: str, source: str = SHOP) -> Any:
+        self._patch.setitem(sys.modules, "__main__", script := ModuleType("__main__"))
+        script.__file__ = file
+        exec(source.replace("VERSION", version), vars(script))
+        return script
+
+    def suspend(self, name: str, function: Any, *args: Any, **kwargs: Any) -> None:
+        run = Flow(self.coord, name, function, *args, **kwargs).start()
+        until(lambda: self.sandbox.advance(2) or run.status()["state"] in ("resting", "failed"))
+
+    def postpone(self, name: str, function: Any, *args: Any) -> None:
+        Flow(self.coord, name, function, *args).start(delay=3600)
+
+    def finish(self, name: str) -> Any:
+        if (run := Flow(self.coord, name)).status()["until"]:
+            self.sandbox.advance(hours=1)
+        if run.status()["state"] != "done":
+            run.send("go")
+        return run.result(PATIENCE)
+
+
+@pytest.fixture
+def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deployment]:
+    with Sandbox() as sandbox:
+        yield Deployment(sandbox, tmp_path, monkeypatch)
+
+
+def test_runs_keep_their_arguments_and_history(app: Deployment) -> None:
+    old = app.module("v1")
+    app.suspend("a/1", old.order, "tea", count=2)
+    app.suspend("a/other function", old.reorder, "tea")
+    app.suspend("a/other module", app.module("v1", name="upgraded_depot").order, "tea")
+    app.suspend("b/1", old.order, "milk")
+    before = dict(app.runs.list())
+    new = app.module("v2")
+    assert app.runs.upgrade(new.order, "a/") == 1
+    assert dict(app.runs.list()) == before
+    assert app.finish("a/1") == (("v1", "tea"), "go", ("v2", 2))
+    assert [app.finish(name)[-1][0] for name in ("a/other function", "a/other module", "b/1")] == ["v1"] * 3
+    assert app.runs.upgrade(new.order) == 0
+
+
+def test_timers_and_messages_are_kept(app: Deployment) -> None:
+    app.postpone("run", app.module("v1").reorder, "tea")
+    (run := Flow(app.coord, "run")).send("early")
+    due = run.status()["until"]
+    assert app.runs.upgrade(app.module("v2").reorder) == 1
+    assert run.status()["until"] == due
+    app.sandbox.advance(hours=1)
+    assert run.result(PATIENCE) == ("early", ("v2", "tea"))
+
+
+def test_a_failed_run_is_moved_but_not_retried(app: Deployment) -> None:
+    app.suspend("run", app.module("v1").check, "tea")
+    assert app.runs.upgrade(app.module("v2").check) == 1
+    assert (run := Flow(app.coord, "run")).status()["state"] == "failed"
+    assert run.retry()
+    assert run.result(PATIENCE) == "tea"
+
+
+def test_arguments_and_recorded_results_get_the_current_classes(app: Deployment) -> None:
+    old = app.module("v1")
+    app.suspend("run", old.label, old.Item("tea"))
+    assert app.runs.upgrade(app.module("v2").label) == 1
+    assert app.finish("run") == ("v2 tea", "v2 tea", True)
+
+
+def test_a_continued_run_keeps_its_latest_arguments(app: Deployment) -> None:
+    app.suspend("run", app.module("v1").count_down, 3)
+    assert app.runs.upgrade(app.module("v2").count_down) == 1
+    assert app.finish("run") == ("go", ("v2", 0))
+
+
+def test_a_parent_does_not_revert_its_upgraded_child(app: Deployment) -> None:
+    app.suspend("parent", app.module("v1").parent, app.coord)
+    until(lambda: app.sandbox.advance(2) or app.runs.counts() == {"resting": 2})
+    assert app.runs.upgrade(app.module("v2").reorder) == 1
+    assert app.finish("child") == ("go", ("v2", "tea"))
+    assert Flow(app.coord, "parent").result(PATIENCE)[1] == ("v1", "parent")
+
+
+@pytest.mark.parametrize(
+    ("choose", "owner"),
+    [
+        (lambda shop, city: shop.Shop(city).sell, "Rome"),
+        (lambda shop, city: shop.Shop(city), "Rome"),
+        (lambda shop, city: partial(shop.Shop.sell, shop.Shop(city)), "Rome"),
+        (lambda shop, city: shop.Shop.open, "Shop"),
+    ],
+    ids=["method", "instance", "partial", "classmethod"],
+)
+def test_a_run_keeps_its_bound_arguments(app: Deployment, choose: Any, owner: str) -> None:
+    app.postpone("run", choose(app.module("v1"), "Rome"), "tea")
+    assert app.runs.upgrade(choose(app.module("v2"), "Oslo")) == 1
+    app.sandbox.advance(hours=1)
+    assert Flow(app.coord, "run").result(PATIENCE) == ("v2", owner, "tea")
+
+
+def test_closures_of_one_factory_are_told_apart(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    old = app.module("v1")
+    for customer in ("ann", "bob"):
+        app.postpone(customer, old.make(customer))
+    assert app.runs.upgrade(app.module("v2").make("ann")) == 1
+    assert "('bob'): its make.<locals>.serve captures another value of 'customer'" in caplog.text
+    app.sandbox.advance(hours=1)
+    assert [Flow(app.coord, name).result(PATIENCE) for name in ("ann", "bob")] == [("v2", "ann"), ("v1", "bob")]
+
+
+def test_another_script_needs_a_prefix(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    app.suspend("shop/1", app.script("v1", "/old/shop.py").order, "tea")
+    app.suspend("depot/1", app.script("v1", "/old/depot.py").order, "tea")
+    new = app.script("v2", "/new/shop.py")
+    assert app.runs.upgrade(new.order) == 1
+    assert "('depot/1'): its order comes from 'depot'" in caplog.text
+    assert app.runs.upgrade(new.order, "depot/") == 1
+    assert app.finish("shop/1")[-1] == app.finish("depot/1")[-1] == ("v2", 1)
+
+
+def test_a_function_moves_from_a_script_into_a_module(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    old = app.script("v1", "app.py")
+    app.suspend("plain", old.order, "tea")
+    app.suspend("with history", old.label, old.Item("tea"))
+    app.postpone("without history", old.label, old.Item("tea"))
+    new = app.module("v2")
+    app.script("v2", "app.py", "from upgraded_shop import label, order")
+    assert (app.runs.upgrade(new.order), app.runs.upgrade(new.label)) == (1, 1)
+    assert "('with history'): the class __main__.Item has moved" in caplog.text
+    app.postpone("without history", new.label, new.Item("tea"))
+    assert "different arguments" not in caplog.text
+    assert app.finish("plain")[-1] == ("v2", 1)
+    assert app.finish("with history") == ("v1 tea", "v1 tea", True)
+    assert app.finish("without history") == ("v2 tea", "v2 tea", True)
+
+
+def test_modules_are_shipped_as_source_and_the_archive_flag_is_kept(app: Deployment) -> None:
+    source = "import threading\nLOCK = threading.Lock()\ndef work(item):\n    with LOCK: return 'VERSION', item\n"
+    old = pack_code((app.module("v1", source).work, ("tea",), {}))
+    submission = [b"", False, 0.0, "", False, *old.modules]
+    for name, data in (("archived", flag_as_archived(old.data)), ("plain", old.data)):
+        app.coord.begin_run(name, data, app.sandbox.now(), 3600.0, "", submission)
+    assert app.runs.upgrade(app.module("v2", source).work) == 2
+    codes = [app.coord.run(name)[0] for name in ("archived", "plain")]
+    assert [*map(is_flagged_as_archived, codes)] == [True, False]
+    assert "'v2'" in unpack_sources(app.coord.run_modules(modules_digest(codes[0])))["upgraded_shop"].text
+
+
+def test_runs_that_cannot_be_moved_are_reported(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    app.coord.begin_run("damaged", b"order", app.sandbox.now(), 3600.0)
+    app.postpone("fits", app.module("v1").order, "tea")
+    app.postpone("too many", app.module("v1").order, "tea", 2)
+    assert app.runs.upgrade(app.module("v2", "def order(item): pass").order) == 1
+    assert "('damaged'): its stored call cannot be loaded here" in caplog.text
+    assert "('too many'): the function does not accept its arguments" in caplog.text
+
+
+def test_the_old_function_may_use_what_has_been_removed(app: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+    source = "from shlex import quote\ndef work(item): return quote(item)"
+    old = app.module("v1", source)
+    app.postpone("plain", old.work, "tea")
+    app.postpone("needs it", old.work, old.quote)
+    monkeypatch.delattr("shlex.quote")
+    assert app.runs.upgrade(app.module("v2", "def work(item): pass").work) == 1
+
+
+def test_a_concurrent_start_does_not_lose_the_upgrade(app: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+    app.postpone("run", app.module("v1").check, "tea")
+    rivals, replace = [app.module("v1", SHOP.replace("ValueError", "KeyError")).check], run_upgrade.RunUpgrade._replace
+
+    def race(upgrade: Any, replacements: Any) -> Any:
+        if rivals:
+            app.postpone("run", rivals.pop(), "tea")
+        return replace(upgrade, replacements)
+
+    monkeypatch.setattr(run_upgrade.RunUpgrade, "_replace", race)
+    assert app.runs.upgrade(app.module("v2").check) == 1
+    app.sandbox.advance(hours=1)
+    assert Flow(app.coord, "run").result(PATIENCE) == "tea"
+
+
+def test_schedules_are_left_alone(app: Deployment) -> None:
+    app.postpone("schedule:report", app.module("v1").order, "tea")
+    assert app.runs.upgrade(app.module("v2").order) == 0
+
+
+def test_more_runs_than_a_batch(app: Deployment) -> None:
+    old = app.module("v1")
+    for number in range(count := 2 * run_upgrade.BATCH_SIZE + 1):
+        app.postpone(str(number), old.check, number)
+    assert app.runs.upgrade(app.module("v2").check) == count
+    app.sandbox.advance(hours=1)
+    assert [Flow(app.coord, str(number)).result(PATIENCE) for number in range(count)] == [*range(count)]
+
+
+@pytest.mark.parametrize("arguments", [(None,), ("order",), (len, 1), (lambda: None,)])
+def test_bad_arguments_are_rejected(app: Deployment, arguments: Any) -> None:
+    with pytest.raises(BadCall):
+        app.runs.upgrade(*arguments)
+
+
+def test_an_earlier_coordinator_is_rejected() -> None:
+    with solo() as group:
+        group.commands -= {"delete_run"}
+        with group.connect() as coord, pytest.raises(rayraft.BadConfiguration, match="earlier version"):
+            Flows(coord).upgrade(len)
