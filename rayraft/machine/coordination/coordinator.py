@@ -6,7 +6,6 @@ A ticket is the ID of one client request that waits for or holds a lock, a job o
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
-from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
@@ -423,13 +422,15 @@ class Coordinator(HandleMembers):
         return True
 
     @query
-    def failed(self, prefix: str = "", limit: int = 1000) -> dict[str, list[list[Any]]]:
+    def failed(self, prefix: str = "", limit: int = 1000, values: bool = True) -> dict[str, list[list[Any]]]:
         """Return up to ``limit`` dead-lettered or backing-off items per primitive.
 
         Each item lists its ID, value, failure count, last error, that error's process and time, and the seconds until
-        its next attempt.
+        its next attempt. Without ``values``, None replaces each value, so that the caller does not unpickle it.
         """
         found = {name: place.failed()[:limit] for name, place in self._matching(prefix) if isinstance(place, Retrying)}
+        if not values:
+            found = {name: [[each[0], None, *each[2:]] for each in failed] for name, failed in found.items()}
         return {name: failed for name, failed in found.items() if failed}
 
     @command
@@ -745,17 +746,11 @@ class Coordinator(HandleMembers):
 
     @query
     def run_steps(self, name: str, start: int, limit: int, max_bytes: int) -> list[Any] | None:
-        """Return a run's history length, its reported attempts, and up to ``limit`` entries from ``start``.
-
-        An entry is its key, its call, whether it succeeded, the first ``max_bytes`` of its data, its size and its time.
-        """
+        """Return a page of a run's steps for display. See `Run.step_page`."""
         flows = self._places.get(RUNS)
         if not isinstance(flows, Workflows) or name not in flows.runs:
             return None
-        run = flows.runs[name]
-        page = islice(run.steps.items(), start, start + limit)
-        entries = [[key, call, well, data[:max_bytes], len(data), at] for key, (call, _, well, data, at) in page]
-        return [len(run.steps), run.attempts, entries]
+        return flows.runs[name].step_page(start, limit, max_bytes)
 
     @query
     def run_modules(self, digest: str) -> bytes | None:

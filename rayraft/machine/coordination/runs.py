@@ -91,6 +91,21 @@ class Run(Struct):
         """Return the recorded function call of the first workflow step among these history keys."""
         return next((self.steps[key][0] for key in keys if key in self.steps and not key.startswith(INTERNAL)), "")
 
+    def step_page(self, start: int, limit: int, max_bytes: int) -> list[Any]:
+        """Return the number of steps, ``limit`` of them from ``start``, and the attempts of those without an outcome.
+
+        A negative ``start`` counts from the end. Each step is a `Step` with only the first ``max_bytes`` of its data,
+        followed by the data's size and the step's reported attempt. The data of a `receive` call is its message.
+        """
+        count, page = len(self.steps) - self.internal, []
+        start = max(0, count + start) if start < 0 else start
+        for key in islice((key for key in self.steps if not key.startswith(INTERNAL)), start, start + limit):
+            call, mark, well, data, at = self.steps[key]
+            if data.startswith(MAIL.encode()) and data.decode() in self.steps:
+                data = self.steps[data.decode()][3]
+            page.append([call, mark, well, data[:max_bytes], at, len(data), self.attempts.get(key)])
+        return [count, page, [each for key, each in self.attempts.items() if key not in self.steps]]
+
     def page(self, start: int) -> list[tuple[str, Step]]:
         """Return the history entries from ``start``, up to about `PAGE` bytes."""
         steps, size = list[tuple[str, Step]](), 0
