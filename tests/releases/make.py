@@ -486,6 +486,43 @@ def workflows() -> None:
     keep(group.name, group.name, "real workflow runs that wait, have failed or are done: see programs/orders", expected)
 
 
+def families() -> None:
+    import families as module
+
+    module.WRITING.touch()
+    group = Group("families", rayraft.Coordinator, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
+    coord, has_patches = group.handle, hasattr(rayraft, "patched")
+
+    def await_runs(state: str, steps: int, *names: str) -> None:
+        for name in names:
+            while (status := rayraft.Flow(coord, name).status())["state"] != state or status["steps"] < steps:
+                time.sleep(0.5)
+
+    for name in ("parent", "window", "failing", "cancelled"):
+        rayraft.Flow(coord, name, getattr(module, name), coord).start()
+    for name in ("witness", "tasks", *["patching"] * has_patches):
+        rayraft.Flow(coord, name, getattr(module, name)).start()
+    schedule = rayraft.Schedule(coord, "report", "0 * * * *", module.report, "sales").start()
+    await_runs("resting", 1, "parent/0", "parent/1", "window/0", "cancelled", *["patching"] * has_patches)
+    rayraft.Flow(coord, "window/0").send("first")
+    rayraft.Flow(coord, "cancelled").cancel()
+    await_runs("resting", 1, "window/1", "window/2")
+    await_runs("cancelled", 2, "cancelled")
+    await_runs("failed", 1, "failing")
+    time.sleep(5)  # the others are suspended if this release can do that
+    module.WRITING.unlink()
+    for actor in ray.util.list_named_actors(all_namespaces=True):  # their commands would follow the snapshot
+        if actor["name"].startswith("families:worker"):
+            ray.kill(ray.get_actor(actor["name"], namespace=actor["namespace"]), no_restart=True)
+    time.sleep(5)
+    group.snapshot()
+    group("leave", "m/1/a#1")
+    runs = {name: [status["state"], status["steps"]] for name, status in coord.runs().items()}
+    expected = {"outcomes": group.outcomes, "has_other_clients": True, "runs": runs, "tick": str(schedule.next_run())}
+    about = "parents, children, a cleanup, tasks and a schedule: see programs/families"
+    keep(group.name, group.name, about, describe(coord, "Coordinator") | expected)
+
+
 def worker_pools() -> None:
     code = cloudpickle.dumps((len, ("monday",), {}))
     group = Group("worker-pools", rayraft.Coordinator, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
@@ -606,6 +643,7 @@ GROUPS = (
     coordination,
     runs,
     workflows,
+    families,
     worker_pools,
     spread,
     resharded,
@@ -621,7 +659,7 @@ def main(wanted: Iterable[str]) -> None:
     modules = WORK / "modules"
     modules.mkdir(parents=True)
     OUT.mkdir(exist_ok=True)
-    for program in ("ledger", "pictures", "offers", "board", "orders", "crawl"):
+    for program in ("ledger", "pictures", "offers", "board", "orders", "families", "crawl"):
         shutil.copy(PROGRAMS / program / f"{program}.py", modules)
     os.environ["PYTHONPATH"] = str(modules)  # of Ray's workers
     sys.path.insert(0, str(modules))
