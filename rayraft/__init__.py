@@ -15,6 +15,7 @@ from rayraft.coordination.flows import Flows
 from rayraft.coordination.ledger import Part, Progress
 from rayraft.coordination.locks import Election, Held, Leader, Lock, Semaphore
 from rayraft.coordination.meetings import Barrier, Latch
+from rayraft.coordination.patches import patched
 from rayraft.coordination.pauses import receive, sleep
 from rayraft.coordination.queues import Job, Queue
 from rayraft.coordination.schedules import Schedule
@@ -181,6 +182,7 @@ __all__ = [
     "new_token",
     "now",
     "on_process_exit",
+    "patched",
     "query",
     "receive",
     "renamed_from",

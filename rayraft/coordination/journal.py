@@ -7,7 +7,7 @@ import itertools
 from bisect import bisect
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rayraft.client.waiting import WaitGenerator
 from rayraft.machine.coordination.runs import INTERNAL
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from rayraft.coordination.replay.children import ChildResult
     from rayraft.coordination.replay.execution import RunExecution
 
+THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
 event_counter = itertools.count()  # orders events across the branches of a run
 
 

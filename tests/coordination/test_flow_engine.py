@@ -22,9 +22,14 @@ from tests.coordination.test_flows import anew, crash, do, do_async, kept, log, 
 # ruff: noqa: F811
 
 
+def executing_run() -> execution.RunExecution:
+    (run,) = (each for each in [*workflow_runtime.runs] if each.name == "main" and not each.is_over)
+    return run
+
+
 def cancel_now() -> None:
     """Cancel the executing run, and return once its worker knows."""
-    (run,) = (each for each in workflow_runtime.runs if each.name == "main")
+    run = executing_run()
     run.coordinator.cancel_run("main", True)
     until(lambda: run.cancellation.reason)
     log.do("cancelled")
@@ -115,11 +120,14 @@ def test_a_step_is_not_retried_after_a_cancellation(coord: Handle, how: str) -> 
 
 @pytest.mark.parametrize("returns", [False, True])
 def test_a_dependent_remote_step_starts_only_if_the_function_returns(coord: Handle, returns: bool) -> None:
+    submitted = threading.Event()
+
     def main() -> None:
-        first = cancel.remote()
+        first = step(lambda: cancel_now() if submitted.wait(PATIENCE) else None).remote()
         second = step(lambda _: log.do("second")).remote(first)
-        run = execution.current_branch().run
-        until(lambda: first.is_recorded() and run.cancellation.reason)
+        submitted.set()
+        run = executing_run()
+        until(lambda: first.key in run.history.entries and run.cancellation.reason)
         if not returns:
             second.result()
 
@@ -210,7 +218,7 @@ def test_attempts_are_kept_only_for_retried_steps(coord: Handle) -> None:
     def main() -> Any:
         do("plain")
         step(lambda: 1 / (rayraft.this_step().attempt - 1), retries=1)()
-        return [each[1:] for each in execution.current_branch().run.step_attempts.values()]
+        return [each[1:] for each in executing_run().step_attempts.values()]
 
     assert Flow(coord, "main", main).result() == [(2, "ZeroDivisionError: division by zero", None)]
 

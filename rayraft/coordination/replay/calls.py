@@ -233,6 +233,8 @@ class InlineStepCall:
             self._prepare_arguments({each: each.result() for each in self._future_arguments()})
         run.cancellation.raise_before_call(claim)
         if claim.entry is None:
+            if run.gate.held:
+                run.gate.block(claim)
             with (
                 NO_MUTATION_TRACKING
                 if self._mutation_tracker is None
@@ -287,7 +289,7 @@ class InlineStepCall:
             self._history_entry_flags |= FLAG_CONCURRENT_MUTATIONS if loop is None or loop.has_other_tasks else 0
             if self._mutation_tracker is not None:
                 self._mutation_tracker.is_shared = run.implicit_inputs.is_shared(self._mutation_tracker)
-            body.start() if loop is None else loop.call_after_replay(body.start)
+            body.start() if loop is None else loop.call_after_replay(body.start, claim.key)
             if loop is not None and self._is_cleanup:
                 loop.postpone_cancellation(claim.key)
         cancelled, cause, is_run_cancelled = None, "", False
@@ -422,6 +424,7 @@ async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedRe
     async def may_start() -> bool:
         return is_cleanup or await claim.branch.run.cancellation.is_too_late
 
+    await claim.branch.run.gate.admission(claim.key)
     ready = await _resolve_dependencies(call)
     if isinstance(ready, RemoteCall):
         attempt: Any = partial(launch_step, ready)

@@ -64,9 +64,9 @@ class Cancellation:
             raise self.deliver(branch)
 
     def raise_before_call(self, claim: HistorySlot) -> None:
-        """Raise the run's cancellation before a call starts. A new cancellation does not affect recorded calls."""
+        """Raise the run's cancellation before a call starts. A new cancellation waits for the replay."""
         if self.reason:
-            is_live = claim.entry is None and self.is_undelivered(claim.branch)
+            is_live = claim.entry is None and claim.key not in self._run.gate.held and self.is_undelivered(claim.branch)
             self.raise_at(claim.branch, claim.key, is_live=is_live)
 
     def occurs_at(self, branch: Branch, position: str, *, is_live: bool) -> bool:

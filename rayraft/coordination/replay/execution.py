@@ -13,7 +13,7 @@ import traceback
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.durability import ARCHIVE
 from rayraft.client.handle import Handle
@@ -22,7 +22,7 @@ from rayraft.client.waiting import WaitGenerator, current_task_or_thread
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of
 from rayraft.coordination.held import NO_EXPIRY, Holding
-from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, raising
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, THREAD_BRANCH_PREFIX, Branch, StopExecution, raising
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.backend import CLOCK_CHECK_SECONDS
@@ -30,11 +30,13 @@ from rayraft.coordination.replay.cancellation import Cancellation
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import is_flagged_as_archived
 from rayraft.coordination.replay.failures import DEADLINE_SUFFIX, FailureTracker
+from rayraft.coordination.replay.gate import POLL_SECONDS, ReplayGate
 from rayraft.coordination.replay.history import (
     FLAG_REUSED_AFTER_RETRY,
     FLAG_SKIP_ARGUMENT_CHECK,
     HISTORY_LIMIT_BYTES,
     HISTORY_WARNING_BYTES,
+    WAIT_PREFIX,
     History,
     HistoryEntry,
 )
@@ -58,7 +60,6 @@ if TYPE_CHECKING:
     from rayraft.coordination.replay.loop import ReplayLoop
 
 log = logging.getLogger("rayraft")
-THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
 THREAD_WAIT_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
 
 
@@ -113,7 +114,9 @@ class RunExecution(Holding):
         self.code: bytes | None = code
         self.features = features_of(self.coordinator)
         self.history, self.classes = History(is_legacy_group=not self.features.ownership), Classes()
-        self.failures = FailureTracker(self.history)
+        self.failures, self.gate = FailureTracker(self.history), ReplayGate(self)
+        self.patches: dict[str, bool] = {}  # the answers of `rayraft.patched` that had no entry, by key
+        self._marked_wait = ""
         self.implicit_inputs = ImplicitStepInputs()
         self.root_branch = Branch(self, None)
         self.host = RunHost()
@@ -159,7 +162,7 @@ class RunExecution(Holding):
             stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
                 self.history, self.code = History(stored, is_legacy_group=not self.features.ownership), code
-                self.failures = FailureTracker(self.history)
+                self.failures, self.gate = FailureTracker(self.history), ReplayGate(self)
         return self.code
 
     def apply_stored_durability(self) -> None:
@@ -214,6 +217,8 @@ class RunExecution(Holding):
         if self.stop_exception is None:
             self.stop_exception = StopExecution(then)
             self.history.abandon()
+            if self.gate.unreplayed:
+                self.gate.release(["", *self.gate.held])
         return StopExecution(None)
 
     def is_crash(self, error: BaseException | None) -> bool:
@@ -234,7 +239,7 @@ class RunExecution(Holding):
         self.abandon()
         return error
 
-    def halt(self, why: str, retry_keys: list[str]) -> StopExecution:
+    def halt(self, why: str, retry_keys: list[str], *, is_mismatch: bool = False) -> StopExecution:
         """Fail the run with FlowStopped and return the exception to raise.
 
         The entries in ``retry_keys`` are dropped only by `Flow.retry`.
@@ -242,6 +247,8 @@ class RunExecution(Holding):
 
         def then() -> WaitGenerator[None]:
             error = FlowStopped(why)
+            for marker in [] if is_mismatch else self.failures.markers(retry_keys):
+                yield from self.recorder.commit(self.history.assign_seq(marker), None)
             yield from self.recorder.send(self.coordinator.end_run, False, pack_error(error), why, retry_keys, False)
             raise error
 
@@ -257,6 +264,7 @@ class RunExecution(Holding):
             f"Flow(coordinator, {self.name!r}), run.retry() repeats this step and all later ones, run.forget() "
             "starts over, and run.result() finishes the run with the old code",
             [entry.key, *self.history.unreplayed_keys],
+            is_mismatch=True,
         )
 
     # --- claims -------------------------------------------------------------------------------------------------------
@@ -279,6 +287,8 @@ class RunExecution(Holding):
             branch = Branch(self, owner, scope, f"{THREAD_BRANCH_PREFIX}{name.hex()}.{count}")
         CURRENT_WORKFLOW_SCOPE.set(branch)
         self.threads.add(threading.current_thread())
+        if self.gate.unreplayed:
+            self.gate.thread_branches[branch] = threading.current_thread()
         return branch
 
     def claim_history_slot(
@@ -320,7 +330,9 @@ class RunExecution(Holding):
             difference = " on an object with different attributes" if is_step else " with different arguments"
             where = difference if receiver and entry.call == text else ""
             raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
-        history.unreplayed_keys.pop(key, None)
+        if history.unreplayed_keys:
+            history.unreplayed_keys.pop(key, None)
+            history.unreplayed_keys.pop(WAIT_PREFIX + key, None)
         if (
             entry is None
             and branch is not scope
@@ -333,7 +345,10 @@ class RunExecution(Holding):
         branch.record_call_key(key)
         self.failures.record_call(key, has_effect=has_effect)
         claim = HistorySlot(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
-        return claim if entry is not None else self._reuse_saved_outcome(claim, name)
+        claim = claim if entry is not None else self._reuse_saved_outcome(claim, name)
+        if self.gate.unreplayed:
+            self.gate.on_claim(claim)
+        return claim
 
     def _check_history_size(self, call: str) -> None:
         """Warn once about a large history, and halt before a new call extends one that has reached the limit."""
@@ -400,11 +415,13 @@ class RunExecution(Holding):
         until: float | None = None,
         *,
         may_suspend: bool = False,
+        awaits_calls: bool = False,
     ) -> bool:
         """Block this thread until ``is_ready()``. Return False if the wall-clock time ``until`` comes first.
 
         With a ``position``, the run's cancellation may interrupt the wait. With ``may_suspend``, the run may be
-        suspended, so the `Suspender` must know everything that can end the wait.
+        suspended, so the `Suspender` must know everything that can end the wait. With ``awaits_calls``, or a
+        position and no deadline, the wait may depend on a call that the `ReplayGate` holds.
         """
         began = time.monotonic()
         self.cancellation.raise_at(branch, position, is_live=False)
@@ -413,6 +430,10 @@ class RunExecution(Holding):
             if is_ready():
                 return True
             self.raise_if_stopped()
+            if self.gate.held and (awaits_calls or (position and until is None)):
+                self.gate.on_blocked(branch)
+                self.history.wait_for_change(version, POLL_SECONDS)
+                continue
             self.cancellation.raise_at(branch, position)
             if (left := CLOCK_CHECK_SECONDS if until is None else self.backend.seconds_to_wait(until)) <= 0:
                 return False
@@ -421,9 +442,27 @@ class RunExecution(Holding):
                 is_due = suspend_in <= 0 and version == self.history.version
                 if is_due and (running_loop() is None or len(asyncio.all_tasks()) == 1):
                     raise self.suspender.suspend()
-            self.host.release_slot()
+            self.on_idle()
             seconds = min(left, suspend_in if suspend_in > 0 else CLOCK_CHECK_SECONDS)
             workflow_runtime.backend.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
+
+    def on_idle(self) -> None:
+        """Note that the workflow has begun to wait."""
+        self.host.release_slot()
+        if not self.host.is_worker:  # a worker records the marker when it suspends the run
+            for marker in self.wait_markers():
+                self.recorder.record_in_background(marker)
+
+    def wait_markers(self) -> list[HistoryEntry]:
+        """Return an entry that shows `rayraft.patched` how far the run has come, if its latest wait has left none."""
+        key = next(
+            (key for key, wait in reversed([*self.suspender.waits.items()]) if wait.awaits_message or wait.runs), ""
+        )
+        is_marked = key in ("", self._marked_wait) or WAIT_PREFIX + key in self.history.entries
+        if is_marked or self.history.has_legacy_rules or self.gate.unreplayed:
+            return []
+        self._marked_wait = key
+        return [HistoryEntry(WAIT_PREFIX + key, "waiting")]
 
     def deadline_for(self, key: str, seconds: float) -> float:
         """Return the wall-clock deadline of a timeout. It is stored if the run was suspended while it was pending."""
@@ -447,7 +486,7 @@ class RunExecution(Holding):
             if until is not None:
                 self.suspender.timer_deadlines[key] = until
             try:
-                if self.wait(branch, is_ready, position, until, may_suspend=True):
+                if self.wait(branch, is_ready, position, until, may_suspend=True, awaits_calls=True):
                     return False
             finally:
                 self.suspender.timer_deadlines.pop(key, None)

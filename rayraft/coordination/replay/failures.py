@@ -5,16 +5,18 @@ from __future__ import annotations
 import dis
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
 from rayraft.coordination.journal import Branch, event_counter
 from rayraft.coordination.replay.history import (
+    DROPPED_STEP_PREFIX,
     FLAG_RECEIVED_MESSAGE,
     FLAG_REUSED_AFTER_RETRY,
     REUSABLE_STEP_PREFIX,
+    UNPOSITIONED_PREFIXES,
     History,
     HistoryEntry,
 )
@@ -35,7 +37,7 @@ class ObservedFailure(NamedTuple):
 
 class RetryPlan(NamedTuple):
     dropped_keys: dict[str, None]  # the keys to remove from the history
-    reusable_steps: list[HistoryEntry]  # copies of the completed steps among them
+    reusable_steps: list[HistoryEntry]  # copies of the completed steps among them, and markers for the others
     compensation: str  # the first completed step that the failure triggered; if set, only an operator may retry
 
 
@@ -110,7 +112,7 @@ class FailureTracker:
             followed |= {
                 key: None
                 for key, entry in entries.items()
-                if entry.seq >= first and not key.startswith(REUSABLE_STEP_PREFIX)
+                if entry.seq >= first and not key.startswith(UNPOSITIONED_PREFIXES)
             }
         seen = {key for failure in self._observed_failures.values() for key in failure.history_keys}
         unseen = [key for key, entry in entries.items() if not (entry.succeeded or key in seen)]
@@ -125,7 +127,21 @@ class FailureTracker:
             if not each.flags & FLAG_REUSED_AFTER_RETRY
         ]
         compensation = next((each.call for each in completed if each.key not in self._non_cleanup_keys), "")
-        return RetryPlan(dict.fromkeys(dropped), [each for each in spares if each.key not in entries], compensation)
+        keys = dict.fromkeys(dropped)
+        return RetryPlan(keys, [each for each in spares if each.key not in entries] + self.markers(keys), compensation)
+
+    def markers(self, dropped: Collection[str]) -> list[HistoryEntry]:
+        """Return entries that let a replay repeat these steps before it has reached the later ones that remain."""
+        entries = self._history.entries
+        if self._history.has_legacy_rules:
+            return []
+        steps = [entry for entry in [*entries.values()] if entry.is_step]
+        last = max((each.seq for each in steps if each.succeeded and each.key not in dropped), default=0)
+        return [
+            HistoryEntry(key, each.call, each.hash)
+            for each in steps
+            if each.key in dropped and each.seq < last and (key := DROPPED_STEP_PREFIX + each.key) not in entries
+        ]
 
 
 def _has_effect(entry: HistoryEntry) -> bool:

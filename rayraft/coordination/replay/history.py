@@ -22,6 +22,10 @@ FLAG_CURRENT_RULES: Final = 128  # see `History.has_legacy_rules`
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
 REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
+# Key prefixes of markers. They are followed by the key of a step that a retry drops although later steps remain, by the
+# key of a pending wait for a message or a run, and by the name given to `rayraft.patched`.
+DROPPED_STEP_PREFIX, WAIT_PREFIX, PATCH_PREFIX = f"{INTERNAL}dropped:", f"{INTERNAL}waiting:", f"{INTERNAL}patch:"
+UNPOSITIONED_PREFIXES: Final = REUSABLE_STEP_PREFIX, DROPPED_STEP_PREFIX, PATCH_PREFIX  # a replay need not reach these
 # The size of a history is that of its entries' data, plus an estimate for each entry's key, call and header.
 HISTORY_WARNING_BYTES, HISTORY_LIMIT_BYTES, ENTRY_OVERHEAD_BYTES = 64 << 20, 256 << 20, 200
 NO_HASH: Final = bytes(8)
@@ -71,10 +75,11 @@ class History:
         ordered = [entry.flags & FLAG_CURRENT_RULES for entry in self.entries.values() if entry.seq]
         self.has_legacy_rules = self.has_legacy_keys or (not all(ordered) if ordered else is_legacy_group)
         self.last_seq = self.last_loaded_seq = max((entry.seq for entry in self.entries.values()), default=0)
+        self.has_gaps = len(ordered) < self.last_seq  # a retry has dropped entries, or a crash has lost one
         self.size = self.loaded_size = sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in self.entries.values())
         # The loaded entries that the function has not reached yet, in order.
         self.unreplayed_keys = dict.fromkeys(
-            key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, REUSABLE_STEP_PREFIX))
+            key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, *UNPOSITIONED_PREFIXES))
         )
         self._unreplayed_by_seq = sorted(((self.entries[key].seq, key) for key in self.unreplayed_keys), reverse=True)
         self.version = 0  # incremented on every event that a waiter may care about

@@ -25,6 +25,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
+from rayraft.coordination.replay.gate import POLL_SECONDS
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import CANCELLATION
@@ -33,10 +34,8 @@ if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
 
 MAX_BUSY_ITERATIONS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
-HISTORY_GAP_TIMEOUT_SECONDS = (
-    2.0  # how long a workflow that awaits something other than steps may take to reach its next history entry
-)
 _TASK_WAIT_FUNCTIONS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
+_REPLAYED_WAIT_MODULES: Final = frozenset({"asyncio.locks", "asyncio.queues", "rayraft.coordination.replay.calls"})
 
 
 class _Waiter(NamedTuple):
@@ -95,10 +94,13 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._keys_by_future: dict[asyncio.Future[Any], str] = {}
         self._deliverable_waiters: list[tuple[int, int, _Waiter]] = []
         self._newly_committed_entries: deque[HistoryEntry] = deque()
-        self._after_replay_callbacks: deque[Callable[[], None]] = deque()
+        self._after_replay_callbacks: deque[tuple[Callable[[], None], str]] = deque()  # with the key of each step
         self._after_delivery_callbacks: deque[Callable[[], None]] = deque()
-        self._busy = self._is_delivery_scheduled = self._is_aborted = self._skips_history_gaps = False
-        self._busy_iterations, self._idle_since, self._history_gap = 0, 0.0, (0, 0.0)
+        self._busy = self._is_delivery_scheduled = self._is_aborted = False
+        self._busy_iterations, self._idle_since = 0, 0.0
+        self._stalled_at = 0  # the sequence number of an entry that the replay cannot reach in its recorded order
+        self._last_seq_at_stall = 0
+        self.jobs: set[Branch] = set()  # the branches of unfinished ``run_in_executor`` calls
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._clock_skew = 0.0
         self.running_steps = 0
@@ -144,6 +146,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def branch_of(self, task: Any) -> Branch:
         return self._branches.get(task, self._branch)
+
+    @property
+    def task_branches(self) -> list[Branch]:
+        return [*self._branches.values()]
 
     @property
     def has_other_tasks(self) -> bool:
@@ -197,6 +203,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                 del run.executor_branches[threading.get_ident()]
 
         def finished(_: Any) -> None:
+            self.jobs.discard(branch)
             if not job.cancelled():
                 job.exception()  # asyncio would log it if the job was abandoned
             if entry is None:
@@ -215,9 +222,12 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                     future.set_exception(error)
 
         job = super().run_in_executor(executor, contextvars.copy_context().run, in_thread)
+        self.jobs.add(branch)
         job.add_done_callback(finished, context=self._internal_context)
         # A replay may need it.
-        future.add_done_callback(lambda _: self.call_after_replay(job.cancel), context=self._internal_context)
+        future.add_done_callback(
+            lambda _: None if job.done() else self.call_after_replay(job.cancel), context=self._internal_context
+        )
         self._bind_future_to_entry(future, key, _Waiter(deliver, future.done, job.done))
         return future
 
@@ -365,9 +375,9 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             heapq.heappush(self._deliverable_waiters, (entry.seq, next(self._tiebreakers), waiter))
         self._wake()
 
-    def call_after_replay(self, start: Callable[[], Any]) -> None:
-        """Call a function once the history has been replayed."""
-        self._after_replay_callbacks.append(start)
+    def call_after_replay(self, start: Callable[[], Any], key: str = "") -> None:
+        """Call a function once the history has been replayed, and the step ``key`` may start."""
+        self._after_replay_callbacks.append((start, key))
         self._wake()
 
     def call_after_delivery(self, record: Callable[[], None]) -> None:
@@ -432,8 +442,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         is_live = seq > history.last_loaded_seq
         if run.cancellation.reason and self._deliver_cancellation(seq, is_live=False):
             return
-        if self._has_history_gap(seq):
-            self._recheck_after(0.005)
+        if self._waits_for_replay(seq):
+            self._recheck_after(POLL_SECONDS)
             return
         if is_live and run.cancellation.reason and self._deliver_cancellation(seq, is_live=True):
             return
@@ -443,8 +453,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._after_delivery_callbacks.popleft()()
             self._wake()
             return
-        while is_live and self._after_replay_callbacks and not self._after_delivery_callbacks:
-            self._after_replay_callbacks.popleft()()
+        if is_live and not self._after_delivery_callbacks:
+            for _ in range(len(self._after_replay_callbacks)):
+                start, key = each = self._after_replay_callbacks.popleft()
+                self._after_replay_callbacks.append(each) if key in run.gate.held else start()
         if self._deliverable_waiters and seq < horizon and self._deliverable_waiters[0][2].is_ready():
             self.last_timeout_key = ""
             self._wake()
@@ -473,15 +485,58 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             return True
         return False
 
-    def _has_history_gap(self, seq: int) -> bool:
-        """Return whether to delay history entry ``seq`` because the replay has not reached an earlier entry."""
-        history = self._run.history
-        if self._skips_history_gaps or not history.unreplayed_keys or not 0 < history.first_unreplayed_seq() < seq:
+    def _waits_for_replay(self, seq: int) -> bool:
+        """Return whether to delay history entry ``seq``, or new work, because the replay has not reached an entry.
+
+        A stalled replay gets its other entries out of order, which has no side effects. If there are none left, the
+        `ReplayGate` either admits new work or halts the run.
+        """
+        history, gate = self._run.history, self._run.gate
+        if not history.unreplayed_keys or not 0 < (first := history.first_unreplayed_seq()) < seq:
             return False
-        if self._history_gap[0] != len(history.unreplayed_keys):
-            self._history_gap = len(history.unreplayed_keys), time.monotonic()
-        self._skips_history_gaps = time.monotonic() - self._history_gap[1] > HISTORY_GAP_TIMEOUT_SECONDS
-        return not self._skips_history_gaps
+        if self._stalled_at != first:
+            if not gate.has_stalled(self._is_stall_certain()):
+                return True
+            self._stalled_at, self._last_seq_at_stall = first, history.last_seq
+        with history.lock:
+            if self._deliverable_waiters or self._newly_committed_entries or not gate.unreplayed:
+                return False
+            gate.admit_into_gaps()
+            if self.running_steps or any(key and key not in gate.held for _, key in self._after_replay_callbacks):
+                return False
+            if history.has_gaps and gate.waits_for_others(self._branch) and not gate.held:
+                return False
+            if self._sleeps_before_replaying():
+                return False
+            if not gate.held and not self._after_replay_callbacks:
+                return not self._run.cancellation.reason
+            if self._branches:  # otherwise the loop is shutting down, and its caller goes on
+                gate.halt_if_overdue(self._is_stall_certain())
+            return True
+
+    def _sleeps_before_replaying(self) -> bool:
+        """Return whether an unrecorded ``asyncio.sleep`` precedes unreplayed steps. Adding one is a compatible edit."""
+        if self._run.history.last_seq - self._last_seq_at_stall > len(self._branches):  # it is a polling loop
+            return False
+        paths = [branch.path for task, branch in self._branches.items() if self._awaits_timer(task)]
+        prefixes = tuple(path + separator for path in paths for separator in ":/")
+        return any(key.startswith(prefixes) for key in self._run.gate.unreplayed)
+
+    def _is_stall_certain(self) -> bool:
+        """Return whether only the delivery of an entry can advance the workflow."""
+        if getattr(self, "_ready", True) or not self._branches:
+            return False
+        return self._run.gate.is_alone(self._branch) and all(
+            getattr(task, "_fut_waiter", None) in self._keys_by_future
+            or _waits_for_tasks(task)
+            or _waiting_frame(task)[0] in _REPLAYED_WAIT_MODULES
+            or self._awaits_timer(task)
+            for task in self._branches
+        )
+
+    @staticmethod
+    def _awaits_timer(task: asyncio.Task[Any]) -> bool:
+        return getattr(task, "_fut_waiter", None) is not None and _waiting_frame(task) == ("asyncio.tasks", "sleep")
 
     def _recheck_after(self, seconds: float) -> None:
         if self._recheck_timer is not None:
@@ -490,8 +545,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def _on_idle(self) -> None:
         run = self._run
-        run.host.release_slot()
-        if run.host.is_worker and run.suspender.waits:
+        run.on_idle()
+        if run.gate.held:
+            self._recheck_after(POLL_SECONDS)
+        elif run.host.is_worker and run.suspender.waits:
             self._idle_since = self._idle_since or time.monotonic()
             with run.history.lock:
                 if (left := run.suspender.time_to_suspend(self._idle_since)) > 0:
@@ -508,13 +565,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         awaited = getattr(task, "_fut_waiter", None)  # without this attribute, the run keeps its thread
         if awaited in self._keys_by_future:
             return self._keys_by_future[awaited] in self._run.suspender.waits
-        inner: Any = task.get_coro()
-        while hasattr(getattr(inner, "cr_await", None), "cr_frame"):
-            inner = inner.cr_await
-        frame = getattr(inner, "cr_frame", None)
-        in_asyncio = frame is not None and frame.f_globals.get("__name__") in ("asyncio.tasks", "asyncio.taskgroups")
-        is_join = isinstance(awaited, asyncio.Task) or type(awaited).__name__ == "_GatheringFuture"
-        return is_join or (in_asyncio and inner.cr_code.co_name in _TASK_WAIT_FUNCTIONS)
+        return _waits_for_tasks(task)
 
     def _abort(self) -> None:
         """Raise `StopExecution` in each task that waits for the history, and cancel those that wait for anything
@@ -528,6 +579,21 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._is_aborted = True
             for task in [*self._branches]:
                 task.cancel()
+
+
+def _waiting_frame(task: asyncio.Task[Any]) -> tuple[str, str]:
+    """Return the module and the name of the innermost coroutine that a task is suspended in."""
+    inner: Any = task.get_coro()
+    while hasattr(getattr(inner, "cr_await", None), "cr_frame"):
+        inner = inner.cr_await
+    frame = getattr(inner, "cr_frame", None)
+    return ("", "") if frame is None else (frame.f_globals.get("__name__", ""), frame.f_code.co_name)
+
+
+def _waits_for_tasks(task: asyncio.Task[Any]) -> bool:
+    awaited, (module, function) = getattr(task, "_fut_waiter", None), _waiting_frame(task)
+    is_join = isinstance(awaited, asyncio.Task) or type(awaited).__name__ == "_GatheringFuture"
+    return is_join or (module in ("asyncio.tasks", "asyncio.taskgroups") and function in _TASK_WAIT_FUNCTIONS)
 
 
 def _arguments_of_as_completed(frame: FrameType | None, coro: Any) -> list[Coroutine[Any, Any, Any]]:
