@@ -108,7 +108,7 @@ BETWEEN_VERSIONS = {
     "rayraft.coordination.journal": ["ThisStep"],
     "rayraft.coordination.outcomes": ["rebuild_chain"],
     "rayraft.coordination.replay.classes": ["external", "known_class"],
-    "rayraft.coordination.schedules": ["Schedule", "Scheduler"],
+    "rayraft.coordination.schedules": ["Schedule", "Scheduler", "Scheduler"],
     "rayraft.coordination.pauses": ["receive", "sleep"],
     "rayraft.coordination.steps": ["as_completed", "step", "this_step", "wait", "wait_first"],
     "rayraft.machine.attributes": ["NewAttributes"],
