@@ -10,16 +10,16 @@ from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from rayraft.client.handle import Handle
-from rayraft.client.uptime import uptime
 from rayraft.coordination.replay.backend import WorkflowBackend
+from rayraft.coordination.replay.progress import ProgressReporter
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
 
-# A step appears in its run's status after running this long. At most this many steps are listed.
-LONG_STEP_SECONDS, MAX_REPORTED_STEPS = 1.0, 10
+LONG_STEP_SECONDS = 1.0  # a step or a wait appears in its run's status after this long
 
 
 class WorkflowRuntime:
@@ -31,39 +31,50 @@ class WorkflowRuntime:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
-        self._is_reporting_long_steps = False
+        self._is_reporting = False
+        self._reporters = WeakKeyDictionary[Any, ProgressReporter]()  # by run, from its first report
 
     @contextmanager
     def register_run(self, run: RunExecution) -> Generator[None]:
         """Register a run while its function executes."""
         with self._lock:
             self.runs.add(run)
-            begins, self._is_reporting_long_steps = not self._is_reporting_long_steps, True
+            begins, self._is_reporting = not self._is_reporting, True
         if begins:
-            self.submit(self._report_long_steps())
+            self.submit(self._report_periodically())
         try:
             yield
         finally:
             self.runs.discard(run)
 
-    async def _report_long_steps(self) -> None:
+    async def _report_periodically(self) -> None:
         while True:
             await asyncio.sleep(LONG_STEP_SECONDS)
             with self._lock:
-                self._is_reporting_long_steps = bool(self.runs)
+                self._is_reporting = bool(self.runs)
                 runs = [*self.runs]
             if not runs:
                 return
-            for run in runs:
-                long_steps = {
-                    key: call
-                    for key, (call, since) in [*run.running_steps.items()]
-                    if uptime() - since >= LONG_STEP_SECONDS
-                }
-                if (long := [*long_steps][:MAX_REPORTED_STEPS]) != run.reported_steps:
-                    run.reported_steps = long
-                    with suppress(Exception):  # the group is unavailable
-                        await run.coordinator.note_steps.remote(run.ticket, [long_steps[key] for key in long])
+            await asyncio.gather(*map(self._report, runs))
+            del runs  # or a finished run would stay in memory until the next report
+
+    async def _report(self, run: RunExecution) -> None:
+        reporter = self._reporter_of(run)
+        try:
+            if (reply := reporter.report(run, LONG_STEP_SECONDS)) is not None:
+                await reply
+        except Exception:  # the group is unavailable
+            reporter.resend()
+
+    def report_attempts(self, run: RunExecution) -> None:
+        """Report a run's latest attempts now. The coordinator ignores reports once the run is released."""
+        with suppress(Exception):  # the group is unavailable
+            if (reply := self._reporter_of(run).report(run, LONG_STEP_SECONDS)) is not None:
+                reply.result()
+
+    def _reporter_of(self, run: RunExecution) -> ProgressReporter:
+        with self._lock:
+            return self._reporters.get(run) or self._reporters.setdefault(run, ProgressReporter())
 
     def call_soon(self, callback: Callable[[], Any]) -> None:
         """Call a function in the background loop, outside the scope of any run."""
