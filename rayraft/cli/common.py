@@ -19,6 +19,7 @@ from typing import Annotated, Any, Final, NoReturn, TypeVar, cast
 import typer
 from rich.console import Console
 from rich.markup import escape
+from rich.text import Text
 from typer.core import TyperCommand
 
 import rayraft
@@ -178,8 +179,13 @@ def print_json(value: Any) -> None:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     output = make_table("", *columns)
     for row in rows:
-        output.add_row(*(escape(str(cell)) for cell in row))
+        output.add_row(*(Text("\n".join(map(printable, str(cell).split("\n")))) for cell in row))
     make_console().print(output)
+
+
+def printable(text: str) -> str:
+    """Escape the characters that a terminal would act on or hide, such as control and bidirectional characters."""
+    return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def format_time(at: float) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections import Counter
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import typer
 
@@ -15,17 +15,19 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     command,
+    flag,
     format_time,
     print_json,
     print_table,
+    printable,
     subcommands,
 )
+from rayraft.cli.run_report import RunReport, RunRow, Wait, history_warning
 from rayraft.client.handle import Handle
-from rayraft.console import format_duration
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.flows import FINISHED_STATES, STATES, Flows
 from rayraft.errors import BadConfiguration, RayraftError
-from rayraft.machine.coordination.runs import DONE, FAILED, INTERNAL, TIMED_OUT
+from rayraft.machine.coordination.runs import DONE, FAILED
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.ray.connecting import connect
 from rayraft.ray.operate.events import MergedEvent
@@ -36,7 +38,7 @@ flows_app = subcommands(
     HELP_PANEL_COORDINATION,
     "List, retry, cancel and delete workflow runs (rayraft.Flow).",
 )
-RUN_TABLE_COLUMNS = ("run", "state", "time in state", "steps done", "current step", "worker or error")
+RUN_TABLE_COLUMNS = ("run", "state", "time in state", "steps done", "current step", "waits for", "worker or error")
 DEFAULT_LIST_LIMIT = 1000  # default number of runs shown by `flows list`
 RunPrefixArgument = Annotated[
     str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")
@@ -45,47 +47,6 @@ CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an un
 RunNameArgument = Annotated[
     str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")
 ]
-
-
-class RunRow(NamedTuple):
-    """A workflow run, summarized for display in a table, an event or the web UI."""
-
-    run: str
-    state: str
-    since: float
-    until: float | None
-    steps: int
-    at: str  # the steps in flight, or else the last completed step
-    who: str  # the last line of the error, or else the worker process
-
-    @classmethod
-    def from_summary(cls, run: str, summary: dict[str, Any]) -> RunRow:
-        state = summary["state"]
-        if state == "resting" and summary["until"] is None and not summary["error"]:
-            state = "waiting for a message"
-        if "paused" in summary:
-            state = "paused"
-        elif state == "cancelled" and summary.get("cleaning_up"):
-            state = "cancelling"
-        elif state == "cancelled" and summary.get("cancelled_by") == TIMED_OUT:
-            state = "timed out"
-        if summary["doing"]:
-            at = ", ".join(summary["doing"])
-        elif summary.get("failed_at"):
-            at = f"at {summary['failed_at']}"
-        else:
-            at = f"after {summary['last']}" if summary["last"] and state != "done" else ""
-        who = summary["error"].strip().rpartition("\n")[2] or (summary["process"] if state == "working" else "")
-        if "paused" in summary:
-            who = summary["paused"]
-        elif summary.get("environment_replaced"):
-            who = f"{who} (not in its original runtime environment)".lstrip()
-        return cls(run, state, summary["since"], summary["until"], summary["steps"], at, who)
-
-    def cells(self) -> tuple[object, ...]:
-        state = self.state if self.until is None else f"{self.state} until {format_time(self.until)}"
-        duration = format_duration(max(0.0, time.time() - self.since))
-        return self.run, state, duration, "all" if self.state == "done" else self.steps, self.at, self.who
 
 
 def failed_run_events(name: str) -> list[MergedEvent]:
@@ -97,7 +58,8 @@ def failed_run_events(name: str) -> list[MergedEvent]:
         return []
     failed = [RunRow.from_summary(run, facts) for run, facts in failed_runs.items()]
     return [
-        MergedEvent(row.since, [], f"run {row.run} failed {row.at}".strip() + f": {row.who}", True) for row in failed
+        MergedEvent(row.since, [], f"run {printable(row.run)} failed {row.at}".strip() + f": {row.who}", True)
+        for row in failed
     ]
 
 
@@ -151,7 +113,7 @@ def list_runs(
     address: RayAddressOption = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List runs with their state, current step, and worker or error.
+    """List runs with their state, current step, waits, and worker or error.
 
     By default, lists the newest runs plus failed ones. With --state or --after, runs are sorted by name for paging. A
     note on standard error reports any omitted runs. A run in the state "left" resumes when a client requests its
@@ -163,7 +125,7 @@ def list_runs(
         if state or after is not None or not limit:
             listing = dict(runs.list(prefix, state=state, after=after or "", limit=limit + 1 if limit else None))
             has_more = bool(limit) and len(listing) > limit and listing.popitem()
-            note = f"there are more runs: add --after {shlex.quote([*listing][-1])}" if has_more else ""
+            note = f"there are more runs: add --after {printable(shlex.quote([*listing][-1]))}" if has_more else ""
         else:
             listing = recent_runs(handle, prefix, limit)
             note = describe_omitted_runs(runs.counts(prefix), listing) if len(listing) == limit else ""
@@ -175,41 +137,65 @@ def list_runs(
         typer.echo(f"{name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
     else:
         print_table(RUN_TABLE_COLUMNS, [RunRow.from_summary(run, facts).cells() for run, facts in listing.items()])
+    for run, status in listing.items():
+        _warn_about_history(run, status)
     if note:
         typer.echo(note, err=True)
 
 
+def _warn_about_history(run: str, status: dict[str, Any]) -> None:
+    if warning := history_warning(status):
+        typer.echo(f"warning: {printable(run)}: {warning}", err=True)
+
+
 @command(None, group=flows_app)
 def steps(
-    name: GroupNameArgument, run: RunNameArgument, address: RayAddressOption = None, as_json: JsonFlag = False
+    name: GroupNameArgument,
+    run: RunNameArgument,
+    address: RayAddressOption = None,
+    as_json: JsonFlag = False,
+    in_flight: Annotated[
+        bool, flag("--in-flight", help="With --json, also list the steps that are running or backing off.")
+    ] = False,
 ) -> None:
-    """List a run's completed steps with their arguments and completion times.
+    """List a run's steps with their results, errors and attempts, and show what the run waits for.
 
     Pass a step's number to `rayraft flows retry --step`. A run's history is discarded once the run succeeds.
     """
     with ray_session(address, local=False):
-        handle = _connect(name)
-        _require_existing_run(handle, run)
-        summary = handle.runs(run, exact=True)[run]
-        clock_offset = summary["ahead"]  # offset from log time to wall-clock time
-        history: list[Any] = []
-        while more := handle.run(run, len(history))[-1]:
-            history += more
-    history = [entry for entry in history if not entry[0].startswith(INTERNAL)]
-    rows = [
-        {"number": number, "step": call, "well": well, "at": at + clock_offset}
-        for number, (_, (call, _, well, _, at)) in enumerate(history, 1)
-    ]
+        report = RunReport(_connect(name), run)
+        rows = [*report.all_completed_steps()]
     if as_json:
-        print_json(rows)
-        return
-    for each in rows:
-        at = format_time(each["at"])
-        typer.echo(f"{each['number']:>5}  {at}  {each['step']}" + ("" if each["well"] else "  raised an exception"))
-    if not rows and summary["state"] == DONE:
-        typer.echo(f"{run} has succeeded, so its history was discarded")
-    elif not rows:
-        typer.echo(f"{run} has no completed steps")
+        print_json(rows + report.steps_in_flight() if in_flight else rows)
+    elif report.status["state"] == DONE:
+        typer.echo(f"{printable(run)} has succeeded, so its history was discarded")
+    else:
+        lines = [*map(_format_step, rows + report.steps_in_flight())] or [f"{run} has no completed steps"]
+        typer.echo("\n".join(map(printable, [*lines, "", *_format_status(run, report)])))
+    _warn_about_history(run, report.status)
+
+
+def _format_step(row: dict[str, Any]) -> str:
+    attempt = f"attempt {row['attempt']}" if (row["attempt"] or 1) > 1 or row["next_retry"] else ""
+    if row["number"] is not None:
+        outcome = f"returned {row['result']}" if row["well"] else f"raised {row['error']}"
+        parts = [f"{row['number']:>5}", format_time(row["at"]), row["step"], outcome, attempt]
+    else:
+        retry = row["next_retry"] and f"next retry at {format_time(row['next_retry'])}"
+        error = row["error"] and f"last error: {row['error']}"
+        parts = [f"{'-':>5}", f"{'backing off' if retry else 'running':19}", row["step"], attempt, retry, error]
+    return "  ".join(filter(None, parts))
+
+
+def _format_status(run: str, report: RunReport) -> list[str]:
+    row, status = RunRow.from_summary(run, report.status), report.status
+    waits = [*(Wait(f"the step {call}") for call in status["doing"]), *row.waits]
+    lines = [f"state: {row.state}, for {row.time_in_state}", *(f"waits for: {wait}" for wait in waits)]
+    if "paused" in status:
+        lines.append(f"paused: {status['paused']}")
+    elif status["process"]:
+        lines.append(f"worker: {status['process']}")
+    return lines + (report.traceback.split("\n") if status["error"] else [])
 
 
 @command(None, group=flows_app)
@@ -306,8 +292,15 @@ def forget(
     Starting a run with a deleted name executes it again.
     """
     with ray_session(address, local=False):
-        count = Flows(_connect(name)).forget(prefix, state=state or DONE, older_than=older_than * 86400)
+        runs, age = Flows(_connect(name)), older_than * 86400
+        before = time.time() - age
+        count = runs.forget(prefix, state=state or DONE, older_than=age)
+        left = runs.list(prefix, state=state or DONE)
+        kept = [run for run, status in left if status["since"] <= before and not status["cleaning_up"]]
     typer.echo(
         f"{count:,} deleted"
-        + ("" if count or state else ": without --state, only runs in the state 'done' are deleted")
+        + ("" if count or state or kept else ": without --state, only runs in the state 'done' are deleted")
     )
+    if kept:
+        names = ", ".join(map(printable, kept[:3])) + ", ..." * (len(kept) > 3)
+        typer.echo(f"{len(kept):,} kept for a parent that may still need the result ({names}): delete the parent first")

@@ -19,6 +19,7 @@ from rayraft.cli.common import (
 )
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration
+from rayraft.coordination.features import features_of
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import BadConfiguration
 from rayraft.ray.connecting import connect
@@ -124,11 +125,18 @@ def cancel(
         typer.echo(f"{place}: {len(ids)} dropped")
 
 
+def list_failed_jobs(handle: Handle, place: str, limit: int) -> Any:
+    """Return `Coordinator.failed` without the jobs' values, which would be unpickled, if the coordinator can."""
+    return handle.failed(place, limit, *([False] if features_of(handle).ownership else []))
+
+
 def retry_or_drop(handle: Handle, place: str, action: Literal["retry", "drop"], id: str | None) -> str:
     """Retry or drop a job for the web UI and describe the result. ``id`` is the ID's `repr`, or None to retry all."""
     if id is None and action == "retry":
         return f"{place}: {handle.retry(_check_job_source(place))} requeued"
-    known = {repr(each[0]): each[0] for each in handle.failed(_check_job_source(place), NO_LIMIT).get(place, ())}
+    known = {
+        repr(each[0]): each[0] for each in list_failed_jobs(handle, _check_job_source(place), NO_LIMIT).get(place, ())
+    }
     if id not in known or not getattr(handle, action)(place, [known[id]]):
         raise BadConfiguration(f"{place} no longer has a failed job with ID {id}")
     return f"{place} {format_job_id(known[id])} {'requeued' if action == 'retry' else 'dropped'}"

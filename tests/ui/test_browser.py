@@ -82,3 +82,27 @@ def test_names_are_text_and_a_button_works(
     with urllib.request.urlopen(urllib.request.Request(f"{address}change", order, {"X-Rayraft-Key": key})) as answer:
         assert answer.read() == b"queue/mail first requeued"
     assert queue.qsize() == 1
+
+
+def test_a_stuck_run_is_explained_and_cancelled(
+    address: str, start_group: Callable[..., rayraft.Handle], tmp_path: Path
+) -> None:
+    @rayraft.step(retries=1, interval_seconds=600)
+    def charge() -> None:
+        raise OSError("no route")
+
+    def get(path: str) -> Any:
+        with urllib.request.urlopen(address + path) as answer:
+            return json.load(answer)
+
+    coord = start_group(rayraft.Coordinator, "stuck", nodes=1)
+    run = rayraft.Flow(coord, "order", lambda: charge.remote().result()).start()
+    wait_until(lambda: [row for row in told(address, "stuck").get("runs", ()) if "charge" in str(row["waits"])])
+    [step] = get("steps?group=stuck&id=%22order%22")["in_flight"]
+    assert (step["attempt"], "no route" in step["error"]) == (1, True)
+    assert [row["run"] for row in get("runs?group=stuck&unfinished=true")["runs"]] == ["order"]
+    key = re.findall(r'name="key" content="([^"]+)"', shown(f"{address}#stuck", tmp_path))[0]
+    action = json.dumps({"group": "stuck", "id": '"order"'}).encode()
+    with urllib.request.urlopen(urllib.request.Request(f"{address}cancel", action, {"X-Rayraft-Key": key})) as answer:
+        assert answer.read() == b"'order' cancelled"
+    assert run.status()["state"] == "cancelled"

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.cli.ui.server import Server
+from rayraft.cli.ui.server import CancelAction, Server
 from rayraft.cli.ui.shards import with_sharded_objects
 from tests.ui.browser import shown
 
@@ -131,6 +131,32 @@ def test_runs_are_shown_with_their_step(body: Callable[..., str]) -> None:
     page = body(group(runs=[run, {**run, "state": "resting", "until": 5000.0}]))
     for text in ("&lt;i&gt;", "working", "60.0 s", "fetch('a')", "m/17/x", "until 01/01/1970"):
         assert text in page
+
+
+def test_a_stuck_run_shows_its_steps_as_text_and_can_be_cancelled(tmp_path: Path) -> None:
+    run = {"run": "a\u202eb", "id": '"a"', "state": "working", "since": 40.0, "until": None, "steps": 1, "at": ""}
+    run |= {"who": "", "waits": [["a message", None]], "warning": "call continue_as_new"}
+    step = {"number": 1, "step": "load()", "at": 50.0, "result": "'<b>'", "error": None, "attempt": 1}
+    retry = {**step, "number": None, "result": None, "error": "OSError: <i>", "attempt": 3, "next_retry": 43200.0}
+    steps = {**run, "completed": [step], "in_flight": [retry], "step_count": 1, "doing": [], "traceback": ""}
+    state = {"time": 100.0, "error": "", "groups": [group(runs=[run])]}
+    actions: list[Any] = []
+    with Server(0, lambda: state, lambda action: actions.append(action) or "", lambda _: steps) as server:  # type: ignore[func-returns-value]
+        server.page_html += b"""<script>
+            confirm = () => true;
+            const clicks = ['steps "a"', 'details cancel "a"'];
+            setInterval(() => {
+              const next = [...document.querySelectorAll("button")].find(each => each.dataset.key === clicks[0]);
+              if (next) { clicks.shift(); next.click(); }
+            }, 100);
+        </script>"""
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        page = shown(server.url, tmp_path).partition("<script>")[0]
+        server.shutdown()
+    for text in (r"a\u202eb", "Waits for a message", "continue_as_new", "'&lt;b&gt;'", "OSError: &lt;i&gt;"):
+        assert text in page
+    assert re.search(r'backing off.*"attempt">3<.*"next retry">0[12]/01/1970', page)
+    assert actions == [CancelAction("kv", '"a"')]
 
 
 def test_a_fenced_shard_and_its_archive_are_shown_as_text(body: Callable[..., str]) -> None:

@@ -7,10 +7,11 @@ import json
 import re
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
-from rayraft.cli.ui.server import MAX_BODY_BYTES, JobAction, Server
+from rayraft.cli.ui.server import MAX_BODY_BYTES, CancelAction, JobAction, Server
 from rayraft.errors import NoSuchGroup
 
 Answer = tuple[int, dict[str, str], bytes]
@@ -122,6 +123,23 @@ def test_what_no_button_says_is_refused(changing: tuple[Server, list[JobAction]]
     server, done = changing
     assert ask(server, "/change", method="POST", body=wish, X_Rayraft_Key=server.csrf_token)[0] == code
     assert done == []
+
+
+def test_cancelling_a_run_needs_the_key(changing: tuple[Server, list[Any]]) -> None:
+    server, done = changing
+    action = json.dumps({"group": "coord", "id": json.dumps("a\ud800")}).encode()
+    assert ask(server, "/cancel", method="POST", body=action)[0] == 403
+    assert ask(server, "/cancel", method="POST", body=action, X_Rayraft_Key=server.csrf_token)[0] == 200
+    assert done == [CancelAction("coord", json.dumps("a\ud800"))]
+
+
+def test_queries_are_validated_and_same_origin(server: Server) -> None:
+    server.answer_query = repr
+    assert b"StepsQuery(group='a&b', id='x', start=3)" in ask(server, "/steps?group=a%26b&id=x&start=3")[2]
+    assert b"prefix='', unfinished=True" in ask(server, "/runs?group=a&prefix=&unfinished=true")[2]
+    for path in ("/steps", "/steps?group=a&id=x&start=-1", "/runs?group=a&unfinished=perhaps"):
+        assert ask(server, path)[0] == 400
+    assert ask(server, "/runs?group=a", Sec_Fetch_Site="cross-site")[0] == 403
 
 
 def test_the_page_needs_nothing_from_elsewhere_and_sets_no_html(server: Server) -> None:

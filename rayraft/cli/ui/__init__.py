@@ -33,7 +33,7 @@ def ui(
     with ray_session(address, local=False):
         groups = ClusterPoller()
         try:
-            server = Server(port, groups.state, None if read_only else groups.retry_or_drop_job)
+            server = Server(port, groups.state, None if read_only else groups.apply_action, groups.answer_query)
         except OSError as error:
             raise BadConfiguration(
                 f"cannot listen on port {port} ({error.strerror}): choose another with --port"

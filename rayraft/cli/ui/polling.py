@@ -11,15 +11,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from rayraft.cli.flows import RunRow, describe_omitted_runs, recent_runs
+from rayraft.cli.flows import describe_omitted_runs, recent_runs
 from rayraft.cli.groups import LATENCY_PHASE_LABELS, GroupStatus, NodeTraffic
-from rayraft.cli.jobs import format_job_id, retry_or_drop
-from rayraft.cli.ui.server import JobAction
+from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
+from rayraft.cli.ui.runs import cancel_run, find_runs, run_row, run_steps
+from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
 from rayraft.client.handle import Handle
 from rayraft.client.reads import MONITORING_READS
+from rayraft.coordination.features import features_of
 from rayraft.coordination.flows import Flows
-from rayraft.errors import NoSuchGroup
+from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.connecting import connect
@@ -32,7 +34,7 @@ NODE_REPORT_INTERVAL_SECONDS = 0.25  # interval between a node's reports
 MAX_REPORT_AGE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable
 POLL_INTERVAL_SECONDS = 1.0  # interval between chart points, and between polls of groups, members and events
 COORDINATOR_POLL_INTERVAL_SECONDS = 2.0  # interval between polls of locks, queues and other primitives
-ACTION_TIMEOUT_SECONDS = 10.0  # timeout for a retry or drop action
+ACTION_TIMEOUT_SECONDS = 10.0  # timeout for an action
 STOP_TIMEOUT_SECONDS = 5.0
 MAX_CHART_POINTS = 300
 MAX_FAILED_JOBS = 20  # per queue
@@ -92,16 +94,28 @@ class ClusterPoller:
         groups = [group.state() for group in self._groups.copy().values()]
         return {"time": time.time(), "error": self._error, "groups": with_sharded_objects(groups)}
 
-    def retry_or_drop_job(self, action: JobAction) -> str:
-        """Retry or drop a failed job and describe the result. The calling thread must exit after the request."""
+    def apply_action(self, action: JobAction | CancelAction) -> str:
+        """Retry or drop a failed job, or cancel a run, and describe the result. The thread must exit afterward."""
         threading.current_thread().name = POLLER_THREAD_NAME
-        group = self._groups.get(action.group)
-        if group is None:
-            raise NoSuchGroup(f"{action.group!r} is no longer running")
+        group = self._group_for_request(action.group)
         handle = connect(action.group, timeout_s=ACTION_TIMEOUT_SECONDS)
-        done = retry_or_drop(handle, action.place, action.order, action.id)
+        if isinstance(action, CancelAction):
+            done = cancel_run(handle, action)
+        else:
+            done = retry_or_drop(handle, action.place, action.order, action.id)
         group.coordinator_state = _fetch_coordinator_state(handle)
         return done
+
+    def answer_query(self, query: RunsQuery | StepsQuery) -> dict[str, Any]:
+        handle = self._group_for_request(query.group).coordinator
+        if handle is None or not features_of(handle).runs:
+            raise BadConfiguration(f"{query.group!r} has no workflow runs, or is unavailable")
+        return find_runs(handle, query) if isinstance(query, RunsQuery) else run_steps(handle, query)
+
+    def _group_for_request(self, name: str) -> GroupPoller:
+        if (group := self._groups.get(name)) is None:
+            raise NoSuchGroup(f"{name!r} is no longer running")
+        return group
 
 
 class GroupPoller:
@@ -117,7 +131,7 @@ class GroupPoller:
         self._previous_status = GroupStatus({})
         self._chart_points: deque[list[float | None]] = deque(maxlen=MAX_CHART_POINTS)
         self._events: list[dict[str, Any]] = []
-        self._handle: Handle | None = None
+        self.coordinator: Handle | None = None
         self._may_be_coordinator = True
         for action in (self._poll_members, self._add_chart_point, self._poll_events):
             _start_poller(action, POLL_INTERVAL_SECONDS, stopped, lambda: self.exists)
@@ -172,13 +186,15 @@ class GroupPoller:
         self._events = [event._asdict() for event in events[-MAX_ITEMS_PER_LIST:]]
 
     def _poll_coordinator_state(self) -> None:
-        if self._handle is None:
+        if self.coordinator is None:
             handle = connect(self.name, timeout_s=COORDINATOR_POLL_INTERVAL_SECONDS)
             self._may_be_coordinator = "overview" in handle._group.queries
             if not self._may_be_coordinator:
                 return
-            self._handle = Handle(handle._access, handle._group, COORDINATOR_POLL_INTERVAL_SECONDS, MONITORING_READS)
-        self.coordinator_state = _fetch_coordinator_state(self._handle)
+            self.coordinator = Handle(
+                handle._access, handle._group, COORDINATOR_POLL_INTERVAL_SECONDS, MONITORING_READS
+            )
+        self.coordinator_state = _fetch_coordinator_state(self.coordinator)
 
     def state(self) -> dict[str, Any]:
         now = self._status()
@@ -201,12 +217,12 @@ class GroupPoller:
 
 def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     """Return a coordinator's locks, queues and other primitives, workflow runs and failed jobs, with a timestamp."""
-    failed = handle.failed("", MAX_FAILED_JOBS) if "failed" in handle._group.queries else {}
+    failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS) if "failed" in handle._group.queries else {}
     runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if "runs" in handle._group.queries else {}
     return {
         "places": dict(list(handle.overview().items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),
-        "runs": [RunRow.from_summary(run, facts)._asdict() for run, facts in reversed(runs.items())],
+        "runs": [run_row(run, facts) for run, facts in reversed(runs.items())],
         "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS_PER_LIST else "",
         "failed": [
             {

@@ -1,4 +1,4 @@
-"""Serves the web UI on the loopback address and handles its retry and drop actions."""
+"""Serves the web UI on the loopback address and handles its actions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import secrets
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
+from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -38,8 +39,36 @@ class JobAction(msgspec.Struct, frozen=True):
     id: str | None = None
 
 
+class CancelAction(msgspec.Struct, frozen=True):
+    """A request to cancel a workflow run. ``id`` is its name as a JSON string, which any name survives."""
+
+    group: str
+    id: str
+    terminate: bool = False
+
+
+class RunsQuery(msgspec.Struct, frozen=True):
+    """A request for the runs whose names start with ``prefix``."""
+
+    group: str
+    prefix: str = ""
+    unfinished: bool = False
+
+
+class StepsQuery(msgspec.Struct, frozen=True):
+    """A request for a run's steps from the index ``start``, by default for the latest ones."""
+
+    group: str
+    id: str
+    start: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
+
+
+ACTIONS: Final = {"/change": JobAction, "/cancel": CancelAction}
+QUERIES: Final = {"/runs": RunsQuery, "/steps": StepsQuery}
+
+
 class Server(ThreadingHTTPServer):
-    """Serves the page at ``/`` and the result of ``state`` at ``/state``, and accepts job actions at ``/change``.
+    """Serves the page at ``/`` and the result of ``state`` at ``/state``, and handles `QUERIES` and `ACTIONS`.
 
     1. Other sites run in the same browser, and DNS rebinding can point their names here. A request must therefore carry
        this server's address in its Host header and must not be cross-site.
@@ -50,11 +79,17 @@ class Server(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, port: int, state: Callable[[], Any], change: Callable[[JobAction], str] | None = None) -> None:
+    def __init__(
+        self,
+        port: int,
+        state: Callable[[], Any],
+        change: Callable[[Any], str] | None = None,
+        query: Callable[[Any], Any] | None = None,
+    ) -> None:
         """Raises OSError if the port is in use. Port 0 picks a free port."""
         super().__init__((LOOPBACK, port), RequestHandler)
         self.get_ui_state = state
-        self.apply_job_action = change
+        self.apply_action, self.answer_query = change, query
         self.csrf_token = secrets.token_urlsafe(32) if change is not None else ""
         self.port: int = self.server_address[1]
         self.allowed_hosts = {f"{LOOPBACK}:{self.port}", f"localhost:{self.port}"}
@@ -77,6 +112,12 @@ class RequestHandler(BaseHTTPRequestHandler):
             self._respond(200, "text/html; charset=utf-8", self.server.page_html)
         elif self.path == "/state":
             self._respond(200, "application/json", json.dumps(self.server.get_ui_state(), default=repr).encode())
+        elif (parts := self.path.partition("?"))[0] in QUERIES and self.server.answer_query is not None:
+            try:
+                query = msgspec.convert(dict(parse_qsl(parts[2])), QUERIES[parts[0]], strict=False)
+                self._respond(200, "application/json", json.dumps(self.server.answer_query(query)).encode())
+            except (msgspec.DecodeError, RayraftError) as error:
+                self._respond(400, "text/plain; charset=utf-8", str(error).encode())
         else:
             self._respond(404, "text/plain", b"not found: the UI is at /\n")
 
@@ -84,7 +125,7 @@ class RequestHandler(BaseHTTPRequestHandler):
         self.close_connection = True  # the body of a rejected request is not read
         server, key = self.server, self.headers.get(CSRF_TOKEN_HEADER, "")
         length = self.headers.get("Content-Length", "")
-        if server.apply_job_action is None or self.path != "/change":
+        if server.apply_action is None or self.path not in ACTIONS:
             self._respond(405, "text/plain", b"changes are not allowed here\n")
         elif not self._is_same_origin() or not secrets.compare_digest(key.encode(), server.csrf_token.encode()):
             self._respond(403, "text/plain", b"invalid key: reload the page if `rayraft ui` was restarted\n")
@@ -92,7 +133,7 @@ class RequestHandler(BaseHTTPRequestHandler):
             self._respond(413, "text/plain", b"the request is too large or has no Content-Length\n")
         else:
             try:
-                result = server.apply_job_action(msgspec.json.decode(self.rfile.read(int(length)), type=JobAction))
+                result = server.apply_action(msgspec.json.decode(self.rfile.read(int(length)), type=ACTIONS[self.path]))
                 self._respond(200, "text/plain; charset=utf-8", result.encode())
             except (msgspec.DecodeError, RayraftError) as error:
                 self._respond(400, "text/plain; charset=utf-8", str(error).encode())
