@@ -34,6 +34,7 @@ NAMES = {
     "rayraft.coordination.pauses": ["receive", "sleep"],
     "rayraft.coordination.queues": ["Job", "Queue"],
     "rayraft.coordination.replay.classes": ["known_class"],
+    "rayraft.coordination.schedules": ["Scheduler"],
     "rayraft.coordination.steps": ["StepFunction", "step", "this_step", "wait"],
     "rayraft.coordination.tasks": ["Failure"],
     "rayraft.errors": [
@@ -108,7 +109,7 @@ BETWEEN_VERSIONS = {
     "rayraft.coordination.journal": ["ThisStep"],
     "rayraft.coordination.outcomes": ["rebuild_chain"],
     "rayraft.coordination.replay.classes": ["external", "known_class"],
-    "rayraft.coordination.schedules": ["Schedule", "Scheduler", "Scheduler"],
+    "rayraft.coordination.schedules": ["Schedule", "Scheduler"],
     "rayraft.coordination.pauses": ["receive", "sleep"],
     "rayraft.coordination.steps": ["as_completed", "step", "this_step", "wait", "wait_first"],
     "rayraft.machine.attributes": ["NewAttributes"],
