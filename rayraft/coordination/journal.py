@@ -90,7 +90,9 @@ class Branch:
             self.is_cancelled,
             self.has_seen_new_result,
         )
-        child.is_cleanup = self.run.cancellation.is_cleanup(self) and not self.run.history.first_unreplayed_seq()
+        # A replay knows of the cancellation early, and must not take an earlier ``except`` block for its cleanup.
+        cancellation = self.run.cancellation
+        child.is_cleanup = cancellation.is_cleanup(self) and bool(cancellation.errors or not self.run.gate.unreplayed)
         return child
 
     def release_to_next_thread(self) -> Branch:

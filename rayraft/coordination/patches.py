@@ -39,18 +39,19 @@ def patched(name: str) -> bool:
             return bool(run.history.entries[key].data)
         is_first = key not in run.patches
         is_patched = run.patches.setdefault(key, not _may_have_passed(run))
-    if is_first:
-        marker = HistoryEntry(key, f"patched({name!r})", data=b"1" if is_patched else b"")
+    marker = HistoryEntry(key, f"patched({name!r})", data=b"1" if is_patched else b"")
 
-        def record() -> None:
-            if run.stop_exception is None:
-                run.recorder.record_in_background(marker)
+    def record_later() -> None:
+        if run.stop_exception is None:
+            run.recorder.record_in_background(marker)
 
+    if is_first and run.gate.unreplayed:
         # Any new entry would discard the old code, which the run needs if the rest of the replay does not match.
-        run.gate.call_when_admitted("", record)
-    if is_patched:
-        run.history.commit_future(key).with_timeout(None).result()
-        run.raise_if_stopped()
+        run.gate.call_when_admitted("", record_later)
+    elif is_first:
+        run.recorder.record(marker)
+    elif is_patched:  # another thread is recording it
+        run.wait(scope, lambda: key in run.history.entries)
     return is_patched
 
 

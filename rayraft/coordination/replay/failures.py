@@ -138,7 +138,7 @@ class FailureTracker:
         steps = [entry for entry in [*entries.values()] if entry.is_step]
         last = max((each.seq for each in steps if each.succeeded and each.key not in dropped), default=0)
         return [
-            HistoryEntry(key, each.call, each.hash)
+            HistoryEntry(key, "dropped", each.hash)
             for each in steps
             if each.key in dropped and each.seq < last and (key := DROPPED_STEP_PREFIX + each.key) not in entries
         ]

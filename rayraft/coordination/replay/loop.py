@@ -57,10 +57,9 @@ class _Task(asyncio.Task[Any]):
     def cancel(self, msg: Any = None) -> bool:
         loop: Any = self.get_loop()
         if loop.is_propagating_cancellation and not self.done():
-            branch = loop.branch_of(self)
-            if branch.is_task and branch.is_cancelled:  # one of its calls has raised it, and it is cleaning up
+            if self in loop.tasks_cancelled_at_call:  # a second cancellation would interrupt its cleanup
                 return True
-            branch.is_cleanup = True
+            loop.branch_of(self).is_cleanup = True
         return super().cancel(msg)
 
 
@@ -105,6 +104,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._clock_skew = 0.0
         self.running_steps = 0
         self.is_propagating_cancellation = False  # from the run's cancellation until the tasks are idle again
+        self.tasks_cancelled_at_call: set[Any] = set()  # during that time
         self._cleanup_keys: set[str] = set()  # the cleanup steps in flight
         self._postponed_events: list[tuple[HistoryEntry, Callable[[], bool]]] = []
         self._cancellation_delivered = asyncio.Event()
@@ -349,6 +349,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def cancel_main_task(self) -> None:
         """Deliver the run's cancellation to the main task, unless that has seen it or has ended."""
+        self.tasks_cancelled_at_call.add(asyncio.current_task(self))
         if self._main_task is not None and not self._main_task.done() and not self._branch.is_cancelled:
             error = self._run.cancellation.deliver(self._branch)
             self.is_propagating_cancellation = True
@@ -432,6 +433,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                 history.settled_below_seq,
             )
         self.is_propagating_cancellation = False
+        self.tasks_cancelled_at_call.clear()
         for entry in arrived:
             self._cleanup_keys.discard(entry.key)
             for waiter in self._waiters_by_key.pop(entry.key, ()):
