@@ -68,17 +68,15 @@ class RunUpgrade:
             code, _, _, entries, _ = stored
             try:
                 if (rebound := self._function.rebind(code)) is not None:
-                    first = group.run_steps.remote(name, 0, 1, 0) if entries else None
-                    found.append((name, code, rebound, first, group.runs.remote(name, exact=True)))
+                    found.append((name, code, rebound, entries, group.runs.remote(name, exact=True)))
             except Exception as error:
                 self._skip(name, error)
-        for name, code, rebound, first, statuses in found:
-            keys = [entry[0] for entry in (first.result() or [[]])[-1]] if first is not None else []
-            continued = group.run_steps(name, 0, 1, sys.maxsize) if keys == [ARGUMENTS] else None
+        for name, code, rebound, entries, statuses in found:
+            history = dict((group.run(name, 0) or [()])[-1]) if entries else {}  # its first page
             is_started = statuses.result().get(name, {}).get("kept", False)
             try:
-                packed = self._pack(code, rebound, has_history=bool(keys))
-                arguments = packed.classes.loads(continued[-1][0][3]) if continued else rebound.call[1:]
+                packed = self._pack(code, rebound, has_history=bool(history))
+                arguments = packed.classes.loads(history[ARGUMENTS][3]) if ARGUMENTS in history else rebound.call[1:]
                 _check_arguments(rebound.call[0], *arguments)
                 signature = hash_run_arguments(rebound.call) if rebound.moved_classes else b""
             except Exception as error:

@@ -116,6 +116,31 @@ def test_runs_keep_their_arguments_and_history(app: Deployment) -> None:
     assert app.runs.upgrade(new.order) == 0
 
 
+def test_patched_lets_upgraded_runs_skip_a_step_that_they_have_passed(app: Deployment) -> None:
+    source = SHOP + "def ship(): return CHECK, note('pack'), rayraft.receive(), rayraft.patched('later')"
+    old = app.module("v1", source.replace("CHECK", "None").replace("rayraft.patched('later')", "False"))
+    app.suspend("passed", old.ship)
+    app.postpone("not begun", old.ship)
+    new = app.module("v2", source.replace("CHECK", "rayraft.patched('check') and note('check')"))
+    assert app.runs.upgrade(new.ship) == 2
+    assert app.finish("passed") == (False, ("v1", "pack"), "go", True)
+    assert app.finish("not begun") == (("v2", "check"), ("v2", "pack"), "go", True)
+
+
+def test_an_executing_run_gets_the_code_at_its_next_replay(app: Deployment, tmp_path: Path) -> None:
+    source = SHOP + (
+        "import os, time\n@rayraft.step\ndef hold(path):\n    open(path + '.held', 'w').close()\n"
+        "    while not os.path.exists(path): time.sleep(0.01)\n"
+        "def busy(path): return hold(path), note(1), rayraft.receive(), note(2)"
+    )
+    run = Flow(app.coord, "run", app.module("v1", source).busy, str(tmp_path / "gate")).start()
+    until((tmp_path / "gate.held").exists)
+    assert app.runs.upgrade(app.module("v2", source).busy) == 1
+    (tmp_path / "gate").touch()
+    until(lambda: app.sandbox.advance(2) or run.status()["state"] == "resting")
+    assert app.finish("run") == (None, ("v1", 1), "go", ("v2", 2))
+
+
 def test_timers_and_messages_are_kept(app: Deployment) -> None:
     app.postpone("run", app.module("v1").reorder, "tea")
     (run := Flow(app.coord, "run")).send("early")
@@ -145,6 +170,13 @@ def test_a_continued_run_keeps_its_latest_arguments(app: Deployment) -> None:
     app.suspend("run", app.module("v1").count_down, 3)
     assert app.runs.upgrade(app.module("v2").count_down) == 1
     assert app.finish("run") == ("go", ("v2", 0))
+
+
+def test_a_continued_run_is_checked_against_its_latest_arguments(app: Deployment) -> None:
+    source = "import rayraft\ndef loop(state=None): return rayraft.receive() if state else rayraft.continue_as_new(1)"
+    app.suspend("run", app.module("v1", source).loop)
+    assert app.runs.upgrade(app.module("v2", "def loop(): pass").loop) == 0
+    assert app.runs.upgrade(app.module("v2", "def loop(state): pass").loop) == 1
 
 
 def test_a_parent_does_not_revert_its_upgraded_child(app: Deployment) -> None:
