@@ -22,6 +22,7 @@ from rayraft.storage.files import make_directory, write_file
 from rayraft.storage.json_records import decode_record, encode_record
 from rayraft.storage.leftovers import is_leftover
 from rayraft.storage.space import disk_failed_error, translate_disk_errors
+from rayraft.versions import between_versions
 
 IDENTITY_FORMAT_VERSION = 1
 IDENTITY_FILE = "identity"
@@ -45,6 +46,7 @@ class FoundingClass(msgspec.Struct, frozen=True):
     kept: bool = False  # whether the class itself is stored next to the log
 
 
+@between_versions
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """The node that owns a data directory. It is stored as a human-readable line of JSON plus a checksum.
 
