@@ -53,6 +53,7 @@ def _recorded_deadline(scope: Branch, name: str, span: float, *shown: float) -> 
     run = scope.run
     claim = run.claim_history_slot(scope, name, shown, {}, has_effect=False)
     if claim.entry is None:
+        run.gate.block(claim)
         run.recorder.record(claim.make_entry(True, pickle_value(run.backend.now() + span)))
     return claim.branch, RecordedResult(claim).deliver(claim.branch).get()
 

@@ -304,6 +304,8 @@ def test_each_task_has_an_order_of_its_own(processes: Processes) -> None:
 
     for before, pace in (("b1", (0.01, 0, 0.02)), ("a2", (0, 0.02, 0.01)), ("end", (0.01, 0.02, 0))):
         crash(Flow(coord, "branches", main, *pace), before=before)
+        recorded = [entry[0] for _, entry in coord.run("branches", 0)[-1]]
+        log[:] = [each for each in log if f"do_async({each!r})" in recorded]  # the others were in flight
     assert Flow(coord, "branches", main, 0, 0, 0).result() == ["a0a1a2", "b0b1b2", "c0c1c2", "end"]
     assert sorted(log) == sorted([f"{name}{number}" for name in "abc" for number in range(3)] + ["end"])
 

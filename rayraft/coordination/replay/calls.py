@@ -424,7 +424,6 @@ async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedRe
     async def may_start() -> bool:
         return is_cleanup or await claim.branch.run.cancellation.is_too_late
 
-    await claim.branch.run.gate.admission(claim.key)
     ready = await _resolve_dependencies(call)
     if isinstance(ready, RemoteCall):
         attempt: Any = partial(launch_step, ready)

@@ -130,8 +130,12 @@ def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall)
             return (yield from run.recorder.write(entry._replace(succeeded=False, data=pack_error(rejection))))
         return entry if sent else None
 
+    def send() -> None:
+        if run.stop_exception is None:
+            run.recorder.record_in_background(claim.make_entry(True, pickle_value(None)), write)
+
     if claim.entry is None:
-        run.recorder.record_in_background(claim.make_entry(True, pickle_value(None)), write)
+        run.gate.call_when_admitted(claim.key, send)
     yield _UninterruptibleResult(claim)
 
 
@@ -139,7 +143,7 @@ class _UninterruptibleResult(RecordedResult):
     def result(self, timeout: float | None = None) -> Any:
         branch = self._branch()
         assert branch is not None
-        self.run.wait(branch, self.is_recorded)
+        self.run.wait(branch, self.is_recorded, awaits_calls=True)
         return self.deliver(branch).get()
 
 
@@ -267,6 +271,7 @@ class ChildResult(RecordedResult):
         is_shared = self._is_in_background
         is_inline = flow._function is not None and not flow._is_started and not is_shared
         if claim.entry is None and timeout is None and is_inline:
+            run.gate.block(claim)
             context = contextvars.copy_context()
             context.run(CURRENT_WORKFLOW_SCOPE.set, None)
             if self._is_cascaded_cancellation(outcome := context.run(take_steps, self._run_child())):

@@ -110,14 +110,20 @@ class Recorder:
         """Run a coroutine in the background and record its entry, or ``cancelled`` if the run is cancelled."""
         with self._run.history.lock:
             operation = self.operations[key] = BackgroundOperation(kind)
+            is_held = key in self._run.gate.held
+
+        async def once_admitted() -> HistoryEntry | None:
+            await self._run.gate.admission(key)
+            return await work
 
         def begin() -> None:
-            operation.task = asyncio.ensure_future(work)
+            operation.task = asyncio.ensure_future(once_admitted() if is_held else work)
             operation.task.add_done_callback(end)
             if self._run.is_over:
                 operation.task.cancel()
 
         def end(task: asyncio.Task[HistoryEntry | None]) -> None:
+            work.close()  # it may not have started
             error = None if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, StopExecution):
                 self._run.stop_as_crashed(error)

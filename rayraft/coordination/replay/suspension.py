@@ -77,6 +77,7 @@ class Suspender:
         pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self._run.history.last_seq
         extra: list[object] = [bool(self._run.cancellation.reason)] if self._run.features.lifecycle else []
         extra += [pause.runs] if pause.runs else []
+        markers = self._run.wait_markers()
 
         def then() -> WaitGenerator[None]:
             is_due = self._run.history.last_seq != last_seq or (
@@ -86,6 +87,8 @@ class Suspender:
                 if key + DEADLINE_SUFFIX not in self._run.history.entries:
                     entry = HistoryEntry(key + DEADLINE_SUFFIX, "deadline", data=repr(due).encode())
                     yield from self._run.recorder.commit(self._run.history.assign_seq(entry), None)
+            for marker in markers:
+                yield from self._run.recorder.commit(self._run.history.assign_seq(marker), None)
             until = 0.0 if is_due else pause.until
             yield from self._run.recorder.send(
                 self._run.coordinator.pause_run, until, pause.awaits_message, self._run.backend.now(), *extra
