@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 from rayraft.client.handle import Handle
 from rayraft.coordination.primitive import unsupported_error
 
-_MARKER_COMMANDS: Final = "join_run", "open_pool", "cancel_run", "delete_run"  # the command that each feature added
+# The command that each feature added.
+_MARKER_COMMANDS: Final = "join_run", "open_pool", "cancel_run", "delete_run", "set_schedule"
 
 
 class Features(NamedTuple):
@@ -20,6 +21,7 @@ class Features(NamedTuple):
     pools: bool  # a worker pool per runtime environment
     lifecycle: bool  # children, cleanup, timeouts and retention
     ownership: bool  # parents own and await their children; progress reports; code replacement
+    schedules: bool  # the coordinator creates the run of each tick
 
 
 @lru_cache(maxsize=16)

@@ -18,9 +18,9 @@ from rayraft.coordination.primitive import unsupported_error
 from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.run_calls import run_calls
 from rayraft.coordination.run_upgrade import RunUpgrade
-from rayraft.coordination.schedules import RUN_PREFIX
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
+from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
 
 PAGE_SIZE = 1000  # runs per query

@@ -3,47 +3,49 @@
 from __future__ import annotations
 
 import logging
+import secrets
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from itertools import islice, takewhile
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.features import require_lifecycle
+from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator, wait
+from rayraft.coordination.cron import compile_cron
+from rayraft.coordination.features import features_of, require_lifecycle
 from rayraft.coordination.flow import Flow, continue_as_new
+from rayraft.coordination.outcomes import unpack
 from rayraft.coordination.pauses import receive
+from rayraft.coordination.replay.children import perform_recorded_operation
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import Call
+from rayraft.coordination.replay.code import Call, PackedCode, pack_code
 from rayraft.coordination.replay.execution import current_branch
 from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.steps import step
 from rayraft.errors import BadCall
-from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
+from rayraft.machine.coordination.cron import Cron, Timetable, tick_name
+from rayraft.machine.coordination.pools import CLOSED
+from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, DONE, FAILED
+from rayraft.machine.coordination.schedules import CATCH_UP_TICKS, RUN_PREFIX, TICK, Definition
+from rayraft.machine.coordination.workflows import Submission
 
 log = logging.getLogger("rayraft")
-RUN_PREFIX: Final = "schedule:"  # name prefix of the run that drives a schedule
 MISSED_TICK_POLICIES: Final = "latest", "skip", "all"
 OVERLAP_POLICIES: Final = "allow", "skip"
-MISSED_TICK_GRACE_SECONDS: Final = 60.0  # a tick more than this late counts as missed
-MAX_CATCH_UP_TICKS: Final = 100  # ticks to start before the history is cleared
-CRON_MACROS: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-}
+UPDATE_ATTEMPTS, UPDATE_PAUSE_SECONDS = 20, 0.1  # how long an update waits for a `Scheduler` to be suspended
 UTC: Final = ZoneInfo("UTC")
 
 
 @dataclass(frozen=True)
 class Scheduler:
-    """The workflow that drives a schedule. Stored runs refer to this class and its fields by name."""
+    """A schedule's options, and the workflow that drives it if the coordinator has no `Features.schedules`.
+
+    Stored runs refer to this class and its fields by name, and clients of earlier versions load it for `next_run`.
+    """
 
     name: str
     cron: str
@@ -52,42 +54,23 @@ class Scheduler:
     overlap: str
     timeout: float | timedelta | None
     call: Call
+    created: float | None = None  # ticks count from this time; if None, from the first execution
 
-    def ticks(self, start: float, *, reverse: bool = False) -> Iterator[datetime]:
-        """Return the ticks after a timestamp, or before it. Raise BadCall if the schedule is invalid."""
-        try:
-            from cronsim import CronSim, CronSimError
-        except ImportError as error:
-            raise BadCall(
-                "schedules require the cronsim package: install rayraft with the [schedules] extra"
-            ) from error
-        try:
-            zone = ZoneInfo(self.timezone)
-        except Exception as error:
-            raise BadCall(f'timezone is an IANA name such as "Europe/Berlin", not {self.timezone!r}') from error
-        try:
-            ticks: Iterator[datetime] = CronSim(
-                CRON_MACROS.get(self.cron, self.cron), datetime.fromtimestamp(start, zone), reverse=reverse
-            )
-        except (CronSimError, AttributeError) as error:
-            raise BadCall(
-                f"{self.cron!r} is not a cron expression ({error}): write minute, hour, day, month and weekday, as in "
-                '"30 3 * * 1-5", with seconds in front if you need them'
-            ) from error
-        return ticks
+    def compile(self, now: float) -> Cron:
+        return compile_cron(self.cron, self.timezone, now)
 
     def due(self, last: float | None, now: float) -> tuple[list[datetime], float, datetime | None]:
         """Return the ticks to start, the time up to which they cover the schedule, and the next tick."""
-        start = now if last is None else min(last, now)
-        if self.missed == "skip":
-            start = max(start, now - MISSED_TICK_GRACE_SECONDS)
-        if self.missed == "latest":
-            past = takewhile(lambda tick: tick.timestamp() > start, self.ticks(int(now) + 1, reverse=True))
-            ticks = [*islice(past, 1)]
-        else:
-            ticks = [*islice(takewhile(lambda tick: tick.timestamp() <= now, self.ticks(start)), MAX_CATCH_UP_TICKS)]
-        settled = ticks[-1].timestamp() if len(ticks) == MAX_CATCH_UP_TICKS else max(now, last or now)
-        return ticks, settled, next(self.ticks(settled), None)
+        timetable, zone = Timetable([(0, self.compile(now))]), ZoneInfo(self.timezone)
+        last = last or self.created or now
+        ticks, covered = timetable.due(int(last), int(now), self.missed, CATCH_UP_TICKS)
+        settled = covered if len(ticks) == CATCH_UP_TICKS else max(now, last)
+        upcoming = timetable.next_tick(int(settled))
+        return (
+            [datetime.fromtimestamp(tick, zone) for tick in ticks],
+            settled,
+            None if upcoming is None else datetime.fromtimestamp(upcoming, zone),
+        )
 
     def __call__(self, last: float | None = None, previous: str = "") -> None:
         branch = current_branch()
@@ -102,14 +85,29 @@ class Scheduler:
         for tick in ticks:
             if overlap == "skip" and previous and not _is_finished(Flow(group, previous).status()):
                 continue
-            previous = f"{self.name}/{tick.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+            previous = tick_name(self.name, int(tick.timestamp()))
             function, args, kwargs = self.call
-            Flow(group, previous, function, tick, *args, **kwargs).options(timeout=self.timeout, detached=True).start()
+            run = Flow(group, previous, function, tick, *args, **kwargs).options(timeout=self.timeout, detached=True)
+            try:
+                run.start()
+            except BadCall:  # the run may exist with the arguments from before an update
+                if run.status()["state"] == "not begun":
+                    raise
         with suppress(TimeoutError):
             updated = receive(upcoming)
             if upcoming is None or updated < upcoming.timestamp():  # a new expression applies from its update time
                 settled = max(settled, updated)
         continue_as_new(settled, previous)
+
+
+class _TickPlaceholder:
+    """Pickles as a `datetime` whose timestamp is a unique marker, which the coordinator replaces for each tick."""
+
+    def __init__(self, timezone: str) -> None:
+        self.marker, self._zone = b"\x41" + secrets.token_bytes(TICK.size - 1), ZoneInfo(timezone)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return datetime.fromtimestamp, (TICK.unpack(self.marker)[0], self._zone)
 
 
 def _is_finished(status: dict[str, Any]) -> bool:
@@ -179,21 +177,90 @@ class Schedule:
             if value not in allowed:
                 raise BadCall(f"{option} must be one of {', '.join(map(repr, allowed))}, not {value!r}")
         self._run.options(timeout=timeout)
-        scheduler = Scheduler(self.name, self._cron, timezone, missed, overlap, timeout, self._call)
-        if next(scheduler.ticks(backend_for(self._coordinator).now()), None) is None:
+        now = backend_for(self._coordinator).now()
+        scheduler = Scheduler(self.name, self._cron, timezone, missed, overlap, timeout, self._call, now)
+        if scheduler.compile(now).next_tick(int(now)) is None:
             raise BadCall(f"{self._cron!r} never matches a date: check its day and month")
         status = self._run.status()
         if "paused" in status:
             log.warning(f"the schedule {self.name!r} stays paused until Flow(coordinator, {self._run.name!r}).retry()")
-        if (state := status["state"]) == CANCELLED:
-            self.delete()
-        run = Flow(self._coordinator, self._run.name, scheduler).start()
-        if state not in (CANCELLED, "not begun"):
-            while not run._has_stored_code():  # a run keeps its code while a worker executes it
-                time.sleep(0.1)
-                run = Flow(self._coordinator, self._run.name, scheduler).start()
-            run.send(backend_for(self._coordinator).now())
+        if features_of(self._coordinator).schedules:
+            wait(perform_recorded_operation(self._run, "start", lambda: self._set_timer(scheduler, status)))
+        else:
+            self._start_scheduler(scheduler, status["state"])
         return self
+
+    def _set_timer(self, scheduler: Scheduler, status: dict[str, Any]) -> WaitGenerator[None]:
+        """Create or update the schedule in one command."""
+        group, host = self._coordinator, backend_for(self._coordinator)
+        code, definition = self._define(scheduler)
+        options = pack_code((replace(scheduler, call=(id, (), {})), (), {})).data  # loadable without the user's code
+        inherited = () if status.get("schedule") else (yield from self._scheduler_progress(scheduler))
+        response = CLOSED
+        while response == CLOSED:
+            pool = yield SyncOrAsync(lambda: host.ensure_workers(group, code.modules.digest))
+            arguments = options, host.now(), pool, [*definition], code.modules.sources, inherited
+            response = yield LazyCall(group.set_schedule, self._run.name, *arguments)
+
+    def _define(self, scheduler: Scheduler) -> tuple[PackedCode, Definition]:
+        (function, args, kwargs), tick = scheduler.call, _TickPlaceholder(scheduler.timezone)
+        run = Flow(self._coordinator, self.name, function, tick, *args, **kwargs).options(timeout=scheduler.timeout)
+        branch = current_branch()
+        code, _ = run._pack_code(None if branch is None else branch.run, required=True)
+        head, tail = code.data.split(tick.marker)
+        submission = Submission(timeout=run._timeout, detached=True, modules=code.modules.digest)
+        cron = scheduler.compile(backend_for(self._coordinator).now())
+        return code, Definition([*cron], head, tail, scheduler.missed, scheduler.overlap, [*submission])
+
+    def _scheduler_progress(self, update: Scheduler) -> WaitGenerator[tuple[Any, ...]]:
+        """Return the fields of a `ScheduleState` that continues the run of a `Scheduler`, if there is one.
+
+        That run may start further ticks meanwhile. Their runs then exist, so the coordinator skips them.
+        """
+        status = yield from self._run._status()
+        if status["state"] == "not begun" or status.get("schedule"):
+            return ()
+        stored, history = (yield from self._stored_scheduler(update)), dict((yield from self._run._history()))
+        last, previous = unpack(history[ARGUMENTS][3])[0] if ARGUMENTS in history else (stored.created, "")
+        calls = [(call, data) for call, _, succeeded, data, _ in history.values() if succeeded]
+        if plan := next((data for call, data in calls if call == "plan()"), None):
+            ticks, settled, *_ = unpack(plan)
+            times = [int(tick.timestamp()) for tick in ticks]
+            started = times[: sum(call.startswith("Flow.start(") for call, _ in calls)]
+            is_complete = started == times or any(call.startswith("receive(") for call, _ in calls)
+            last = settled if is_complete else times[len(started)] - 1
+            for name in [tick_name(self.name, tick) for tick in times]:
+                previous = name if (yield LazyCall(self._coordinator.runs, name, exact=True)) else previous
+        now, covered = backend_for(self._coordinator).now(), int(last or status["since"])
+        return (), [(covered, [*stored.compile(now)])], covered, previous
+
+    def _stored_scheduler(self, default: Scheduler) -> WaitGenerator[Scheduler]:
+        stored = yield LazyCall(self._coordinator.run, self._run.name, sys.maxsize)
+        with suppress(Exception):  # the run is gone, or its code cannot be loaded here
+            if isinstance(scheduler := Classes().load_code(stored[0])[0], Scheduler):
+                return scheduler
+        return default
+
+    def _start_scheduler(self, scheduler: Scheduler, state: str) -> None:
+        """Create or update the run that drives the schedule on a coordinator without `Features.schedules`."""
+        group, name = self._coordinator, self._run.name
+        if state == CANCELLED:
+            self.delete()
+        if state in (CANCELLED, "not begun"):
+            Flow(group, name, scheduler).start()
+            return
+        scheduler = replace(scheduler, created=wait(self._stored_scheduler(scheduler)).created)
+        for _ in range(UPDATE_ATTEMPTS):  # a run keeps its code while a worker executes it
+            if Flow(group, name, scheduler).start()._has_stored_code():
+                break
+            time.sleep(UPDATE_PAUSE_SECONDS)
+        else:  # its ticks are too frequent for it to be suspended
+            self._run.terminate()
+            try:
+                Flow(group, name, scheduler).start()
+            finally:
+                self._run.retry()
+        self._run.send(backend_for(group).now())
 
     def next_run(self) -> datetime | None:
         """Return the next tick in UTC, or None if the schedule does not exist, is paused or has no more ticks."""
@@ -201,8 +268,9 @@ class Schedule:
             return None
         if (stored := self._coordinator.run(self._run.name, sys.maxsize)) is None or stored[1] is not None:
             return None
-        tick = next(Classes().load_code(stored[0])[0].ticks(backend_for(self._coordinator).now()), None)
-        return tick.astimezone(UTC) if tick is not None else None
+        now = backend_for(self._coordinator).now()
+        tick = Classes().load_code(stored[0])[0].compile(now).next_tick(int(now))
+        return None if tick is None else datetime.fromtimestamp(tick, UTC)
 
     def delete(self) -> bool:
         """Delete the schedule without stopping its runs. Return False if it did not exist."""

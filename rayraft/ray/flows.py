@@ -57,6 +57,7 @@ MAX_ISOLATED_RUNS, ISOLATION_WAIT_SECONDS = 4, 10.0
 LONG_POLL_SECONDS = 600.0  # how often a shared-pool worker renews its long poll and sends the wall-clock time
 IDLE_VARIABLE, IDLE_SECONDS = "RAYRAFT_WORKER_IDLE_S", 15.0  # the idle timeout of a pool
 POLL_SECONDS, MAINTENANCE_SECONDS = 0.5, 60.0  # dispatcher intervals
+OUTAGE_SECONDS = 2.0  # after this long without a reply, the dispatcher sends the wall-clock time again
 POOL_KEY_SEPARATOR = "+"  # separates the environment hash from the modules hash in a pool key
 _modules_lock = threading.Lock()
 TRANSIENT_ERRORS = (CommandTimeout, LockLost, Overloaded, SessionExpired)
@@ -254,9 +255,13 @@ class FlowDispatcher:
 
     def _serve(self, coordinator: Handle) -> None:
         dispatching, next_maintenance, next_clock = PoolReconciler(coordinator, create_workers), 0.0, 0.0
+        last_reply = time.monotonic()
         while features_of(coordinator).pools:
             with contextlib.suppress(*TRANSIENT_ERRORS):
                 pools = coordinator.worker_pools()
+                if time.monotonic() - last_reply > OUTAGE_SECONDS:
+                    next_clock = 0.0
+                last_reply = time.monotonic()
                 if pools.get(DISPATCHER, {}).get("generation") != self._generation:
                     restore_workers(coordinator)  # creates the next dispatcher if this one is moving
                     return
@@ -266,7 +271,10 @@ class FlowDispatcher:
                     coordinator.close_pool(DISPATCHER, self._generation, 0.0, True)
                     continue
                 if time.monotonic() >= next_clock:  # log time does not advance without a quorum
-                    coordinator.open_pool(DISPATCHER, time.time())
+                    if features_of(coordinator).schedules:
+                        coordinator.report_clock(time.time())
+                    else:
+                        coordinator.open_pool(DISPATCHER, time.time())
                     next_clock = time.monotonic() + LONG_POLL_SECONDS
                 if time.monotonic() >= next_maintenance:
                     dispatching.maintain_environments()
@@ -327,7 +335,7 @@ def restore_workers(coordinator: Handle) -> None:
         ensure_dispatcher(coordinator)
 
 
-def resume_workers(coordinator: Handle) -> None:
+def resume_workers(coordinator: Handle, *, was_down: bool = False) -> None:
     """Provide workers for the unfinished runs of a group that `rayraft.start` has resumed or found running.
 
     Runs whose environment this Ray cluster lacks continue in the environment of this process, with a warning.
@@ -346,6 +354,8 @@ def resume_workers(coordinator: Handle) -> None:
     if not features_of(coordinator).pools:
         ensure_workers(coordinator)
         return
+    if was_down and features_of(coordinator).schedules:  # the dispatcher takes seconds to start
+        coordinator.report_clock(time.time())
     pools, actors, own = coordinator.worker_pools(), {*actor_names()}, Environment.current().key(group)
     pools[SHARED_POOL] = {"generation": 0, "runs": unfinished - sum(pool["runs"] for pool in pools.values())}
     lost = {

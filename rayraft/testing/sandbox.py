@@ -146,6 +146,9 @@ class Sandbox:
                 left -= jump
                 for group in self._running_groups():
                     group.node.advance_log_time()
+            for group in self._running_groups():
+                if (handle := group.workflow_inspection_handle) is not None:
+                    group.run_host.report_clock(handle)
 
     def _running_groups(self) -> list[LocalGroup]:
         return [group for group in self._groups.values() if group.node.shutdown_error is None]

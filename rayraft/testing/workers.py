@@ -10,6 +10,7 @@ from contextlib import suppress
 from math import inf
 
 from rayraft.client.handle import Handle
+from rayraft.coordination.features import features_of
 from rayraft.coordination.flows import FINISHED_STATES, Flows
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.execution import RunExecution
@@ -18,6 +19,7 @@ from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import execute_run, take_run_from_shared_pool
 from rayraft.errors import CommandTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.pools import SHARED_POOL
+from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.testing.clock import SandboxClock
 
 CLOCK_POLL_SECONDS = 0.02  # how often a waiting run checks whether the clock has advanced
@@ -73,6 +75,11 @@ class LocalWorkers(WorkflowBackend):
     def _executing_runs(self) -> list[RunExecution]:
         """Return the executing runs, whether in a worker thread or in a thread that called `Flow.result`."""
         return [run for run in [*workflow_runtime.runs] if run.backend is self]
+
+    def report_clock(self, coordinator: Handle) -> None:
+        """Tell the schedules the time after a jump, because a worker's request may still carry the earlier time."""
+        if features_of(coordinator).schedules and coordinator.count_runs(RUN_PREFIX):
+            coordinator.report_clock(self.now())
 
     def seconds_until_next_timer(self) -> float:
         """Return the seconds until the next timer of a run that is not suspended."""

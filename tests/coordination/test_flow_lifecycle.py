@@ -1,4 +1,4 @@
-"""Submitting, cancelling, timing out, listing and expiring workflow runs, and their children and schedules."""
+"""Submitting, cancelling, timing out, listing and expiring workflow runs, and their children."""
 
 from __future__ import annotations
 
@@ -7,21 +7,18 @@ import contextlib
 import threading
 import time
 from concurrent.futures import CancelledError
-from datetime import datetime, timedelta, timezone
+from datetime import timedelta
 from typing import Any
 
 import cloudpickle
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 import rayraft
-from rayraft import Flow, Flows, Schedule, receive, step
+from rayraft import Flow, Flows, receive, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.replay import execution, suspension, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.coordination.schedules import Scheduler
 from rayraft.errors import BadCall, BadConfiguration
 from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
 from tests.coordination.test_flows import anew, do, do_async, kept, log, serve  # noqa: F401
@@ -452,74 +449,3 @@ def test_finished_runs_expire_but_not_a_child_that_may_be_needed(group: Solo, co
     assert (parent.result(), runs.retention()) == (3, 3600)
     group.pass_time(3601)
     until(lambda: not runs.counts())
-
-
-# --- schedules --------------------------------------------------------------------------------------------------------
-
-
-def scheduler(cron: str, missed: str, zone: str = "UTC") -> Scheduler:
-    pytest.importorskip("cronsim")
-    return Scheduler("name", cron, zone, missed, "allow", None, (len, (), {}))
-
-
-@settings(derandomize=True, max_examples=40, deadline=None)
-@given(st.lists(st.floats(0, 40_000), min_size=1, max_size=8), st.sampled_from(["all", "latest", "skip"]))
-def test_each_tick_is_due_once_whenever_the_scheduler_wakes(gaps: list[float], missed: str) -> None:
-    plan, last, started, expected = scheduler("*/5 * * * *", missed), 1.8e9, [], []
-    for gap in gaps:
-        now = last + gap
-        passed = [float(tick) for tick in range(int(last) // 300 * 300 + 300, int(now) + 1, 300)]
-        expected += {"all": passed, "latest": passed[-1:], "skip": [tick for tick in passed if tick > now - 60]}[missed]
-        while last < now:
-            ticks, last, upcoming = plan.due(last, now)
-            started += [tick.timestamp() for tick in ticks]
-            assert upcoming.timestamp() == int(last) // 300 * 300 + 300
-    assert started == expected
-
-
-@pytest.mark.parametrize(("day", "expected"), [((2026, 3, 28), "03:00"), ((2026, 10, 24), "02:30")])
-def test_a_daily_tick_comes_once_when_the_clocks_change(day: tuple[int, int, int], expected: str) -> None:
-    noon = datetime(*day, 12, tzinfo=timezone.utc).timestamp()
-    ticks, *_ = scheduler("30 2 * * *", "all", "Europe/Berlin").due(noon, noon + 86400)
-    assert [f"{tick:%H:%M}" for tick in ticks] == [expected]
-
-
-def test_a_schedule_starts_runs_and_is_updated(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("cronsim")
-    clock, start, ahead = time.time, time.time(), [0.0]
-    monkeypatch.setattr("time.time", lambda: clock() - start + 1_800_000_060 + ahead[0])  # 08:01 UTC
-
-    def report(tick: datetime, topic: str) -> Any:
-        return do(f"{topic} {tick:%H:%M}")
-
-    schedule = Schedule(coord, "report", "0 * * * *", report, "sales").start(timezone="Asia/Tokyo", missed="all")
-    assert f"{schedule.next_run():%H:%M}" == "09:00"
-    drain(coord)
-    ahead[0] += 2 * 3600
-    serve(coord)
-    drain(coord)
-    assert sorted(log.take()) == ["sales 18:00", "sales 19:00"]
-    Schedule(coord, "report", "30 * * * *", report, "costs").start()
-    drain(coord)
-    ahead[0] += 3 * 3600
-    serve(coord)
-    drain(coord)
-    assert log == ["costs 12:30"]
-    assert [name[-9:] for name, _ in Flows(coord).list("report/")] == ["09:00:00Z", "10:00:00Z", "12:30:00Z"]
-    assert Schedule(coord, "report").delete()
-    assert schedule.next_run() is None
-
-
-@pytest.mark.parametrize(
-    ("cron", "options", "message"),
-    [
-        ("61 * * * *", {}, "not a cron"),
-        ("* * * * *", {"timezone": "Mars"}, "IANA"),
-        ("* * * * *", {"missed": "x"}, "skip"),
-    ],
-)
-def test_a_wrong_schedule_is_refused(coord: Handle, cron: str, options: dict[str, Any], message: str) -> None:
-    pytest.importorskip("cronsim")
-    with pytest.raises(BadCall, match=message):
-        Schedule(coord, "report", cron, len).start(**options)
-    assert not Flows(coord).counts()

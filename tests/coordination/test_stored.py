@@ -16,6 +16,7 @@ from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.coordination.pools import Pool
 from rayraft.machine.coordination.registry import KINDS
 from rayraft.machine.coordination.runs import Run
+from rayraft.machine.coordination.schedules import ScheduleState
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.requests import pack_calls
 from tests.machine.support import ask, run
@@ -65,7 +66,8 @@ STORED_ORDER = {
     KINDS["queue"]: f"jobs last maxsize order putters taken takers ids names past past_before wanted {RETRYING}",
     KINDS["progress"]: f"doing done todo workers away replaced sizes {RETRYING}",
     KINDS["flow"]: f"ahead asking line listeners runs taken workers {RETRYING} assigned displaced pools "
-    "modules retention finished retention_timer",
+    "modules retention finished retention_timer schedules clock_offset reported_offset has_new_expressions",
+    ScheduleState: "definition expressions covered previous held_since",
     KINDS["barrier"]: "parties waiting",
     KINDS["latch"]: "left waiting",
     Pool: "generation last_active line size",

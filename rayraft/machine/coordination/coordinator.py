@@ -17,6 +17,7 @@ from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.registry import KINDS, Places
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.coordination.runs import CANCELLED, RUNS, TIMED_OUT
+from rayraft.machine.coordination.schedules import Definition, Schedules
 from rayraft.machine.coordination.workflows import Submission, Workflows
 from rayraft.machine.marks import command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, now
@@ -451,10 +452,12 @@ class Coordinator(HandleMembers):
 
     # --- workflow runs; ``clock`` is the caller's wall-clock time -----------------------------------------------------
 
-    def _flows(self, clock: float | None = None) -> Workflows:
-        flows = self._place(RUNS, Workflows)
+    def _flows(self, clock: float | None = None, *, is_worker: bool = False) -> Schedules:
+        flows = self._place(RUNS, Schedules)
         if clock is not None:
             flows.set_clock(clock)
+            if is_worker and flows.schedules:
+                flows.report_clock(clock)
         return flows
 
     def _settled(self, answer: Answer) -> Answer:
@@ -485,6 +488,30 @@ class Coordinator(HandleMembers):
         return self._settled(flows.has_workers(pool) if run in flows.runs else None)
 
     @command
+    def set_schedule(
+        self,
+        run: str,
+        code: bytes,
+        clock: float,
+        pool: str,
+        definition: Sequence[Any],
+        sources: bytes,
+        inherited: Sequence[Any],
+    ) -> bool | str:
+        """Create or update a schedule, or return `CLOSED` like `begin_run`. See `Schedules.set_schedule`."""
+        flows = self._flows(clock)
+        if pool != SHARED_POOL and not flows.generation_of(pool):
+            return self._settled(CLOSED)
+        flows.set_schedule(run, code, clock, pool, Definition(*definition), sources, inherited, self)
+        return self._settled(True)
+
+    @command
+    def report_clock(self, clock: float) -> None:
+        """Report the wall-clock time that schedules follow. See `Schedules.report_clock`."""
+        self._flows(clock, is_worker=True)
+        self._settle(RUNS)
+
+    @command
     def open_pool(self, pool: str, clock: float, replaces: Sequence[str] = ()) -> int:
         """Open a worker pool if it is closed, and return its generation. See `Scheduling.open_pool`."""
         if pool == SHARED_POOL:
@@ -495,7 +522,7 @@ class Coordinator(HandleMembers):
     def serve_pool(self, name: str, ticket: str, pool: str, clock: float, generation: int) -> list[Any] | bool | None:
         """Take the next run of a pool, or wait for one. See `Scheduling.serve`."""
         self._register(ticket, name)
-        answer = self._flows(clock).serve(ticket, pool, generation, self)
+        answer = self._flows(clock, is_worker=True).serve(ticket, pool, generation, self)
         if answer is False:
             self.end(ticket)
         return self._settled(answer)
@@ -556,7 +583,7 @@ class Coordinator(HandleMembers):
         The response is `CANCELLED` if the run is canceled meanwhile. Without ``awaits_cleanup``, this also applies to a
         run that was already canceled.
         """
-        flows = self._flows(clock)
+        flows = self._flows(clock, is_worker=not run)
         if refusal := flows.refusal(run, code, details := Submission(*submission), keep=False):
             return self._settled(refusal)
         self._register(ticket, name)

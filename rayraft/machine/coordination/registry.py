@@ -9,7 +9,7 @@ from rayraft.machine.coordination.ledgers import Ledger
 from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.places import NamedPlace
 from rayraft.machine.coordination.queues import Jobs
-from rayraft.machine.coordination.workflows import Workflows
+from rayraft.machine.coordination.schedules import Schedules
 
 KINDS: dict[str, type[NamedPlace]] = {
     "lock": Line,
@@ -19,7 +19,7 @@ KINDS: dict[str, type[NamedPlace]] = {
     "progress": Ledger,
     "barrier": BarrierState,
     "latch": LatchState,
-    "flow": Workflows,
+    "flow": Schedules,
 }
 
 
