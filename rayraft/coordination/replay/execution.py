@@ -133,7 +133,6 @@ class RunExecution(Holding):
         self.executor_branches: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
         self.threads: set[threading.Thread] = set()  # user threads in which branches have started
         self.running_steps: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
-        self.reported_steps: list[str] = []  # the running steps that have been reported to the group
         self._has_warned_of_size = False
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"

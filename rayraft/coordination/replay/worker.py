@@ -99,6 +99,8 @@ def execute_run(
         with workflow_runtime.register_run(run), run.classes.active():
             outcome = _execute(run, call)
             run.recorder.drain()
+            if run.step_attempts and outcome.error is not None:  # a run that returns discards its history
+                workflow_runtime.report_attempts(run)
             if run.stop_exception is None:
                 with suppress(StopExecution):
                     return _report_outcome(run, outcome)
