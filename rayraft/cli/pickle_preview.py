@@ -10,7 +10,7 @@ from typing import Any, Final
 
 ELLIPSIS: Final = "…"
 MAX_DEPTH: Final = 20
-MAX_OPCODES: Final = 1000  # more than a preview can show, unless the pickle has a class by value
+MAX_OPCODES: Final = 400  # more than a preview can show, unless the pickle has a class by value
 _BY_VALUE: Final = "_make_skeleton_"  # the prefix of the functions with which cloudpickle rebuilds a class
 _BRACKETS: Final = {"list": "[]", "tuple": "()", "dict": "{}", "set": "{}"}
 _CONSTANTS: Final = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}

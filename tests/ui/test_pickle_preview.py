@@ -87,7 +87,7 @@ def test_a_truncated_chain_shows_its_first_error() -> None:
 
 def test_shared_references_and_cycles_are_bounded() -> None:
     shared: list[Any] = []
-    for _ in range(100):
+    for _ in range(60):  # 2 ** 60 paths, within MAX_OPCODES
         shared = [shared, shared]
     shared.append(shared)
     assert len(shown(pickle.dumps(shared, 5))) == 200
