@@ -107,7 +107,7 @@ BETWEEN_VERSIONS = {
     "rayraft.coordination.flow": ["Flow", "continue_as_new"],
     "rayraft.coordination.flows": ["Flows"],
     "rayraft.coordination.journal": ["ThisStep"],
-    "rayraft.coordination.outcomes": ["rebuild_chain"],
+    "rayraft.coordination.outcomes": ["raise_unreadable", "rebuild_chain"],
     "rayraft.coordination.replay.classes": ["external", "known_class"],
     "rayraft.coordination.schedules": ["Schedule", "Scheduler"],
     "rayraft.coordination.pauses": ["receive", "sleep"],

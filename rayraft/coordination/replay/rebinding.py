@@ -115,7 +115,7 @@ def _definition(function: Any) -> Any:
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, StepFunction) and function.owner is not None:
-        return inspect.getattr_static(function.owner, function.__name__, function)
+        return inspect.getattr_static(function.owner, vars(function)["__name__"], function)
     if inspect.ismethod(function):
         return function.__func__
     return function if hasattr(function, "__qualname__") else type(function).__call__
