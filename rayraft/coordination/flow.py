@@ -64,6 +64,7 @@ from rayraft.machine.coordination.runs import (
     DONE,
     FAILED,
     INTERNAL,
+    MAIL,
     NO_MODULES,
     RUNS,
     STALE,
@@ -80,6 +81,7 @@ RESTORE_WORKERS_TIMEOUT_SECONDS: Final = (
 )
 CANCEL_CLEANUP_WAIT_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
 PAUSE_CHECK_SECONDS = 2.0  # how long `Flow.result` waits before it checks whether the run is paused
+MIN_READ_AHEAD, MAX_READ_AHEAD = 2, 256  # outcomes that `rayraft.wait` requests at once
 OMITTED_CODE: Final = b"-"  # a signature without code tells the coordinator that the caller only waits
 # This process's worker pools, keyed by the hash of their modules.
 _worker_pools_by_handle: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
@@ -204,6 +206,31 @@ class Flow(Primitive):
         workflow_runtime.submit(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
         return future
 
+    @property
+    def _only_waits(self) -> bool:
+        """Whether `result` would neither execute the run nor record a history entry."""
+        is_in_workflow = isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)
+        return self._is_started and not is_in_workflow and features_of(self._coordinator).lifecycle
+
+    @staticmethod
+    def _results(runs: list[Flow]) -> list[Any]:
+        """Return the results of runs that `_only_waits`, in order.
+
+        Waiting for a run costs a command, so this waits for one at a time and reads ahead with batched queries.
+        """
+        results: list[Any] = []
+        window = MIN_READ_AHEAD
+        while ahead := runs[len(results) : len(results) + window]:
+            window = min(2 * window, MAX_READ_AHEAD)
+            replies = [run._coordinator.run_outcome.remote(run.name) for run in ahead]
+            for at, (run, reply) in enumerate(zip(ahead, replies, strict=True)):
+                if (outcome := run._decode_outcome(reply.result())) is None:
+                    results.append(run._future().result())
+                    window = max(MIN_READ_AHEAD, at)
+                    break
+                results.append(outcome.get())
+        return results
+
     def _run_to_completion(self, limits: Timeouts, parent: ChildResult | None) -> WaitGenerator[Outcome]:
         """Execute the run or wait for it, and return its outcome."""
         if self._is_started and parent is None:
@@ -294,6 +321,9 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} {problem}: create it with rayraft.Flow(coordinator, name, function, ...)"
             )
+        return self._decode_outcome(record)
+
+    def _decode_outcome(self, record: Any) -> Outcome | None:
         if record is None or record[0] is None:
             return None
         (state, data), trace, reason = record
@@ -503,7 +533,8 @@ class Flow(Primitive):
         """Resume a failed, cancelled or paused run. For any other run, change nothing and return False.
 
         Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
-        that step and all later ones are repeated, and the children that they created are terminated and deleted.
+        that step and all later ones are repeated. The children that they created are terminated and deleted, and the
+        messages that the run received from then on are discarded.
         """
         if step is not None and (type(step) is not int or step < 1):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
@@ -532,6 +563,10 @@ class Flow(Primitive):
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
         rewound = yield from run_calls(group).rewind(self.name, keep_count)
+        if rewound and (messages := sum(key.startswith(MAIL) for key, _ in history[keep_count:])):
+            log.warning(
+                "rewinding %r discarded %d message(s) that it had received: send them again", self.name, messages
+            )
         needed = spilled_files(entry[3] for _, entry in history[:keep_count])
         remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed} if rewound else ())
         return rewound

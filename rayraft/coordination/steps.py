@@ -300,7 +300,10 @@ def _as_futures(function: str, given: list[Any]) -> list[StepResult]:
 
 def wait(steps: Iterable[Any]) -> list[Any]:
     """Return the results of remote steps or runs, in the order of ``steps``, or raise the first error in that order."""
-    return [each.result() for each in _as_futures("wait", [*steps])]
+    given = [*steps]
+    if given and all(getattr(type(each), "_only_waits", None) and each._only_waits for each in given):
+        return given[0]._results(given)  # type: ignore[no-any-return]
+    return [each.result() for each in _as_futures("wait", given)]
 
 
 def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> Iterator[Awaitable]:

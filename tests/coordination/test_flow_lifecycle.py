@@ -449,3 +449,41 @@ def test_finished_runs_expire_but_not_a_child_that_may_be_needed(group: Solo, co
     assert (parent.result(), runs.retention()) == (3, 3600)
     group.pass_time(3601)
     until(lambda: not runs.counts())
+
+
+def test_wait_reads_finished_runs_in_batches(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = [Flow(coord, f"run/{number}", do, number).start() for number in range(40)]
+    for _ in range(39):
+        serve(coord)
+    awaited, future = [], Flow._future
+
+    def finish(run: Flow) -> Any:
+        awaited.append(run.name)
+        serve(coord)
+        return future(run)
+
+    monkeypatch.setattr(Flow, "_future", finish)
+    assert rayraft.wait(runs[::-1]) == [*range(40)][::-1]
+    assert awaited == ["run/39"]
+
+
+def test_wait_raises_an_error_without_waiting_for_later_runs(coord: Handle) -> None:
+    runs = [Flow(coord, "bad", int, "x").start(), Flow(coord, "later", do, 1).start(delay=3600)]
+    serve(coord)
+    with pytest.raises(ValueError, match="invalid literal"):
+        rayraft.wait(runs)
+
+
+def test_a_rewind_reports_the_messages_that_it_discards(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+    def parse() -> int:
+        do("ask")
+        return int(rayraft.receive())
+
+    run = Flow(coord, "parse", parse).start()
+    run.send("one")
+    drain(coord)
+    assert run.retry(step=1)
+    assert "discarded 1 message(s)" in caplog.text
+    run.send("1")
+    drain(coord)
+    assert run.result() == 1

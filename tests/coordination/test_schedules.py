@@ -282,6 +282,17 @@ def test_a_cancelled_schedule_stops(world: World, resume: str, expected: list[st
     assert world.ticks() == expected
 
 
+def test_retention_keeps_a_cancelled_schedule(world: World) -> None:
+    schedule, run = world.start(), Flow(world.coord, "schedule:report")
+    Flows(world.coord).set_retention(60)
+    assert Flow(world.coord, "other", len, "").result() == 0
+    assert run.cancel()
+    world.advance(HOUR)
+    until(lambda: Flow(world.coord, "other").status()["state"] == "not begun")
+    assert run.retry()
+    assert schedule.next_run() is not None
+
+
 @pytest.mark.parametrize("has_timers", [True, False])
 def test_a_paused_schedule_stays_paused_until_resumed(world: World, has_timers: bool) -> None:
     if has_timers:

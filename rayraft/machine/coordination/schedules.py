@@ -138,6 +138,9 @@ class Schedules(Workflows, kw_only=True):
             self.schedules.pop(name, None)
         return is_forgotten
 
+    def _outlives_retention(self, name: str) -> bool:
+        return name in self.schedules or super()._outlives_retention(name)
+
     def status(self, name: str) -> dict[str, Any]:
         status = super().status(name)
         return status | {"schedule": True} if name in self.schedules else status

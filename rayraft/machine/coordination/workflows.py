@@ -454,17 +454,20 @@ class Workflows(Parenting, kw_only=True):
             self.retention_timer = after(max(0.0, due - now()) + 0.001, coord.runs_expired)
 
     def expire(self, coord: Coordinator) -> None:
-        """Delete the runs whose retention period is over. A child stays while its parent may still read its result."""
+        """Delete the runs whose retention period is over."""
         self.retention_timer = 0
         for name, at in [*islice(self.finished.items(), EXPIRE_AT_ONCE)]:
             if self.retention is None or at + self.retention > now():
                 break
-            if self.needed_by(name):
+            if self._outlives_retention(name):
                 del self.finished[name]
                 self.finished[name] = now()
             else:
                 self.forget(name, None, coord)
         self._schedule_expiry(coord)
+
+    def _outlives_retention(self, name: str) -> bool:
+        return bool(self.needed_by(name))
 
     @property
     def is_idle(self) -> bool:
