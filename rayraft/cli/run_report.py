@@ -107,7 +107,7 @@ class RunRow(NamedTuple):
             at = f"at {summary['failed_at']}"
         else:
             at = f"after {summary['last']}" if summary["last"] and state != DONE else ""
-        who = summary["error"].strip().rpartition("\n")[2] or (summary["process"] if state == WORKING else "")
+        who = summary["process"] if state == WORKING else summary["error"].strip().rpartition("\n")[2]
         if "paused" in summary:
             who = summary["paused"]
         elif summary.get("environment_replaced"):
@@ -158,7 +158,8 @@ class RunReport:
 
     @property
     def traceback(self) -> str:
-        return "\n".join(map(printable, self.status["error"].strip().split("\n")))
+        text = "\n".join(map(printable, self.status["error"].strip().split("\n")))
+        return f"previous attempt: {text}" if text and self.status["state"] in (WORKING, WAITING) else text
 
     def _page(self, start: int, limit: int) -> Any:
         if features_of(self._handle).ownership:

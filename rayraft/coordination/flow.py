@@ -331,7 +331,8 @@ class Flow(Primitive):
         if state == DONE:
             return Outcome(loads(data), data=data)
         if state == CANCELLED:
-            return Outcome(error=with_remote_traceback(self._cancelled_error(reason), trace))
+            suffix = ", and its cleanup failed (cancel() retries the cleanup)" if trace else ""
+            return Outcome(error=with_remote_traceback(self._cancelled_error(reason, suffix), trace))
         if not data:
             return Outcome(error=FlowStopped(f"the run {self.name!r} lost {DEATHS} workers at the same step: {trace}"))
         return Outcome(error=with_remote_traceback(loads(data), trace, as_cause=True), data=data)
@@ -514,7 +515,8 @@ class Flow(Primitive):
         """Cancel the run and its children. Return False if the run is already done or cancelled.
 
         `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
-        clean up. If it returns without another step or wait, the run is done.
+        clean up. If it returns without another step or wait, the run is done. If the cleanup has failed, calling this
+        again retries it, and returns True.
         """
         return (yield from perform_recorded_operation(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 

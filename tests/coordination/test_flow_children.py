@@ -398,3 +398,115 @@ def test_the_indexes_of_earlier_versions_are_rebuilt(group: Solo, coord: Handle)
     (loaded := Coordinator.__new__(Coordinator)).__setstate__(state)
     loaded.check()
     assert loaded._places[RUNS].needed_by("child") == "parent"
+
+
+# --- operators' recoveries --------------------------------------------------------------------------------------------
+
+
+def booking(label: str) -> Any:
+    """Return a version of a workflow whose first step has this label."""
+    source = f"def book():\n do({label!r})\n try: return receive()\n finally: do('release')"
+    exec(source, namespace := {"__name__": "bookings", "do": do, "receive": receive})
+    return namespace["book"]
+
+
+def deploy_mismatch(coord: Handle) -> Flow:
+    run = Flow(coord, "book", booking("book")).start()
+    drain(coord)
+    assert Flows(coord).upgrade(booking("edited"), "book") == 1
+    return run
+
+
+@pytest.mark.parametrize(("label", "effects"), [("book", ["book"]), ("edited", ["book", "edited"])])
+def test_retry_repeats_steps_only_if_the_code_still_differs(coord: Handle, label: str, effects: list[str]) -> None:
+    run = deploy_mismatch(coord)
+    run.send("go")
+    drain(coord)
+    assert states(coord) == {"book": "failed"}
+    Flows(coord).upgrade(booking(label), "book")
+    assert run.retry()
+    drain(coord)
+    assert (run.result(), log) == ("go", [*effects, "release"])
+
+
+def test_a_retry_does_not_cover_a_later_mismatch(coord: Handle) -> None:
+    run = Flow(coord, "book", booking("book")).start()
+    drain(coord)
+    for label in ("edited", "book", "edited"):
+        Flows(coord).upgrade(booking(label), "book")
+        if not run.retry():
+            run.terminate()  # makes the suspended run replay
+            run.retry()
+        drain(coord)
+    assert (states(coord), log) == ({"book": "failed"}, ["book"])
+
+
+def test_cancel_retries_a_cleanup_that_a_mismatch_stopped(coord: Handle) -> None:
+    run = deploy_mismatch(coord)
+    assert run.cancel()
+    drain(coord)
+    with pytest.raises(CancelledError, match="cleanup failed"):
+        run.result()
+    Flows(coord).upgrade(booking("book"), "book")
+    assert run.cancel()
+    drain(coord)
+    assert (states(coord), log, run.cancel()) == ({"book": "cancelled"}, ["book", "release"], False)
+
+
+@step
+def refund() -> None:
+    if "fixed" not in log:
+        raise OSError("the bank is down")
+    log.append("refund")
+
+
+def test_cancel_retries_the_failed_step_of_a_cleanup(coord: Handle) -> None:
+    def order() -> None:
+        try:
+            receive()
+        except asyncio.CancelledError:
+            do("release")
+            refund()
+            raise
+        do("ship")
+
+    run = Flow(coord, "order", order).start()
+    drain(coord)
+    run.cancel()
+    drain(coord)
+    with pytest.raises(CancelledError, match="cleanup failed"):
+        run.result()
+    log.append("fixed")
+    assert run.cancel()
+    drain(coord)
+    assert (log, run.status()["error"], run.cancel()) == (["release", "fixed", "refund"], "", False)
+
+
+def releasing() -> Any:
+    try:
+        return receive()
+    finally:
+        do("release")
+
+
+def delegating() -> Any:
+    return flow("grandchild", approval).start().result()
+
+
+@pytest.mark.parametrize(("child", "resumes"), [(approval, False), (delegating, False), (releasing, True)])
+def test_a_rerun_resumes_a_timed_out_child_unless_it_compensated(
+    group: Solo, coord: Handle, child: Any, resumes: bool
+) -> None:
+    def parent() -> Any:
+        return flow("child", child).options(timeout=60).start().result()
+
+    Flow(coord, "parent", parent).start()
+    drain(coord)
+    pass_time(group, coord, 61)
+    drain(coord)
+    run = Flow(coord, "parent", parent).start()
+    drain(coord)
+    assert states(coord)["child"] == ("resting" if resumes else "cancelled")
+    assert run.retry() is not resumes
+    drain(coord)
+    assert states(coord)["child"] == "resting"

@@ -52,9 +52,8 @@ from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.recording import EFFECT, STEP, WAIT, Recorder
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.suspension import Suspender
-from rayraft.errors import (
-    FlowStopped,
-)
+from rayraft.errors import FlowStopped
+from rayraft.machine.coordination.runs import CANCELLED, MISMATCH
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.loop import ReplayLoop
@@ -248,8 +247,10 @@ class RunExecution(Holding):
             error = FlowStopped(why)
             for marker in [] if is_mismatch else self.failures.markers(retry_keys):
                 yield from self.recorder.commit(self.history.assign_seq(marker), None)
-            yield from self.recorder.send(self.coordinator.end_run, False, pack_error(error), why, retry_keys, False)
-            raise error
+            keys = [*retry_keys, MISMATCH + retry_keys[0]] if is_mismatch else retry_keys
+            reply = yield from self.recorder.send(self.coordinator.end_run, False, pack_error(error), why, keys, False)
+            if reply != CANCELLED or self.cancellation.reason:  # otherwise a retry has dropped the entries
+                raise error
 
         return self.stop_execution(then())
 
@@ -342,7 +343,7 @@ class RunExecution(Holding):
         if entry is None and history.size >= HISTORY_WARNING_BYTES:
             self._check_history_size(text)
         branch.record_call_key(key)
-        self.failures.record_call(key, has_effect=has_effect)
+        self.failures.record_call(key, has_effect=has_effect, is_cancelled=self.cancellation.reason != "")
         claim = HistorySlot(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
         claim = claim if entry is not None else self._reuse_saved_outcome(claim, name)
         if self.gate.unreplayed:

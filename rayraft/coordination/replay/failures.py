@@ -71,9 +71,9 @@ class FailureTracker:
             keys if error is None else id(error), ObservedFailure(error, keys, branch, next(event_counter))
         )
 
-    def record_call(self, key: str, *, has_effect: bool) -> None:
-        """Record whether the current step call could be cleaning up after an error."""
-        if self._observed_failures and (not has_effect or _handles_in_finally()):
+    def record_call(self, key: str, *, has_effect: bool, is_cancelled: bool) -> None:
+        """Record whether the current step call could be cleaning up after an error or a cancellation."""
+        if (self._observed_failures or is_cancelled) and (not has_effect or _handles_in_finally()):
             self._non_cleanup_keys.add(key)
 
     def take_reusable_step(self, digest: bytes) -> HistoryEntry | None:

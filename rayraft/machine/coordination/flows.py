@@ -300,6 +300,7 @@ class Scheduling(Pooling):
         name = self._take_back(ticket, coord)
         self.failures.pop(name, None)
         self.runs[name].begun = 0  # no step is in flight
+        self.runs[name].again = (), True
         if listens and self.runs[name].mail:
             self._offer(name, coord)
         else:
@@ -405,7 +406,9 @@ class Scheduling(Pooling):
     def _try_again(self, name: str, coord: Coordinator, *, told: bool) -> None:
         run = self.runs[name]
         again, always = run.again
-        if always or told:
+        if told and run.mismatch:  # the code may have been restored since, so the next replay decides
+            run.again = run.mismatch, True
+        elif always or told:
             dropped = {*again}
             run.keep_steps({key: step for key, step in run.steps.items() if key not in dropped})
             run.again = (), True

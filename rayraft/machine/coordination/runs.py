@@ -17,6 +17,8 @@ RUNS: Final = "flow/runs"  # the name of the primitive that holds all runs
 PAGE: Final = 8 << 20  # bytes of results per response
 # Keys of history entries that are not steps: timers, messages and other decisions that a replay must repeat.
 INTERNAL, CANCELLATION, ARGUMENTS, MAIL = "~", "~cancel", "~arguments", "~message:"
+# With the key of an entry appended, this marks the keys in `Run.again` as those of a mismatch at that entry.
+MISMATCH: Final = "~mismatch:"
 REQUESTED, TIMED_OUT, BY_PARENT = "requested", "timeout", "parent"  # cancellation reasons
 # Why a submission is rejected: the run has different arguments, or the caller must compare them or send its modules.
 CONFLICT, UNSIGNED, NO_MODULES = "conflict", "unsigned", "no modules"
@@ -86,6 +88,11 @@ class Run(Struct):
     def cancellations(self) -> list[str]:
         """Return the keys of the entries that record where the workflow observed its cancellation."""
         return [key for key in self.steps if key.startswith(CANCELLATION)]
+
+    @property
+    def mismatch(self) -> list[str]:
+        """The `MISMATCH` marker in ``again``, if any. In an unfinished run, an operator has agreed to drop its keys."""
+        return [key for key in self.again[0] if key.startswith(MISMATCH)]
 
     def first_call(self, keys: Iterable[str]) -> str:
         """Return the recorded function call of the first workflow step among these history keys."""

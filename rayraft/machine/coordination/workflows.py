@@ -13,11 +13,14 @@ from rayraft.machine.coordination.flows import FAR
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
     BY_PARENT,
+    CANCELLATION,
     CANCELLED,
     CONFLICT,
     DONE,
     FAILED,
+    INTERNAL,
     MAIL,
+    MISMATCH,
     NO_MODULES,
     NOTIFIED,
     REQUESTED,
@@ -238,11 +241,19 @@ class Workflows(Parenting, kw_only=True):
         run.again_children = children or ()
         if children is not None:
             run.former = b""
+        if not run.cancel and run.again[1] and not {*run.mismatch}.isdisjoint(again[0]):
+            dropped, run.again = {*again[0]}, ((), True)
+            run.keep_steps({key: step for key, step in run.steps.items() if key not in dropped})
+            run.begun = 0
+            self._offer(self._take_back(ticket, coord), coord)
+            return CANCELLED
         if not run.cancel or well:  # a worker reports success only if the function has not seen the cancellation
             return self.end(ticket, well, data, error, again, coord)
         resumes = run.resumes
-        self.end(ticket, False, b"", error, ([*again[0], *run.cancellations()], True), coord)
-        if resumes:
+        is_mismatch = any(key.startswith(MISMATCH) for key in again[0])
+        keys = [] if is_mismatch else [*again[0], *run.cancellations()]
+        self.end(ticket, False, b"", error, (keys, again[1] or is_mismatch), coord)
+        if resumes and not is_mismatch:
             self._try_again(name, coord, told=True)
         return CANCELLED if ticket.endswith(NOTIFIED) else False
 
@@ -295,6 +306,9 @@ class Workflows(Parenting, kw_only=True):
     def cancel(self, name: str, cleanup: bool, coord: Coordinator, reason: str = REQUESTED) -> bool:
         """Cancel a run and its unfinished descendants. Without ``cleanup`` their functions do not run again."""
         run = self.runs.get(name)
+        if cleanup and run is not None and self.state(name) == CANCELLED and self.failures.get(name, (0, ""))[1]:
+            self._retry_cleanup(name, coord)
+            return True
         if run is None or self.state(name) in (DONE, CANCELLED) or (cleanup and self.shown_state(name) == CANCELLED):
             return False
         # Parents are notified before their children end.
@@ -317,6 +331,17 @@ class Workflows(Parenting, kw_only=True):
             for ticket in [each for each in self.runs[member].askers if each.endswith(NOTIFIED)]:
                 self._dismiss(ticket, CANCELLED, coord)  # its caller waits only a limited time for the cleanup
         return True
+
+    def _retry_cleanup(self, name: str, coord: Coordinator) -> None:
+        """Execute a cleanup again after it has failed. Only its last step is repeated, if that step raised."""
+        run = self.runs[name]
+        last = next((key for key in reversed(run.steps) if key.startswith(CANCELLATION) or key[:1] != INTERNAL), "")
+        if run.cancellations() and not run.steps[last][2]:
+            run.keep_steps({key: step for key, step in run.steps.items() if key != last})
+        run.outcome, run.again = None, ((), True)
+        self._clear(name)
+        self.finished.pop(name, None)
+        self._offer(name, coord)
 
     def shown_state(self, name: str) -> str:
         run = self.runs[name]
@@ -356,9 +381,14 @@ class Workflows(Parenting, kw_only=True):
                 self._retry_one(member, coord, told=told)
 
     def _is_retried_with_parent(self, name: str, *, told: bool) -> bool:
-        """Return whether a run that made its parent fail is retried too. Only an operator undoes a cancellation."""
-        is_cancelled = self.is_in(name, [CANCELLED]) and (told or self.runs[name].cancel == TIMED_OUT)
-        return is_cancelled or self.is_in(name, [FAILED])
+        """Return whether a run that made its parent fail is retried too.
+
+        Only an operator undoes a cancellation, or a timeout that was compensated in the run or below it.
+        """
+        if told or not self.is_in(name, [CANCELLED]):
+            return self.is_in(name, [FAILED, CANCELLED])
+        family = (self.runs[each] for each in self._family([name], self._children))
+        return self.runs[name].cancel == TIMED_OUT and all(run.again[1] for run in family if run.cancel)
 
     def _retry_one(self, name: str, coord: Coordinator, *, told: bool) -> None:
         """Retry one run. A cleanup in progress finishes first, because the history cannot be replayed without it."""
@@ -367,6 +397,7 @@ class Workflows(Parenting, kw_only=True):
             run.resumes = bool(run.ticket or run.cancellations())
             run.cancel = run.cancel if run.resumes else ""
             return
+        told = told or bool(run.cancel)
         run.resumes = bool(run.cancel and {*run.cancellations()} - {*run.again[0]})
         run.cancel = run.cancel if run.resumes else ""
         self.finished.pop(name, None)
