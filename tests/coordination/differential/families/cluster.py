@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -164,7 +163,7 @@ class Cluster:
 
     def settle(self) -> None:
         """Return once every run is finished or suspended."""
-        network, points, since = self.network, -1, 0.0
+        network, points, idle_polls = self.network, -1, 0
         while True:
             if network.frozen.wait(POLL_SECONDS):
                 self.operator.withdraw("nobody#0")  # a barrier behind the commands that were under way
@@ -173,13 +172,22 @@ class Cluster:
                 self._actions.pop(0)()
                 network.release()
             elif network.points != points:
-                points, since = network.points, time.monotonic()
+                points, idle_polls = network.points, 0
                 assert points < MAX_POINTS, "no run is executed again and again"
             else:
                 network.deliver_notifications()
                 if self._is_at_rest() and network.points == points and not network.frozen.is_set():
                     return
-                assert time.monotonic() - since < PATIENCE, "a run that only waits is suspended, and none hangs"
+                self._correct_clock()
+                idle_polls += 1  # unlike a clock, this stands still while the process is stalled
+                assert idle_polls * POLL_SECONDS < PATIENCE, "a run that only waits is suspended, and none hangs"
+
+    def _correct_clock(self) -> None:
+        """Undo the effect of a command that was held while time passed, as the next request of a Ray worker does."""
+        with replica_execution_context():
+            is_behind = getattr(self._object()._places.get(RUNS), "ahead", 0.0) < -SHORTEST_SLEEP
+        if is_behind:
+            self.operator.report_clock(self._sandbox.now())
 
     def _is_at_rest(self) -> bool:
         with replica_execution_context():
