@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections import deque
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
@@ -36,6 +37,8 @@ from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RUNS
 
 log = logging.getLogger("rayraft")
+# How long a cancelled run waits for a child before it checks which children still clean up. The interval doubles.
+FIRST_CLEANUP_CHECK_SECONDS, LONGEST_CLEANUP_CHECK_SECONDS = 0.1, 5.0
 
 
 class ContinueAsNew(BaseException):
@@ -237,11 +240,20 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
 def _await_children(run: RunExecution) -> None:
     """Wait for a cancelled run's children to clean up, and execute the cleanup of those that have no worker."""
     group = run.coordinator
-    for child in take_steps(run.recorder.call_with_retries(group.cancelled_children, run.name)):
+
+    def cancelled_children() -> deque[str]:
+        return deque(take_steps(run.recorder.call_with_retries(group.cancelled_children, run.name)))
+
+    pending, seconds = cancelled_children(), FIRST_CLEANUP_CHECK_SECONDS
+    while pending:
+        run.raise_if_stopped()
         joined = None
-        while joined is not False:
-            run.raise_if_stopped()
-            with suppress(LockLost, FlowStopped):
-                if isinstance(joined := take_steps(acquire_run(group, child, 5.0)), RunExecution):
-                    # Not in this thread: it may be running the parent's event loop, and the child may need its own.
-                    run_in_thread(partial(execute_run, joined, on_worker=False)).with_timeout(None).result()
+        with suppress(LockLost, FlowStopped):
+            joined = take_steps(acquire_run(group, pending.popleft(), seconds))
+            if isinstance(joined, RunExecution) and joined.cancellation.reason:
+                # Not in this thread: it may be running the parent's event loop, and the child may need its own.
+                run_in_thread(partial(execute_run, joined, on_worker=False)).with_timeout(None).result()
+            elif isinstance(joined, RunExecution):
+                joined.abandon()
+        if joined is not False:  # a retry may have resumed the child, and only its cleanup is awaited
+            pending, seconds = cancelled_children(), min(2 * seconds, LONGEST_CLEANUP_CHECK_SECONDS)
