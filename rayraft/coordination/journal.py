@@ -107,20 +107,27 @@ class Branch:
     def record_call_key(self, key: str) -> None:
         self._log_event(key)
 
+    def record_cancellation_of(self, task: Branch) -> None:
+        """Note that the task's later calls depend on what this branch has seen."""
+        self._log_event(task)
+
     def dependent_keys_after(self, tick: int) -> Iterator[str]:
         """Yield the history keys of the calls that may depend on what this thread or task saw at event ``tick``.
 
-        This includes the keys of its ancestors and of children created after that event.
+        This includes the keys of its ancestors, and of the tasks and threads that they create or cancel after that.
         """
+        scanned_from: dict[Branch, int] = {}
         branch: Branch | None = self
         while branch is not None:
-            pending = [(branch, bisect(branch._event_numbers, tick))]
-            for each, start in pending:  # the list grows during iteration
-                for at in range(start, len(each._event_log)):
+            pending = [(branch, tick)]
+            for each, after in pending:  # the list grows during iteration
+                start, end = bisect(each._event_numbers, after), scanned_from.get(each, len(each._event_log))
+                scanned_from[each] = min(start, end)
+                for at in range(start, end):
                     if isinstance(event := each._event_log[at], str):
                         yield event
                     else:
-                        pending.append((event, 0))
+                        pending.append((event, each._event_numbers[at]))
             branch = branch.parent
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dis
 import sys
 from collections import Counter
@@ -100,11 +101,19 @@ class FailureTracker:
         """
         causes, entries = {id(each) for each in causes_of(error)}, self._history.entries
         failed, followed = dict[str, None](), dict[str, None]()
-        for failure in sorted(self._observed_failures.values(), key=lambda each: id(each.error) not in causes):
+        failures = [*self._observed_failures.values()]
+        fatal_keys = {key for each in failures if id(each.error) in causes for key in each.history_keys}
+
+        def is_cause(failure: ObservedFailure) -> bool:
+            """A timeout has no error of its own, but shares its key with the cancellations that it raises."""
+            return id(failure.error) in causes or (failure.error is None and failure.history_keys[0] in fatal_keys)
+
+        for failure in sorted(failures, key=is_cause, reverse=True):
+            cleanup = followed if isinstance(failure.error, asyncio.CancelledError) else ()
             later = (key for key in failure.branch.dependent_keys_after(failure.event_number) if key in entries)
-            if id(failure.error) in causes:
+            if is_cause(failure):
                 followed |= dict.fromkeys(later)
-            elif any(entries[key].is_step for key in later):
+            elif any(entries[key].is_step and key not in cleanup for key in later):
                 continue
             failed |= dict.fromkeys(failure.history_keys)
         if is_cancelled:
@@ -114,7 +123,7 @@ class FailureTracker:
                 for key, entry in entries.items()
                 if entry.seq >= first and not key.startswith(UNPOSITIONED_PREFIXES)
             }
-        seen = {key for failure in self._observed_failures.values() for key in failure.history_keys}
+        seen = {key for failure in failures for key in failure.history_keys}
         unseen = [key for key, entry in entries.items() if not (entry.succeeded or key in seen)]
         # A cancelled await of a step that succeeds anyway leaves nothing to repeat.
         dropped = [key for key in failed if key not in entries or not (entries[key].succeeded and entries[key].is_step)]

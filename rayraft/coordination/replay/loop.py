@@ -60,6 +60,8 @@ class _Task(asyncio.Task[Any]):
             if self in loop.tasks_cancelled_at_call:  # a second cancellation would interrupt its cleanup
                 return True
             loop.branch_of(self).is_cleanup = True
+        if not self.done():
+            loop.branch_of(asyncio.current_task(loop)).record_cancellation_of(loop.branch_of(self))
         return super().cancel(msg)
 
 

@@ -90,8 +90,8 @@ class Family:
     def __init__(self, seed: int, scenario: str, *, is_started: bool, timed: str = "", edit: Edit = (0, "")) -> None:
         self._random, self._numbers = random.Random(seed), itertools.count(1)
         self._timed, self._edit, self._functions = timed, edit, list[str]()
-        # Otherwise a failure would cancel the other tasks, and their cleanup would keep a rerun from retrying it.
-        self._tasks_clean_up = scenario in CANCELLATIONS
+        # A failure cancels the other tasks, and after their cleanup only an operator can retry it.
+        self._tasks_clean_up = scenario in (*CANCELLATIONS, "retry")
         # The root's own steps reveal an edit at once, so the hard case has only tasks between the edit and the wait.
         self._ends_with_tasks = scenario == "edit" and seed % 2 == 0
         self.last_steps: dict[str, str] = {}  # of the tasks that clean up, by the label of their cleanup
