@@ -31,7 +31,8 @@ SECTIONS = {
     "Key-value store": "KeyValue DiskKeyValue iterate transaction watch Watch Change",
     "Locks and queues": "Coordinator Lock Semaphore Held Election Leader Queue Job Progress Part Failure Barrier Latch "
     "this_process",
-    "Durable workflows": "Flow step wait as_completed wait_first this_step sleep receive continue_as_new Flows "
+    "Durable workflows": "Flow step wait as_completed wait_first this_step sleep receive continue_as_new patched "
+    "Flows "
     "Schedule",
     "Testing and benchmarking": "Sandbox benchmark",
 }

@@ -115,6 +115,7 @@ def test_a_step_is_not_retried_after_a_cancellation(coord: Handle, how: str) -> 
     failing = step(fail_async if how == "async" else fail, retries=2)
     with pytest.raises(CancelledError):
         Flow(coord, "main", lambda: failing.remote().result() if how == "remote" else failing()).result()
+    until(lambda: "cancelled" in log)  # the run does not wait for a cancelled remote step's thread
     assert log == ["attempt", "cancelled"]
 
 

@@ -7,6 +7,7 @@ import importlib
 import inspect
 import json
 import pickletools
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -160,6 +161,8 @@ ACTORS = {
     "rayraft.ray.supervisor": ("Supervisor", "__init__ _end _main _watch follow pid status stop"),
 }
 PICKLES = (b"\x80\x04\x95", b"\x80\x05\x95")  # the beginning of a pickle, by protocol
+# A schedule stores the pickle of a tick's call in two parts, before and after the eight bytes of the tick.
+TICK_GAP = re.compile(rb"(?<=fromtimestamp\x94\x86\x94R\x94G)\x94C.", re.DOTALL)
 
 
 def stored_names(data: bytes) -> Iterator[str]:
@@ -167,7 +170,10 @@ def stored_names(data: bytes) -> Iterator[str]:
     for start in PICKLES:
         at = data.find(start)
         while at >= 0:
-            yield from _names_of_one(data[at:])
+            try:
+                yield from _names_of_one(data[at:])
+            except ValueError:
+                yield from _names_of_one(TICK_GAP.sub(bytes(8), data[at:], count=1))
             at = data.find(start, at + 1)
 
 
