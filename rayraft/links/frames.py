@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import enum
 import mmap
-import socket
 import struct
 from collections import deque
 from typing import Any, NamedTuple
+
+from rayraft.links.tls import AnySocket, TlsSocket
 
 _HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
 MAX_BODY_BYTES = 1 << 30  # bytes: four times a node's largest reply
@@ -65,7 +66,7 @@ class FrameReader:
         """Whether a large frame is partially received."""
         return self._large_frame is not None
 
-    def read(self, sock: socket.socket, scratch: memoryview) -> list[Frame]:
+    def read(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
         """Read from the socket once and return the frames that are now complete.
 
         Raise BlockingIOError if there is nothing to read, EOFError at the end of the stream, BrokenFrame or OSError.
@@ -102,7 +103,7 @@ class FrameReader:
         self._large_body[: len(begun)] = begun
         self._unfilled_body = memoryview(self._large_body)[len(begun) :]
 
-    def _read_large_frame(self, sock: socket.socket, large: tuple[int, int]) -> list[Frame]:
+    def _read_large_frame(self, sock: AnySocket, large: tuple[int, int]) -> list[Frame]:
         received = sock.recv_into(self._unfilled_body)
         if not received:
             raise EOFError
@@ -114,6 +115,25 @@ class FrameReader:
         return [Frame(*large, body)]
 
 
+class TlsFrameReader(FrameReader):
+    """Also reads the bytes that TLS has buffered, for which ``poll`` reports no event."""
+
+    __slots__ = ()
+
+    def read(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
+        frames = FrameReader.read(self, sock, scratch)
+        try:
+            while sock.has_unread:  # type: ignore[union-attr]
+                frames += FrameReader.read(self, sock, scratch)
+        except (BlockingIOError, EOFError):  # the socket reports its end again
+            pass
+        return frames
+
+
+def new_frame_reader(sock: AnySocket) -> FrameReader:
+    return TlsFrameReader() if isinstance(sock, TlsSocket) else FrameReader()
+
+
 class FrameWriter:
     """Sends frames without blocking, and buffers whatever the socket does not accept.
 
@@ -122,7 +142,7 @@ class FrameWriter:
 
     __slots__ = ("_buffers", "_sock", "buffered_bytes")
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: AnySocket) -> None:
         self._sock = sock
         self._buffers: deque[memoryview] = deque()
         self.buffered_bytes = 0  # buffered and not yet sent

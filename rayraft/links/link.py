@@ -17,8 +17,9 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from rayraft.links.frames import FrameReader, FrameWriter, Kind, new_read_buffer
+from rayraft.links.frames import FrameWriter, Kind, new_frame_reader, new_read_buffer
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
+from rayraft.links.tls import AnySocket
 
 log = logging.getLogger("rayraft")
 ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
@@ -47,14 +48,14 @@ class Link:
 
     def __init__(
         self,
-        sock: socket.socket,
+        sock: AnySocket,
         on_end: Callable[[LinkLost], None] = lambda _: None,
         explain: Callable[[LinkLost], BaseException] = lambda error: error,
     ) -> None:
         """``explain`` returns the exception for the calls in flight when the connection closes."""
         self._sock, self._on_close, self._make_close_error = sock, on_end, explain
         self.fd = sock.fileno()
-        self._reader, self._writer = FrameReader(), FrameWriter(sock)
+        self._reader, self._writer = new_frame_reader(sock), FrameWriter(sock)
         self._read_buffer = new_read_buffer()
         self._write_lock = threading.Lock()
         self._read_lock = threading.Lock()

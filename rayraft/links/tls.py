@@ -1,0 +1,139 @@
+"""TLS between the frames and a non-blocking socket.
+
+`ssl.SSLSocket` has no ``sendmsg``, hides buffered bytes from ``poll`` and raises its own errors when it would block,
+so the encryption is done by an `ssl.SSLObject` instead.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Sequence
+from typing import TypeAlias
+
+RECEIVE_BYTES = 256 << 10  # ciphertext per system call
+ENCRYPT_BYTES = 256 << 10  # plaintext per system call, which also limits the ciphertext that waits for the socket
+HANDSHAKE_RECORD = b"\x16"  # the first byte that a TLS client sends
+
+
+class TlsSocket:
+    """An encrypted connection with the methods of a socket that links use. One thread may read while another writes.
+
+    1. The lock is held while encrypting or decrypting, and never during a system call.
+    2. Plaintext counts as sent only once all its ciphertext is. The caller therefore keeps it buffered, waits until the
+       socket is writable, and offers the same bytes again.
+    3. ``poll`` does not see received bytes that were not returned yet, so a reader continues while `has_unread` is set.
+    """
+
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext, server_name: str | None = None) -> None:
+        """``context`` determines the side. A client verifies the certificate against ``server_name``."""
+        self._sock = sock
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
+        self._lock = threading.Lock()
+        self._unsent = memoryview(b"")  # ciphertext
+        self._unsent_plaintext_bytes = 0
+        self.has_unread = False
+        self.fileno, self.close, self.shutdown = sock.fileno, sock.close, sock.shutdown
+        self.getsockopt, self.setsockopt, self.getpeername = sock.getsockopt, sock.setsockopt, sock.getpeername
+        self.setblocking, self.settimeout = sock.setblocking, sock.settimeout
+
+    def check(self) -> None:
+        """Check invariant 2."""
+        assert bool(self._unsent) == bool(self._unsent_plaintext_bytes)
+
+    def handshake(self, deadline: float, max_bytes: int = RECEIVE_BYTES) -> None:
+        """Block until the handshake is complete, reading at most ``max_bytes``.
+
+        Raise TimeoutError at ``deadline`` (`time.monotonic`), ssl.SSLError or another OSError.
+        """
+        while True:
+            self._sock.settimeout(max(0.001, deadline - time.monotonic()))
+            try:
+                self._tls.do_handshake()
+                self.has_unread = bool(self._incoming.pending)
+                return
+            except ssl.SSLWantReadError:
+                pass
+            finally:
+                if self._outgoing.pending:  # after a failure, the alert that tells the other side why
+                    self._sock.sendall(self._outgoing.read())
+            if time.monotonic() >= deadline:
+                raise TimeoutError("the TLS handshake timed out")
+            if max_bytes <= 0:
+                raise ConnectionError("the TLS handshake is too long")
+            data = self._sock.recv(max_bytes)
+            if not data:
+                raise ConnectionError("the remote process closed the connection during the TLS handshake")
+            max_bytes -= len(data)
+            self._incoming.write(data)
+
+    def peer_certificate(self) -> bytes | None:
+        """Return the other side's certificate in DER form."""
+        return self._tls.getpeercert(binary_form=True)
+
+    def recv_into(self, buffer: memoryview) -> int:
+        """Read from the socket at most once. Return 0 at the end of the stream.
+
+        Raise BlockingIOError if no whole record has arrived, even if the socket is blocking.
+        """
+        data = b""
+        if not self.has_unread and not (data := self._sock.recv(RECEIVE_BYTES)):
+            return 0
+        filled, size, tls, incoming = 0, len(buffer), self._tls, self._incoming
+        with self._lock:
+            incoming.write(data)
+            try:
+                while True:
+                    count: int = tls.read(size - filled, buffer[filled:])  # type: ignore[arg-type,assignment]
+                    filled += count
+                    self.has_unread = bool(count and (incoming.pending or tls.pending()))
+                    if filled == size or not self.has_unread:
+                        return filled
+            except ssl.SSLWantReadError:
+                self.has_unread = False
+        if not filled:
+            raise BlockingIOError
+        return filled
+
+    def sendmsg(self, parts: Sequence[bytes | memoryview]) -> int:
+        """Return how many bytes of ``parts`` were sent, or raise BlockingIOError (invariant 2)."""
+        if not self._unsent:
+            plaintext = _first_bytes(parts, ENCRYPT_BYTES)
+            with self._lock:
+                self._unsent_plaintext_bytes = self._tls.write(plaintext)
+                self._unsent = memoryview(self._outgoing.read())
+        self._unsent = self._unsent[self._sock.send(self._unsent) :]
+        if self._unsent:
+            raise BlockingIOError
+        sent, self._unsent_plaintext_bytes = self._unsent_plaintext_bytes, 0
+        return sent
+
+    def sendall(self, data: bytes) -> None:
+        """Send a handshake message. The socket must be blocking."""
+        with self._lock:
+            self._tls.write(data)
+            ciphertext = self._outgoing.read()
+        self._sock.sendall(ciphertext)
+
+    def recv(self, size: int) -> bytes:
+        """Like `recv_into`, for handshake messages."""
+        buffer = memoryview(bytearray(size))
+        return bytes(buffer[: self.recv_into(buffer)])
+
+
+AnySocket: TypeAlias = socket.socket | TlsSocket
+
+
+def _first_bytes(parts: Sequence[bytes | memoryview], limit: int) -> bytes:
+    """Join the parts, so that a small frame takes one record."""
+    if sum(map(len, parts)) <= limit:
+        return b"".join(parts)
+    taken = []
+    for part in parts:
+        taken.append(memoryview(part)[:limit])
+        limit -= len(taken[-1])
+    return b"".join(taken)
