@@ -6,15 +6,17 @@ so the encryption is done by an `ssl.SSLObject` instead.
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import ssl
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
-RECEIVE_BYTES = 256 << 10  # ciphertext per system call
-ENCRYPT_BYTES = 256 << 10  # plaintext per system call, which also limits the ciphertext that waits for the socket
+# Bytes per system call. A connection's buffers grow to this size and never shrink.
+CHUNK_BYTES = 64 << 10
+MAX_HANDSHAKE_BYTES = 256 << 10
 HANDSHAKE_RECORD = b"\x16"  # the first byte that a TLS client sends
 
 
@@ -34,24 +36,38 @@ class TlsSocket:
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
         self._lock = threading.Lock()
-        self._unsent = memoryview(b"")  # ciphertext
-        self._unsent_plaintext_bytes = 0
+        self._unsent = b""  # ciphertext
+        self._unsent_plaintext_bytes = 0  # the size of the chunk that ``_unsent`` is the end of
         self.has_unread = False
         self.fileno, self.close, self.shutdown = sock.fileno, sock.close, sock.shutdown
         self.getsockopt, self.setsockopt, self.getpeername = sock.getsockopt, sock.setsockopt, sock.getpeername
         self.setblocking, self.settimeout = sock.setblocking, sock.settimeout
 
+    def __enter__(self) -> TlsSocket:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
     def check(self) -> None:
         """Check invariant 2."""
-        assert bool(self._unsent) == bool(self._unsent_plaintext_bytes)
+        assert not self._unsent or 0 < self._unsent_plaintext_bytes <= CHUNK_BYTES
 
-    def handshake(self, deadline: float, max_bytes: int = RECEIVE_BYTES) -> None:
+    def handshake(self, deadline: float, max_bytes: int = MAX_HANDSHAKE_BYTES) -> None:
         """Block until the handshake is complete, reading at most ``max_bytes``.
 
         Raise TimeoutError at ``deadline`` (`time.monotonic`), ssl.SSLError or another OSError.
         """
+        self._sock.settimeout(max(0.001, deadline - time.monotonic()))
+        for _ in self.handshake_steps(max_bytes):
+            if (seconds := deadline - time.monotonic()) <= 0:
+                raise TimeoutError("the TLS handshake timed out")
+            self._sock.settimeout(seconds)
+
+    def handshake_steps(self, max_bytes: int = MAX_HANDSHAKE_BYTES) -> Iterator[bool]:
+        """Perform the handshake, yielding before each read whether this side has sent anything yet."""
+        has_sent = False
         while True:
-            self._sock.settimeout(max(0.001, deadline - time.monotonic()))
             try:
                 self._tls.do_handshake()
                 self.has_unread = bool(self._incoming.pending)
@@ -60,16 +76,16 @@ class TlsSocket:
                 pass
             finally:
                 if self._outgoing.pending:  # after a failure, the alert that tells the other side why
-                    self._sock.sendall(self._outgoing.read())
-            if time.monotonic() >= deadline:
-                raise TimeoutError("the TLS handshake timed out")
+                    self._sock.sendall(self._outgoing.read())  # a new socket can buffer this much
+                    has_sent = True
             if max_bytes <= 0:
                 raise ConnectionError("the TLS handshake is too long")
-            data = self._sock.recv(max_bytes)
-            if not data:
-                raise ConnectionError("the remote process closed the connection during the TLS handshake")
-            max_bytes -= len(data)
-            self._incoming.write(data)
+            yield has_sent
+            with contextlib.suppress(BlockingIOError):
+                if not (data := self._sock.recv(min(max_bytes, CHUNK_BYTES))):
+                    raise ConnectionError("the remote process closed the connection during the TLS handshake")
+                max_bytes -= len(data)
+                self._incoming.write(data)
 
     def peer_certificate(self) -> bytes | None:
         """Return the other side's certificate in DER form."""
@@ -81,7 +97,7 @@ class TlsSocket:
         Raise BlockingIOError if no whole record has arrived, even if the socket is blocking.
         """
         data = b""
-        if not self.has_unread and not (data := self._sock.recv(RECEIVE_BYTES)):
+        if not self.has_unread and not (data := self._sock.recv(CHUNK_BYTES)):
             return 0
         filled, size, tls, incoming = 0, len(buffer), self._tls, self._incoming
         with self._lock:
@@ -100,17 +116,28 @@ class TlsSocket:
         return filled
 
     def sendmsg(self, parts: Sequence[bytes | memoryview]) -> int:
-        """Return how many bytes of ``parts`` were sent, or raise BlockingIOError (invariant 2)."""
-        if not self._unsent:
-            plaintext = _first_bytes(parts, ENCRYPT_BYTES)
-            with self._lock:
-                self._unsent_plaintext_bytes = self._tls.write(plaintext)
-                self._unsent = memoryview(self._outgoing.read())
-        self._unsent = self._unsent[self._sock.send(self._unsent) :]
+        """Send until the socket is full. Return how many bytes were sent, or raise BlockingIOError (invariant 2)."""
+        sent = 0
+        try:
+            if self._unsent:
+                self._send(self._unsent)
+                return self._unsent_plaintext_bytes
+            for chunk in (b"".join(parts),) if sum(map(len, parts)) <= CHUNK_BYTES else _chunks(parts):
+                with self._lock:
+                    self._unsent_plaintext_bytes = self._tls.write(chunk)
+                    ciphertext = self._outgoing.read()
+                self._send(ciphertext)
+                sent += len(chunk)
+        except BlockingIOError:
+            if not sent:
+                raise
+        return sent
+
+    def _send(self, ciphertext: bytes) -> None:
+        self._unsent = ciphertext  # in case the socket accepts nothing
+        self._unsent = ciphertext[self._sock.send(ciphertext) :]
         if self._unsent:
             raise BlockingIOError
-        sent, self._unsent_plaintext_bytes = self._unsent_plaintext_bytes, 0
-        return sent
 
     def sendall(self, data: bytes) -> None:
         """Send a handshake message. The socket must be blocking."""
@@ -128,12 +155,16 @@ class TlsSocket:
 AnySocket: TypeAlias = socket.socket | TlsSocket
 
 
-def _first_bytes(parts: Sequence[bytes | memoryview], limit: int) -> bytes:
-    """Join the parts, so that a small frame takes one record."""
-    if sum(map(len, parts)) <= limit:
-        return b"".join(parts)
-    taken = []
-    for part in parts:
-        taken.append(memoryview(part)[:limit])
-        limit -= len(taken[-1])
-    return b"".join(taken)
+def _chunks(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
+    """Regroup the parts into chunks of `CHUNK_BYTES`, so that small frames share a record."""
+    taken: list[memoryview] = []
+    room = CHUNK_BYTES
+    for part in map(memoryview, parts):
+        while len(part) >= room:
+            yield b"".join([*taken, part[:room]]) if taken else part[:room]
+            taken, part, room = [], part[room:], CHUNK_BYTES
+        if part:
+            taken.append(part)
+            room -= len(part)
+    if taken:
+        yield b"".join(taken)
