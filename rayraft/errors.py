@@ -143,6 +143,17 @@ class NodeRemoved(RayraftError):
     """The node was removed from its group. Neither its ID nor its data directory can be reused."""
 
 
+# --- gateways ---------------------------------------------------------------------------------------------------------
+
+
+class GatewayError(RayraftError, ConnectionError):
+    """The gateway is unreachable, or its certificate cannot be verified."""
+
+
+class AccessDenied(GatewayError):
+    """The gateway does not accept the token."""
+
+
 # --- storage ----------------------------------------------------------------------------------------------------------
 
 

@@ -6,7 +6,7 @@ import copy
 from collections import defaultdict
 from typing import NamedTuple
 
-from rayraft.errors import CommandTimeout, NoQuorum, RayraftError
+from rayraft.errors import CommandTimeout, GatewayError, NoQuorum, RayraftError
 from rayraft.machine.calls import decode_node_error
 from rayraft.machine.requests import Status, decode_leader_hint
 from rayraft.raft.types import NO_NODE, NodeId
@@ -70,6 +70,9 @@ class NodeErrors:
 
     def record_unreachable(self, node: NodeId, error: BaseException | None = None) -> None:
         """Record that a call to ``node`` failed or timed out."""
+        if isinstance(error, GatewayError):  # nothing is known about any node
+            self.reasons = dict.fromkeys([*self.reasons, node], NodeFailureReason(str(error), error, False))
+            return
         how = f"unreachable ({type(error).__name__})" if error is not None else "no reply"
         if node not in self.reasons or not self.reasons[node].self_reported:
             self.reasons[node] = NodeFailureReason(how, self_reported=False)

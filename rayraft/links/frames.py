@@ -27,6 +27,8 @@ class Kind(enum.IntEnum):
     LIFELINE = 7  # carries the name of the process, which holds this connection until it exits
     TRACED = 8  # like `SUBMIT`, but the reply starts with latency spans (`rayraft.machine.steps`)
     DEADMAN = 9  # its number is the node that holds this connection until its process exits
+    CONTROL = 10  # client to gateway (`rayraft.gateway.protocol`)
+    HEARTBEAT = 11  # gateway to client; its number is that of the last call received
 
 
 class Frame(NamedTuple):

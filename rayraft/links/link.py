@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from rayraft.links.frames import FrameWriter, Kind, new_frame_reader, new_read_buffer
+from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
 from rayraft.links.tls import AnySocket
 
@@ -29,6 +29,7 @@ ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
 INLINE_READ_SECONDS = 0.005
 MAX_BUFFERED_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
 TCP_INFO_MIN_RTT = struct.Struct("=148xI")  # `tcpi_min_rtt` in Linux's `struct tcp_info`, in microseconds
+_REPLY = int(Kind.REPLY)
 NO_RTT_SAMPLE = 0xFFFFFFFF
 NO_EVENTS, READ, READ_WRITE = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
 
@@ -51,9 +52,15 @@ class Link:
         sock: AnySocket,
         on_end: Callable[[LinkLost], None] = lambda _: None,
         explain: Callable[[LinkLost], BaseException] = lambda error: error,
+        on_frame: Callable[[Link, Frame], None] = lambda link, frame: None,
     ) -> None:
-        """``explain`` returns the exception for the calls in flight when the connection closes."""
+        """``explain`` returns the exception for the calls in flight when the connection closes.
+
+        ``on_frame`` receives the frames that are not replies, and must not raise.
+        """
         self._sock, self._on_close, self._make_close_error = sock, on_end, explain
+        self._on_frame = on_frame
+        self.was_active = False  # set whenever bytes arrive
         self.fd = sock.fileno()
         self._reader, self._writer = new_frame_reader(sock), FrameWriter(sock)
         self._read_buffer = new_read_buffer()
@@ -93,6 +100,21 @@ class Link:
         if not isinstance(failure, OSError):
             raise failure
         return call if answered else None
+
+    def send(self, kind: Kind, number: int, body: bytes) -> None:
+        """Send a frame that expects no reply, or drop it if the connection has closed."""
+        try:
+            with self._write_lock:
+                if not self.lost:
+                    self._writer.put(kind, number, body)
+                    if self._writer.buffered_bytes:
+                        self._thread.watch(self, READ_WRITE)
+        except OSError as error:
+            self.close(LinkLost(str(error)))
+
+    @property
+    def buffered_bytes(self) -> int:
+        return self._writer.buffered_bytes
 
     def flush(self) -> None:
         """Send more of the buffered bytes."""
@@ -138,10 +160,13 @@ class Link:
                 self._read_lock.release()
 
     def _read(self) -> None:
+        self.was_active = True
         try:
-            for _, number, body in self._reader.read(self._sock, self._read_buffer):
-                if (done := self._calls.pop(number, None)) is not None:
-                    _deliver(done, body)
+            for frame in self._reader.read(self._sock, self._read_buffer):
+                if frame.kind != _REPLY:
+                    self._on_frame(self, frame)
+                elif (done := self._calls.pop(frame.number, None)) is not None:
+                    _deliver(done, frame.body)
         except BlockingIOError:
             return
         except EOFError:
