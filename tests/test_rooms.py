@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
-ALWAYS = {"errors", "versions"}
+ALWAYS = {"errors", "lazy", "versions"}
 OLD_PLACES = {  # for stored pickles
     "client/sharded.py",
+    "machine/attributes.py",
     "machine/class_state.py",
     "machine/classes.py",
     "machine/former.py",
@@ -25,6 +26,7 @@ OLD_PLACES = {  # for stored pickles
 }
 MAY_IMPORT = {
     "errors": set[str](),
+    "lazy": set[str](),
     "versions": set[str](),
     "raft": set[str](),
     "links": set[str](),
@@ -100,7 +102,7 @@ def test_the_lab_is_loaded_only_by_its_own_commands() -> None:
         "print(*[name for name in sys.modules if name.startswith('rayraft.lab.')])"
     )
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).splitlines()[-1]
-    assert loaded.split() == ["rayraft.lab.bench", "rayraft.lab.bench.benchmark"], "the door of `rayraft.benchmark`"
+    assert not loaded.split()
 
 
 def test_an_import_that_runs_up_is_found() -> None:

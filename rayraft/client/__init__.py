@@ -1,1 +1,8 @@
 """The client: batches and numbers calls, finds the leader, and retries requests. It does not depend on Ray."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

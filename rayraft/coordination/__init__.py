@@ -1,1 +1,8 @@
 """Client API for locks, queues and workflows. `rayraft.machine.coordination` holds their replicated state."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,1 +1,8 @@
 """Links: authenticated direct TCP connections between processes. This package does not depend on Ray."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -10,6 +10,8 @@ from typing import Any, ClassVar, TypeAlias
 import cloudpickle
 
 from rayraft.errors import BadCall
+from rayraft.lazy import load_if_ray_is_imported
+from rayraft.machine.code.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.foreign import ForeignClass, foreign_reducer
 from rayraft.machine.sealed import Sealed
 
@@ -45,10 +47,20 @@ def seal_argument(method: str, name: int | str, argument: Any, sealed: Mapping[i
         raise serialization_error(method, [(name + 1 if isinstance(name, int) else name, argument)], error) from error
 
 
+class _Reducers(ChainMap[type, Any]):
+    """A dispatch table that loads the rules for Ray's types before it reports one of them as missing."""
+
+    def __missing__(self, kind: type) -> Any:
+        if str(getattr(kind, "__module__", "")).partition(".")[0] == "ray":
+            load_if_ray_is_imported()
+            return self.maps[0][kind]
+        raise KeyError(kind)
+
+
 class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles call arguments. Classes from ``__main__`` go by value, since other processes cannot import them."""
 
-    dispatch_table: ClassVar = ChainMap[type, Any]({}, *cloudpickle.Pickler.dispatch_table.maps)
+    dispatch_table: ClassVar = _Reducers({**FUNCTOOLS_REDUCERS}, *cloudpickle.Pickler.dispatch_table.maps)
 
 
 def reject_argument_type(kind: type, reason: str) -> None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from rayraft.errors import Unreadable
+from rayraft.lazy import load_if_ray_is_imported
 
 LEGACY_ACTOR_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
 
@@ -66,11 +67,17 @@ class Foreign:
         return getattr(self.open(), name)
 
     def _class(self) -> ForeignClass:
+        load_if_ray_is_imported()
         return _foreign_classes.get(self.kind) or ForeignClass(f"a {self.kind}", "a name or ID to look it up by", bytes)
 
     def open(self) -> Any:
         """Unpickle the object. Raise Unreadable if its system has shut down."""
         kind, cause = self._class(), None
+        if not _foreign_classes:  # unpickling would import Ray, and might start it
+            raise Unreadable(
+                f"this {self.kind} works only in a process that is connected to its Ray cluster, and this process has "
+                f"not imported Ray. Use it inside the cluster, or store {kind.storage_advice}"
+            )
         try:
             value = pickle.loads(self.data)
             if kind.is_alive(value):

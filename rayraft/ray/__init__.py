@@ -21,3 +21,10 @@ The layers, from top to bottom:
 Stored pickles and other versions of rayraft refer to modules in this package by name. `tests/releases/test_names.py`
 lists them.
 """
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

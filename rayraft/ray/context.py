@@ -9,10 +9,11 @@ import ray
 
 from rayraft.client.client import FORKED_MESSAGE
 from rayraft.errors import ClientClosed
+from rayraft.lazy import was_forked_from_ray
 
 REACHABILITY_TIMEOUT_SECONDS = 5.0
 
-_forked = False
+_forked = was_forked_from_ray()  # the fork may precede this import
 _shutting_down = _was_connected = False
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import enum
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
-
-from ray.exceptions import RayError
 
 from rayraft.archive.restoring import RestorePoint
 from rayraft.errors import RayraftError
@@ -52,7 +51,7 @@ def explain_no_reply(error: Exception) -> str:
     """Explain to an operator why a node did not report."""
     if isinstance(error, TimeoutError):
         return f"{error}: check that its machine is up and reachable"
-    if isinstance(error, RayError):
+    if isinstance(error, getattr(sys.modules.get("ray.exceptions"), "RayError", ())):  # clients may not have Ray
         return "its process has exited; Ray restarts it once its machine is up, or it moves with its disk"
     return str(error)
 

@@ -1,1 +1,8 @@
 """The client side of sharding: one object partitioned by key across many groups."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from rayraft.client.handle import Handle
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.progress import ProgressReporter
+from rayraft.lazy import load_if_ray_is_imported
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
@@ -27,12 +28,22 @@ class WorkflowRuntime:
 
     def __init__(self) -> None:
         self.runs: set[RunExecution] = set()
-        self.backend = WorkflowBackend()  # `rayraft.ray` installs its own
+        self._backend = WorkflowBackend()
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
         self._is_reporting = False
         self._reporters = WeakKeyDictionary[Any, ProgressReporter]()  # by run, from its first report
+
+    @property
+    def backend(self) -> WorkflowBackend:
+        """This process's backend. `rayraft.ray` installs its own once the process has imported Ray."""
+        load_if_ray_is_imported()
+        return self._backend
+
+    @backend.setter
+    def backend(self, backend: WorkflowBackend) -> None:
+        self._backend = backend
 
     @contextmanager
     def register_run(self, run: RunExecution) -> Generator[None]:

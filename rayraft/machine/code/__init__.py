@@ -1,1 +1,8 @@
 """Ship a user's class to the nodes, store it there, and detect when its code has changed."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:  # stored pickles look up `Code` here
+    __getattr__, __dir__ = lazy_attributes(__name__, {"Code": "rayraft.machine.code.fingerprint"})

@@ -16,7 +16,6 @@ import importlib
 import re
 import sys
 import sysconfig
-import time
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -28,6 +27,7 @@ from typing import Any, ClassVar, TypeAlias
 import msgspec
 
 from rayraft.errors import ClassNotLoadable
+from rayraft.lazy import IMPORT_TIME, load_available
 
 MAIN_MODULE = "__main__"
 # rayraft's built-in classes are stored like user modules, so that a later version cannot change how stored data
@@ -44,7 +44,6 @@ MAX_MODULE_CHARS = 1 << 20  # only a hash is stored for a larger module
 MAX_TOTAL_SOURCE_CHARS = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
 _SITE_DIRECTORIES = {"site-packages", "dist-packages"}
 _STDLIB_PATHS = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
-_PROCESS_START_TIME = time.time()
 _LOGICAL_LINE_PATTERN = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
 _IMPORT_STATEMENT_PATTERN = re.compile(
     rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LOGICAL_LINE_PATTERN})"
@@ -229,6 +228,7 @@ class Overlay:
         if self.is_installed:
             return
         uninstall_overlay()
+        load_available()
         Overlay.current = self
         self._shadowed_modules = self._imported_modules()
         if self._modules is None:
@@ -366,8 +366,4 @@ def _was_loaded_from_source(module: ModuleType, source: Source) -> bool:
     file = getattr(module, "__file__", None)
     if not file:
         return not source.file and hasattr(module, "__path__")
-    return (
-        source.text is not None
-        and _read_source(file) == source.text
-        and Path(file).stat().st_mtime < _PROCESS_START_TIME
-    )
+    return source.text is not None and _read_source(file) == source.text and Path(file).stat().st_mtime < IMPORT_TIME

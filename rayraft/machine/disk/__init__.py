@@ -1,1 +1,8 @@
 """State on disk: `DiskDict`, and the rows behind all the DiskDicts of one replica."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,1 +1,8 @@
 """Move rows between shards: copy, verify, then delete. `rayraft.spread.resharding` drives the steps."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,1 +1,8 @@
 """The Ray-specific part of the client: finding and calling nodes, and draining commands at exit."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,1 +1,8 @@
 """Operations on a group: membership changes, rolling restarts, upgrades, backups and repairs."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -13,6 +13,7 @@ import ray
 from ray.exceptions import ActorDiedError
 
 from rayraft.errors import MembershipRefused, NoQuorum, RayraftError
+from rayraft.lazy import load_everything
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.names import find_nodes, is_shard, list_groups, shard_number_of
@@ -213,6 +214,7 @@ def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None)
         )
         rules = status.rules if isinstance(status, Supervision) else Rules()
         spec = members.spec_of(cluster, cluster.leader(seconds_left()))
+        load_everything()  # sets `replace_supervisor`
         environment.call(spec, replace_supervisor, spec.group, rules)
 
 

@@ -1,1 +1,8 @@
 """The internals of a node process. Its remote interface is `rayraft.ray.node`."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

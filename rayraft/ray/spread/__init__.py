@@ -1,1 +1,8 @@
 """Sharded objects: start, find and manage all shards as a unit."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,1 +1,8 @@
 """The phases of `rayraft.start`: validate the options, plan, then launch a group or attach to a running one."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,1 +1,8 @@
 """Building blocks for `rayraft.ray.flows`: runtime environments, actor lifecycle, dispatching and steps."""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -3,3 +3,10 @@
 An idle Ray worker uses 110 MB and nearly 1% of a core. A process without Ray, forked from a preloaded parent, uses a
 tenth of the memory and no CPU time.
 """
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

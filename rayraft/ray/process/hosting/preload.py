@@ -3,7 +3,9 @@
 import gc
 
 import rayraft.ray.process.hosting.guest
+from rayraft.lazy import load_everything
 
 __all__ = ["rayraft"]
+load_everything()
 gc.collect()
 gc.freeze()  # a collection writes to every object it visits, which defeats copy-on-write

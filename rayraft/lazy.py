@@ -1,0 +1,92 @@
+"""Lazy imports, which let a client outside the cluster run without Ray and RocksDB.
+
+Some modules install hooks when they are imported, and some processes must not import late. So:
+
+1. A process that imported Ray before rayraft loads everything in `import rayraft`. That includes every Ray worker, so
+   a node imports nothing while it applies a command or after it forks.
+2. A process that imports Ray later loads everything when it next resolves a public name, or needs a hook that the Ray
+   side installs (`load_if_ray_is_imported`).
+3. Every module that needs no Ray is loaded before stored source replaces the built-in classes, so that none of them
+   binds names from another version (`load_available`).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any
+
+IMPORT_TIME = time.time()  # when this process first imported rayraft
+
+_is_fully_loaded = False
+_was_forked_from_ray = False
+
+
+def lazy_attributes(
+    package: str, module_by_name: Mapping[str, str] | None = None
+) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+    """Return a package's ``__getattr__`` and ``__dir__``, which import its submodules and these names on first use."""
+    scope, table = vars(sys.modules[package]), module_by_name or {}
+
+    def get(name: str) -> Any:
+        if name in table:
+            value = scope[name] = getattr(import_module(table[name]), name)
+            if package == "rayraft":
+                load_if_ray_is_imported()
+            return value
+        if name.isidentifier() and not name.startswith("_"):
+            submodule = f"{package}.{name}"
+            if submodule in sys.modules or find_spec(submodule) is not None:
+                module = import_module(submodule)
+                if hasattr(module, "__path__") and "__getattr__" not in vars(module):  # such as one with frozen source
+                    vars(module)["__getattr__"] = lazy_attributes(submodule)[0]
+                return module
+        raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name, obj=sys.modules[package])
+
+    return get, lambda: sorted({*scope, *table})
+
+
+def load_if_ray_is_imported() -> None:
+    """Call `load_everything` if the process has imported Ray. Until then, no Ray object or connection can exist."""
+    if not _is_fully_loaded and sys.modules.get("ray") is not None:
+        load_everything()
+
+
+def load_everything() -> None:
+    """Import all modules behind the public API, with Ray and RocksDB, and bind the public names."""
+    global _is_fully_loaded
+    _bind_public_names(with_ray=True)
+    import_module("rayraft.ray.connecting")
+    import_module("rayraft.ray.flows")  # installs the workflow backend
+    _is_fully_loaded = True
+
+
+def load_available() -> None:
+    """Import the modules behind the public API, except for those that would be the first to import Ray."""
+    load_if_ray_is_imported()
+    if not _is_fully_loaded:
+        _bind_public_names(with_ray=False)
+
+
+def _bind_public_names(*, with_ray: bool) -> None:
+    scope = vars(sys.modules["rayraft"])
+    for name, module in scope["_MODULE_BY_NAME"].items():
+        if name not in scope and (with_ray or not module.startswith("rayraft.ray.")):
+            scope[name] = getattr(import_module(module), name)
+
+
+def was_forked_from_ray() -> bool:
+    """Return whether this process was forked from one that was connected to Ray."""
+    return _was_forked_from_ray
+
+
+def _after_fork() -> None:
+    global _was_forked_from_ray
+    _was_forked_from_ray = getattr(sys.modules.get("ray"), "is_initialized", bool)()
+
+
+os.register_at_fork(after_in_child=_after_fork)

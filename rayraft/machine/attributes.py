@@ -1,0 +1,3 @@
+"""Re-exports that keep stored pickles loadable (`rayraft.versions.pickled_as`)."""
+
+from rayraft.machine.code.migration import NewAttributes as NewAttributes
