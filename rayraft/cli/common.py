@@ -26,7 +26,6 @@ import rayraft
 from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -50,7 +49,6 @@ OPTION_NAME_BY_PARAMETER: Final = {
 # Accepted for compatibility, but not shown in --help.
 LEGACY_OPTIONS: Final = {"--although-answered", "--in-parts", "--spread", "--story", "--without-absent"}
 
-lab_app = typer.Typer(rich_markup_mode="rich")  # holds the commands in `rayraft.cli.lab`
 app = typer.Typer(
     name="rayraft",
     no_args_is_help=True,
@@ -83,8 +81,7 @@ def command(
 
     def register(function: Function) -> Function:
         help_text = build_help(function.__doc__, exit_codes)
-        owner = lab_app if panel in (HELP_PANEL_GETTING_STARTED, HELP_PANEL_BENCH_AND_TEST) else group
-        owner.command(name, cls=CommandWithAliases, help=help_text, rich_help_panel=panel)(
+        group.command(name, cls=CommandWithAliases, help=help_text, rich_help_panel=panel)(
             with_one_line_errors(function)
         )
         return function
@@ -117,6 +114,8 @@ def flag(*names: str, help: str, panel: str | None = None) -> Any:
 
 
 def check_node_count(nodes: int) -> int:
+    from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error  # too slow to import for --help
+
     if nodes not in GROUP_SIZES:
         raise typer.BadParameter(str(invalid_group_size_error(nodes)))
     return nodes

@@ -14,10 +14,10 @@ from rich.markup import escape
 from rayraft.cli.common import (
     HELP_PANEL_BENCH_AND_TEST,
     Function,
+    app,
     build_help,
     command,
     flag,
-    lab_app,
     stderr_console,
     with_one_line_errors,
 )
@@ -74,7 +74,7 @@ def _bench_help_text() -> str:
 
 
 bench = typer.Typer(invoke_without_command=True)
-lab_app.add_typer(bench, name="bench", help=_bench_help_text(), rich_help_panel=HELP_PANEL_BENCH_AND_TEST)
+app.add_typer(bench, name="bench", help=_bench_help_text(), rich_help_panel=HELP_PANEL_BENCH_AND_TEST)
 
 
 def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
