@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from rayraft.client.trace import Trace
     from rayraft.client.transactions import transaction
     from rayraft.client.watch import Change, Watch, watch
+    from rayraft.connecting import connect
     from rayraft.coordination.flow import Flow, continue_as_new
     from rayraft.coordination.flows import Flows
     from rayraft.coordination.ledger import Part, Progress
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from rayraft.coordination.steps import as_completed, step, this_step, wait, wait_first
     from rayraft.coordination.tasks import Failure
     from rayraft.errors import (
+        AccessDenied,
         ArchiveError,
         ArchiveFenced,
         ArchiveInUse,
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
         DiskFull,
         FlowStopped,
         FlowTimeout,
+        GatewayError,
         GroupExists,
         LockLost,
         LostDisk,
@@ -84,7 +87,6 @@ if TYPE_CHECKING:
     from rayraft.machine.parting import by_key
     from rayraft.machine.typed import Replicated
     from rayraft.ray.cluster import Cluster, forget
-    from rayraft.ray.connecting import connect
     from rayraft.ray.placement import Placement
     from rayraft.ray.restore import restore
     from rayraft.ray.settings import Settings
@@ -130,6 +132,7 @@ _MODULE_BY_NAME = {
     "wait": "rayraft.coordination.steps",
     "wait_first": "rayraft.coordination.steps",
     "Failure": "rayraft.coordination.tasks",
+    "AccessDenied": "rayraft.errors",
     "ArchiveError": "rayraft.errors",
     "ArchiveFenced": "rayraft.errors",
     "ArchiveInUse": "rayraft.errors",
@@ -150,6 +153,7 @@ _MODULE_BY_NAME = {
     "DiskFull": "rayraft.errors",
     "FlowStopped": "rayraft.errors",
     "FlowTimeout": "rayraft.errors",
+    "GatewayError": "rayraft.errors",
     "GroupExists": "rayraft.errors",
     "LockLost": "rayraft.errors",
     "LostDisk": "rayraft.errors",
@@ -195,7 +199,7 @@ _MODULE_BY_NAME = {
     "Replicated": "rayraft.machine.typed",
     "Cluster": "rayraft.ray.cluster",
     "forget": "rayraft.ray.cluster",
-    "connect": "rayraft.ray.connecting",
+    "connect": "rayraft.connecting",
     "Placement": "rayraft.ray.placement",
     "restore": "rayraft.ray.restore",
     "Settings": "rayraft.ray.settings",
@@ -205,6 +209,7 @@ _MODULE_BY_NAME = {
 }
 
 __all__ = [
+    "AccessDenied",
     "Archive",
     "ArchiveError",
     "ArchiveFenced",
@@ -240,6 +245,7 @@ __all__ = [
     "FlowStopped",
     "FlowTimeout",
     "Flows",
+    "GatewayError",
     "GroupExists",
     "Handle",
     "Held",

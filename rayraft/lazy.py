@@ -60,7 +60,7 @@ def load_everything() -> None:
     """Import all modules behind the public API, with Ray and RocksDB, and bind the public names."""
     global _is_fully_loaded
     _bind_public_names(with_ray=True)
-    import_module("rayraft.ray.connecting")
+    import_module("rayraft.ray.spread.cluster")
     import_module("rayraft.ray.flows")  # installs the workflow backend
     _is_fully_loaded = True
 

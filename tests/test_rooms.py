@@ -20,6 +20,7 @@ OLD_PLACES = {  # for stored pickles
     "machine/classes.py",
     "machine/former.py",
     "machine/travelling.py",
+    "ray/connecting.py",
     "ray/hosting/handle.py",
     "ray/hosting/host.py",
     "ray/sharding.py",
@@ -38,10 +39,13 @@ MAY_IMPORT = {
     "coordination": {"storage", "machine", "archive", "client"},
     "spread": {"machine", "client"},
     "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "spread"},
+    "gateway": {"raft", "links", "machine", "client"},
     "console": set[str](),
     "lab": set[str](),
     "chaos": {"lab"},  # an old place, for the tests of users
 }
+MAY_IMPORT["ray"] |= {"gateway"}
+MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
 MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
 MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "console", "rayraft"}
 

@@ -21,6 +21,7 @@ from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callb
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call, encode_fenced
+from rayraft.machine.marks import marked_methods
 from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
 
 if TYPE_CHECKING:
@@ -364,6 +365,30 @@ def _rebuild(
     group: SerializedGroup, timeout_s: float, reads: Reads, fence: str = "", durability: str = QUORUM
 ) -> Handle:
     return Handle(group.access().with_durability(durability), group, timeout_s, reads, fence)
+
+
+def check_handle_class(cls: type | None, handle: Handle) -> Handle:
+    """Return the handle, or raise BadConfiguration if its group has no command in common with ``cls``.
+
+    Other differences are allowed, because a client may be newer or older than its group during a deployment.
+    """
+    if cls is not None and handle._group.commands.isdisjoint(marked_methods(cls)):
+        handle.close()
+        raise BadConfiguration(
+            f"{handle.name!r} does not run {cls.__name__}: its commands are "
+            f"{', '.join(sorted(handle._group.commands))}. Check the name, or connect without a class"
+        )
+    return handle
+
+
+def is_same_group(first: Handle, second: Handle) -> bool:
+    """Return whether two handles call the same group. Through a gateway, a name may belong to another cluster."""
+    return first.name == second.name and _remote_cluster_id(first) == _remote_cluster_id(second)
+
+
+def _remote_cluster_id(handle: Handle) -> str:
+    find: Callable[[Handle], str] | None = getattr(handle._group, "remote_cluster_id", None)
+    return "" if find is None else find(handle)
 
 
 def _fence_string(lock: Any) -> str:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, NoReturn
 
 from rayraft.client.durability import ARCHIVE
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, is_same_group
 from rayraft.client.hints import reject_await
 from rayraft.client.waiting import (
     LazyCall,
@@ -405,7 +405,7 @@ class Flow(Primitive):
                 ) from error
             code = PackedCode(NO_STORED_CODE, Classes() if parent is None else parent.classes.copy())
         group = self._coordinator
-        inherits = parent is not None and parent.coordinator.name == group.name and parent.is_archived
+        inherits = parent is not None and parent.is_archived and is_same_group(parent.coordinator, group)
         if inherits or group._access.durability == ARCHIVE:
             code = code._replace(data=flag_as_archived(code.data))
         self._code = code, hash_run_arguments(self._function)
@@ -479,7 +479,7 @@ class Flow(Primitive):
                 raise rejection
 
         group = self._coordinator
-        if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and features_of(group).lifecycle:
+        if isinstance(scope, Branch) and is_same_group(scope.run.coordinator, group) and features_of(group).lifecycle:
             yield from send_from_run(scope, self, data, rejection)
         else:
             yield from perform_recorded_operation(self, "send", sending)

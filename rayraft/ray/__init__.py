@@ -4,7 +4,8 @@ The layers, from top to bottom:
 
 | modules | purpose |
 | --- | --- |
-| `starting`, `connecting`, `restore`, `cluster` | the public API |
+| `starting`, `restore`, `cluster` | the public API |
+| `gateway` | the groups behind a gateway, and its detached actor |
 | `supervisor`, `reconcile`, `supervision` | the actor that moves and replaces nodes, and its policy |
 | `flows`, `workflows/` | workflow workers, their dispatcher and their runtime environments |
 | `spread/` | management of sharded objects |

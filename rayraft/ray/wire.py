@@ -10,7 +10,8 @@ from rayraft.errors import WrongVersion
 from rayraft.raft.types import AnyMessage
 
 # The newest protocol version that this release supports, and the oldest that it is compatible with. Raise the oldest
-# whenever nodes of two versions could disagree on the meaning of a message or the effect of a command.
+# whenever nodes of two versions could disagree on the meaning of a message or the effect of a command. If clients
+# are affected, also raise `rayraft.gateway.handshake.PARTY`.
 PROTOCOL_VERSION = 12
 ARCHIVE_PROTOCOL = 11  # the first version whose nodes can archive
 MOVE_PROTOCOL = 12  # the first version whose nodes verify a move between shards

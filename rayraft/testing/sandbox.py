@@ -11,11 +11,10 @@ from math import inf
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from rayraft.client.config import ClientConfig, check_timeout
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.ray.connecting import check_handle_class
 from rayraft.ray.names import check_group_name
 from rayraft.ray.starting import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint

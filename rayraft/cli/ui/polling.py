@@ -19,12 +19,12 @@ from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
 from rayraft.client.handle import Handle
 from rayraft.client.reads import MONITORING_READS
+from rayraft.connecting import connect
 from rayraft.coordination.features import features_of
 from rayraft.coordination.flows import Flows
 from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.connecting import connect
 from rayraft.ray.names import find_nodes, list_groups
 from rayraft.ray.operate.actors import call_all
 from rayraft.ray.operate.events import fetch_events

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rayraft.client.handle import is_same_group
 from rayraft.client.waiting import SyncOrAsync, Timeouts, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
@@ -39,7 +40,7 @@ class ParentCall(NamedTuple):
         return cls(run, bool(run.cancellation.reason) and not run.cancellation.is_undelivered(claim.branch))
 
     def shares_group(self, flow: Flow) -> bool:
-        return flow._coordinator.name == self.run.coordinator.name
+        return is_same_group(flow._coordinator, self.run.coordinator)
 
     def may_suspend(self, flow: Flow) -> bool:
         """Return whether the coordinator can resume the workflow when the other run ends."""

@@ -23,7 +23,7 @@ from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
-from rayraft.ray.cluster import Cluster, Found, Passed, find_cluster, stop_supervisor
+from rayraft.ray.cluster import Cluster, Found, Passed, connect, find_cluster, stop_supervisor
 from rayraft.ray.names import Groups, find_nodes, list_groups, shard_name, shard_number_of, shard_numbers_in
 from rayraft.ray.operate.actors import gather, map_concurrently
 from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, seconds_left
@@ -35,6 +35,7 @@ from rayraft.ray.operate.repairing import is_stuck
 from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
 from rayraft.ray.operate.upgrades import dry_run_migration, groups_to_upgrade
 from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
+from rayraft.ray.session import is_connected
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.spread.backups import replacing_backup
 from rayraft.ray.spread.resharding import reshard
@@ -145,6 +146,16 @@ def _fetch_routing_table(first: GroupActors, initial_shards: int, timeout_s: flo
         return decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), initial_shards)
     finally:
         client.end_session_and_close()
+
+
+def connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
+    """Return a handle to an object of this Ray cluster, sharded or not."""
+    try:
+        return connect(name, timeout_s=timeout_s, config=config)
+    except NoSuchGroup:
+        if not is_connected() or not shard_numbers_in(list_groups(), name):
+            raise
+    return connect_sharded(name, config or ClientConfig(), timeout_s)
 
 
 def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> ShardedHandle:

@@ -1,0 +1,83 @@
+"""Connect to a running object: by name inside its Ray cluster, or by URL through a gateway."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, overload
+
+from rayraft.client.config import ClientConfig, check_timeout
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
+from rayraft.errors import BadConfiguration
+from rayraft.gateway.url import is_url
+from rayraft.machine.user_class import unwrap_user_class
+from rayraft.versions import pickled_as
+
+if TYPE_CHECKING:
+    from os import PathLike
+
+    from rayraft.machine.typed import Instance
+    from rayraft.ray.typed import ClassOf
+
+
+@overload
+def connect(
+    name: str,
+    *,
+    timeout_s: float = ...,
+    config: ClientConfig | None = ...,
+    token: str | None = ...,
+    ca_file: str | PathLike[str] | None = ...,
+) -> Handle: ...
+@overload
+def connect(
+    name: str,
+    machine: ClassOf[Instance],
+    *,
+    timeout_s: float = ...,
+    config: ClientConfig | None = ...,
+    token: str | None = ...,
+    ca_file: str | PathLike[str] | None = ...,
+) -> Instance: ...
+@pickled_as("rayraft.ray.connecting")
+def connect(
+    name: str,
+    machine: Any = None,
+    *,
+    timeout_s: float = DEFAULT_TIMEOUT_S,
+    config: ClientConfig | None = None,
+    token: str | None = None,
+    ca_file: str | PathLike[str] | None = None,
+) -> Any:
+    """Return a handle to a running object.
+
+    A name finds the object from any driver, task, actor or notebook in its Ray cluster. If this process is not
+    connected to Ray, it connects to the cluster at RAY_ADDRESS or to one on this machine. It never starts a Ray
+    cluster.
+
+    A URL, ``rayraft://HOST:PORT/NAME``, reaches the object from anywhere through `rayraft gateway`, without Ray.
+
+    Args:
+        name: The name passed to `rayraft.start`, or a URL.
+        machine: The object's class, used to type the handle. It is not sent to the group.
+        timeout_s: The timeout for calls on the handle, in seconds.
+        config: See `ClientConfig`.
+        token: For a URL, one of the gateway's tokens. Defaults to RAYRAFT_TOKEN.
+        ca_file: For a URL, the PEM file of the authority that signed the gateway's certificate. Defaults to
+            RAYRAFT_CA_FILE, or else to the system's authorities. A fingerprint in the URL takes its place.
+
+    Raises NoSuchGroup, NoQuorum if no node responds, or BadConfiguration if the group has no command in common
+    with ``machine``. With a URL, it also raises GatewayError and AccessDenied.
+    """
+    cls = None if machine is None else unwrap_user_class(machine)
+    if is_url(name):
+        from rayraft.connecting.remote import connect_to_url
+
+        check_timeout(timeout_s)
+        return check_handle_class(cls, connect_to_url(name, token, ca_file, config or ClientConfig(), timeout_s))
+    if token is not None or ca_file is not None:
+        raise BadConfiguration(
+            f"token and ca_file apply to a gateway's URL, but {name!r} is a name. Use rayraft://HOST:PORT/NAME, or "
+            "omit them inside the Ray cluster"
+        )
+    from rayraft.ray.spread.cluster import connect_by_name
+
+    return check_handle_class(cls, connect_by_name(name, config, timeout_s))

@@ -1,0 +1,212 @@
+"""Handles that reach their object through a gateway. Stored pickles refer to the names in this module."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import pickle
+import sys
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from types import ModuleType
+from typing import Any, NoReturn, cast
+
+from rayraft.client.client import Client, KeepAlive, wait_for_pending_commands
+from rayraft.client.config import ClientConfig
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle
+from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
+from rayraft.coordination.mailbox import release_all_holdings
+from rayraft.coordination.replay.backend import WorkflowBackend
+from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.errors import BadConfiguration, ClientClosed, NoSuchGroup
+from rayraft.gateway import keepalive
+from rayraft.gateway.connection import GatewayConnection, connection_to
+from rayraft.gateway.endpoints import GatewayEndpoints
+from rayraft.gateway.protocol import Describe, Description, EnsureWorkers, GetStatus, ListNodes, NodeList, Target
+from rayraft.gateway.tokens import TOKEN_VARIABLE, Credentials
+from rayraft.gateway.url import GatewayAddress, parse_url
+from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.routing_table import decode_table
+from rayraft.raft.types import NodeId
+from rayraft.spread.handle import ShardedHandle, ShardedObject
+from rayraft.versions import between_versions
+
+_known_credentials: dict[GatewayAddress, Credentials] = {}  # the last ones that each gateway has accepted
+_shared_clients: dict[tuple[GatewayAddress, Target, ClientConfig], Client] = {}
+os.register_at_fork(after_in_child=_shared_clients.clear)
+
+
+def connect_to_url(
+    url: str, token: str | None, ca_file: str | os.PathLike[str] | None, config: ClientConfig, timeout_s: float
+) -> Handle:
+    address, name = parse_url(url)
+    connection = connection_to(address, Credentials.of(token, ca_file))
+    found = connection.request(Describe(Target(name)), Description, max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS))
+    _known_credentials[address] = connection.credentials
+    commands = frozenset(method for method, is_command in found.methods.items() if is_command)
+    queries = frozenset(found.methods) - commands
+    group = RemoteGroup(name, commands, queries, config, found.sealed, address, found.cluster_id)
+    handles = [
+        _new_handle(connection, replace(group, name=shard), nodes, timeout_s) for shard, nodes in found.nodes.items()
+    ]
+    if not found.routes:
+        return PartHandle(handles[0]._access, group, timeout_s) if "#" in name else handles[0]
+    find = partial(RemoteCluster, address)
+    spread = ShardedObject(name, commands, queries, pickle.loads(found.routes), find, _connect_shard, found.sealed)
+    return ShardedHandle((), spread, router=spread.router(handles, decode_table(found.table) if found.table else None))
+
+
+def _new_handle(connection: GatewayConnection, group: RemoteGroup, nodes: Iterable[NodeId], timeout_s: float) -> Handle:
+    client = _new_client(connection, group, nodes)
+    return Handle(ClientProvider(lambda _: (client, client.hold()), group.config), group, timeout_s)
+
+
+def _new_client(
+    connection: GatewayConnection, group: RemoteGroup, nodes: Iterable[NodeId], linger_s: float = 0.0
+) -> Client:
+    endpoints = GatewayEndpoints(connection, group.target, nodes)
+    keepalive.keepalives.add(endpoints)
+    _drain_at_exit()
+    if (local := _local_cluster()) is not None:
+        local.drain_after_tasks()
+    return Client(endpoints, group.config, linger_s=linger_s)
+
+
+def _connect_shard(spread: ShardedObject, number: int, first: Handle, shared: bool) -> Handle:
+    """Return a handle to a shard that a router has just discovered."""
+    group = replace(cast("RemoteGroup", first._group), name=f"{spread.name}#{number}")
+    if shared:
+        return Handle(group.access(), group)
+    connection = _connection_for(group.address)
+    nodes = connection.request(ListNodes(group.target), NodeList, DEFAULT_TIMEOUT_S).nodes
+    return _new_handle(connection, group, nodes, first._timeout_s)
+
+
+def _connection_for(address: GatewayAddress) -> GatewayConnection:
+    """Return the connection for a handle that was passed to this process, and so has no token."""
+    if address not in _known_credentials and not os.environ.get(TOKEN_VARIABLE):
+        raise BadConfiguration(
+            f"this handle uses the gateway at {address}, but its token is not passed along with it. Set "
+            f"{TOKEN_VARIABLE} in this process, or first call rayraft.connect({address.url('NAME')!r}, token=...)"
+        )
+    return connection_to(address, _known_credentials.get(address) or Credentials.of())
+
+
+def _local_cluster() -> ModuleType | None:
+    """Return `rayraft.ray.gateway` if this process is in a Ray cluster. Never import Ray."""
+    if not getattr(sys.modules.get("ray"), "is_initialized", bool)():
+        return None
+    from rayraft.ray import gateway
+
+    return gateway
+
+
+@cache
+def _drain_at_exit() -> None:
+    @atexit.register
+    def drain() -> None:
+        with contextlib.suppress(KeyboardInterrupt):
+            wait_for_pending_commands("the end of this process")
+            release_all_holdings()  # no machine of the cluster can confirm that this process has exited
+            wait_for_pending_commands("the end of this process")
+
+
+def _gateway_endpoints(handle: Handle) -> GatewayEndpoints | None:
+    """Return None if the handle was passed into its group's own Ray cluster, where it needs no gateway."""
+    endpoints = handle._access.client(handle._timeout_s)[0]._endpoints
+    return endpoints if isinstance(endpoints, GatewayEndpoints) else None
+
+
+class GatewayBackend(WorkflowBackend):
+    """Has the gateway create the workers, in its own runtime environment."""
+
+    def ensure_workers(self, coordinator: Handle, modules: str = "") -> str:
+        if (endpoints := _gateway_endpoints(coordinator)) is None:
+            return workflow_runtime.backend.ensure_workers(coordinator, modules)
+        return endpoints.connection.request(EnsureWorkers(endpoints.target, modules), str, coordinator._timeout_s)
+
+    def restore_workers(self, coordinator: Handle) -> None:
+        if (endpoints := _gateway_endpoints(coordinator)) is None:
+            workflow_runtime.backend.restore_workers(coordinator)
+        else:
+            endpoints.connection.request(EnsureWorkers(endpoints.target, None), str, coordinator._timeout_s)
+
+
+@between_versions
+@dataclass(frozen=True, slots=True)
+class RemoteGroup:
+    """The group of a handle that was made from a URL. It holds no credentials, so it is its own picklable form."""
+
+    name: str
+    commands: frozenset[str]
+    queries: frozenset[str]
+    config: ClientConfig
+    sealed: SealedArguments
+    address: GatewayAddress
+    _cluster_id: str
+
+    run_host = GatewayBackend()
+
+    @property
+    def target(self) -> Target:
+        return Target(self.name, self._cluster_id)
+
+    def remote_cluster_id(self, handle: Handle) -> str:
+        """See `rayraft.client.handle.is_same_group`."""
+        return self._cluster_id if _gateway_endpoints(handle) else ""
+
+    def operator(self) -> RemoteCluster:
+        return RemoteCluster(self.address, self.name, self._cluster_id)
+
+    def passed(self, config: ClientConfig) -> RemoteGroup:
+        return replace(self, config=config)
+
+    def access(self) -> ClientProvider:
+        return ClientProvider(self._acquire_client, self.config, shared=True)
+
+    def _acquire_client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
+        """Return the client that this process's passed handles share. Inside the group's cluster, it needs no token."""
+        key = self.address, self.target, self.config
+        if (client := _shared_clients.get(key)) is not None:
+            if client.is_drained:
+                client = _shared_clients[key] = client.successor()
+            with contextlib.suppress(ClientClosed):
+                return client, client.hold()
+            _shared_clients.pop(key, None)
+        if self.address not in _known_credentials and (local := _local_cluster()) is not None:
+            with contextlib.suppress(NoSuchGroup):
+                return local.local_client(self.target, self.config, timeout_s)
+        connection = _connection_for(self.address)
+        nodes = connection.request(ListNodes(self.target), NodeList, timeout_s).nodes
+        client = _shared_clients.setdefault(key, _new_client(connection, self, nodes, self.config.linger))
+        return client, client.hold()
+
+
+class RemoteCluster:
+    """``handle.cluster`` through a gateway. It reports the status; administration requires Ray."""
+
+    def __init__(self, address: GatewayAddress, name: str, cluster_id: str = "") -> None:
+        self.name, self._address, self._target = name, address, Target(name, cluster_id)
+
+    def __repr__(self) -> str:
+        return f"<rayraft cluster of {self.name!r} behind {self._address}>"
+
+    def status(self, timeout_s: float = 5.0) -> dict[int, Any]:
+        """Return the same as `Cluster.status`, or for a sharded object, as `ShardedCluster.status`."""
+        request = GetStatus(self._target, timeout_s)
+        data = _connection_for(self._address).request(request, bytes, timeout_s + DEFAULT_TIMEOUT_S)
+        return cast("dict[int, Any]", pickle.loads(data))
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise AdministrationUnavailable(
+            f"cluster.{name} is not available through a gateway, which offers only cluster.status(). Administration "
+            f"requires Ray: on the cluster, use rayraft.connect({self.name!r}).cluster.{name} or the rayraft command"
+        )
+
+
+class AdministrationUnavailable(BadConfiguration, AttributeError):
+    """Also an AttributeError, so that `hasattr` and debuggers work."""
