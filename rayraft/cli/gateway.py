@@ -48,11 +48,11 @@ def gateway(
     stop: Annotated[bool, flag("--stop", help="Stop the detached gateway on --port of this machine.")] = False,
     address: RayAddressOption = None,
 ) -> None:
-    """Serve the groups of a Ray cluster to clients outside it, at rayraft://HOST:PORT/NAME.
+    """Serve the groups of a Ray cluster to clients outside it.
 
-    Clients need a token, which permits running any code on the nodes. The gateway holds no state, so you can run
-    several behind one address and stop any of them. Generated tokens and certificates are kept in
-    ~/.local/state/rayraft/gateway.
+    Clients connect to rayraft://HOST:PORT/NAME with a token, which permits running any code on the nodes. The gateway
+    holds no state, so you can run several behind one address and stop any of them. Generated tokens and certificates
+    are kept in ~/.local/state/rayraft/gateway.
     """
     if detach and (stop or not port):
         raise typer.BadParameter("--detach cannot be combined with --stop or --port 0")

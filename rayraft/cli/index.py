@@ -14,6 +14,7 @@ COMMANDS_BY_PANEL: Final = {
         "status": ("status", "Show the state of each node in a group, and any problems."),
         "top": ("top", "Show a group's live throughput, latency and node states until Ctrl-C."),
         "ui": ("ui", "Serve a live web UI for all groups until Ctrl-C."),
+        "gateway": ("gateway", "Serve the groups of a Ray cluster to clients outside it."),
         "events": ("events", "Show a group's recent events: elections, membership changes, snapshots and failures."),
         "scale": ("operations", "Change the number of nodes without downtime."),
         "reshard": ("operations", "Change the number of shards without downtime."),

@@ -177,7 +177,7 @@ class RemoteGroup:
             _shared_clients.pop(key, None)
         if self.address not in _known_credentials and (local := _local_cluster()) is not None:
             with contextlib.suppress(NoSuchGroup):
-                return local.local_client(self.target, self.config, timeout_s)
+                return cast("tuple[Client, KeepAlive]", local.local_client(self.target, self.config, timeout_s))
         connection = _connection_for(self.address)
         nodes = connection.request(ListNodes(self.target), NodeList, timeout_s).nodes
         client = _shared_clients.setdefault(key, _new_client(connection, self, nodes, self.config.linger))

@@ -46,7 +46,7 @@ class GatewayConnection:
         self.address, self.credentials = address, credentials
         self.link: Link | None = None
         self.python = (0, 0)  # the gateway's version, known after the first handshake
-        self.error: RayraftError = GatewayError(f"the gateway at {address} has not responded")  # why there is no link
+        self.error: BaseException = GatewayError(f"the gateway at {address} has not responded")  # why there is no link
         self.last_received = 0  # the number of the last call that the gateway has received over the link
         self._round_trips: deque[float] = deque(maxlen=ROUND_TRIP_SAMPLES)
         self._silent_checks = self._checks = 0
