@@ -28,6 +28,7 @@ from rayraft.lab.bench.sections.coordination import coordination_results
 from rayraft.lab.bench.sections.curve import Curve, curve_results
 from rayraft.lab.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
 from rayraft.lab.bench.sections.flows import workflow_rows
+from rayraft.lab.bench.sections.imports import import_results
 from rayraft.lab.bench.sections.latency import (
     ReadModeResult,
     open_loop_results,
@@ -153,6 +154,7 @@ def everything(speed: float) -> dict[str, Results]:
             256, 10, [ResourceUsageSample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
         ),
         "peers": results_by_system(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
+        "imports": import_results({"ray": [0.5, 1.0], "import": [0.05, 0.1], "help": [0.35, 0.7]}),
         "network": plain("1.p50", 0.01),
         "coordination": replace(
             locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05] * 2, 0.5, [1.5] * 2)]
@@ -340,6 +342,8 @@ def test_aims_are_judged(report: Report) -> None:
     assert judged["puts from {callers} threads, closed loop"] == (9_000, False)
     assert judged["batched linearizable reads / batched puts"] == (pytest.approx(5.0), True)
     assert judged["write bandwidth, 5 and 7 nodes / 3 nodes"] == (pytest.approx(6 * 5 / (9 * 3)), True)
+    assert judged["import rayraft / import ray"] == (pytest.approx(0.1), True)
+    assert judged["rayraft --help / import ray"] == (pytest.approx(0.7), False)
     assert None not in [measured for measured, _ in judged.values()]
     assert "not measured" in text(targets_table(Report(SURROUNDINGS, plan_settings_as_json(Plan()))))
 

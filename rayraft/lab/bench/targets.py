@@ -36,6 +36,7 @@ QUICK_SECTIONS: Final = (
     "memory",
     "coordination",
     "workflows",
+    "imports",
 )
 TARGETS_FOOTNOTE: Final = (
     "target: the value rayraft should reach; a / b is the ratio of two results from this run"  # printed below the table
@@ -302,6 +303,8 @@ TARGETS: Final = (
         "memory.growth",
         (*STANDARD_GROUP_CONDITIONS, _setting_at_least(100_000, "commands", "memory_commands")),
     ),
+    PerformanceTarget("import rayraft / import ray", le, 0.4, RATIO, "imports.import.of_ray", ()),
+    PerformanceTarget("rayraft --help / import ray", le, 0.6, RATIO, "imports.help.of_ray", ()),
     PerformanceTarget("lock and unlock / put", le, 2, RATIO, "coordination.lock_of_put.p50", LATENCY_CONDITIONS),
     PerformanceTarget(
         "lock and unlock / kazoo on ZooKeeper",
