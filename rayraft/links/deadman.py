@@ -15,6 +15,8 @@ import sys
 import threading
 from collections import defaultdict
 
+from rayraft.links.tls import AnySocket
+
 _CLOSE_RANGE, _UNSHARE, _MAX_DESCRIPTOR = (
     436,
     2,
@@ -33,7 +35,7 @@ class DeadManSwitch:
         self._sender, self._receiver = socket.socketpair()
         threading.Thread(target=self._run, name="rayraft-deadman", daemon=True).start()
 
-    def adopt(self, node: int, sock: socket.socket) -> None:
+    def adopt(self, node: int, sock: AnySocket) -> None:
         """Take ownership of the newest connection to ``node``."""
         with sock, contextlib.suppress(OSError):
             socket.send_fds(self._sender, [node.to_bytes(8, "little")], [sock.fileno()])

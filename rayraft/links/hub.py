@@ -7,20 +7,29 @@ import logging
 import os
 import socket
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
 from rayraft.links import descriptors
+from rayraft.links.credentials import Credentials
 from rayraft.links.eviction import warn_descriptor_limit
-from rayraft.links.frames import BrokenFrame, Frame, FrameReader, FrameWriter, new_read_buffer
-from rayraft.links.handshake import LinkParty, LinkRefused, accept, configure_socket
+from rayraft.links.frames import BrokenFrame, Frame, FrameWriter, new_frame_reader, new_read_buffer
+from rayraft.links.handshake import (
+    ACCEPT_PAUSE_SECONDS,
+    HANDSHAKE_TIMEOUT_SECONDS,
+    MAX_HANDSHAKES,
+    LinkParty,
+    LinkRefused,
+    accept,
+    accept_socket,
+)
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
+from rayraft.links.tls import AnySocket, TlsSocket
+from rayraft.links.tls_acceptor import TlsAcceptor
 
 log = logging.getLogger("rayraft")
-MAX_HANDSHAKES = 64  # concurrent handshakes; beyond this the oldest is dropped, peers last
-HANDSHAKE_TIMEOUT_SECONDS = 5.0  # time limit for a handshake
-ACCEPT_PAUSE_SECONDS = 1.0  # how long to stop accepting after running out of file descriptors
 BACKLOG = 256  # connections that the kernel queues until they are accepted
 # While data arrives at least every `BUSY_SECONDS` on average, the thread spins for `SPIN_SECONDS` before sleeping.
 # Waking a CPU takes longer than most replies do, especially on a virtual machine, whose CPU runs other guests
@@ -45,9 +54,9 @@ class Connection:
 
     __slots__ = ("_hub", "closed", "node", "peer", "reader", "sock", "version", "writer")
 
-    def __init__(self, hub: Hub, sock: socket.socket, node: int, version: int) -> None:
+    def __init__(self, hub: Hub, sock: AnySocket, node: int, version: int) -> None:
         self._hub, self.sock = hub, sock
-        self.reader, self.writer = FrameReader(), FrameWriter(sock)
+        self.reader, self.writer = new_frame_reader(sock), FrameWriter(sock)
         self.node = node  # 0 for a client
         self.peer: Any = None  # per-node state, owned by the hub's user
         self.version = version
@@ -79,6 +88,8 @@ class Hub:
        once. Only `poll` calls ``on_end``.
     2. A remote process can never make `poll` raise: its connection is closed and the others continue.
     3. Clients get only their share of the file descriptors (`rayraft.links.descriptors`). Peers are always admitted.
+    4. With credentials, the hub sees only connections that have completed a TLS handshake on another thread. The key
+       handshake still runs here, so a hub whose thread is stuck admits nobody.
     """
 
     def __init__(
@@ -94,9 +105,12 @@ class Hub:
         self._connections: set[Connection] = set()
         self._clients: set[Connection] = set()  # the connections that count against the clients' share
         self.connections_to_close: list[Connection] = []  # to be closed by the next `poll`
-        self._handshakes: dict[socket.socket, float] = {}  # handshake deadlines
-        self._peer_handshakes: set[socket.socket] = set()  # handshakes that claim to come from a peer
+        self._handshakes: dict[AnySocket, float] = {}  # handshake deadlines
+        self._peer_handshakes: set[AnySocket] = set()  # handshakes that claim to come from a peer
         self._listener: socket.socket | None = None
+        self._tls_acceptor: TlsAcceptor | None = None
+        self._secured: deque[tuple[TlsSocket, bytes]] = deque()  # from the `TlsAcceptor`, with this side's certificate
+        self._unread: list[Connection] = []  # new connections whose first frames arrived with the handshake
         self._resume_accepting_at = 0.0  # when to resume accepting; 0 if not paused
         self._key, self._local_party = b"", LinkParty(0, 0)
         self._wakeup_sender, self._wakeup_receiver = socket.socketpair()
@@ -109,17 +123,23 @@ class Hub:
             sock.setblocking(False)
         self._register(self._wakeup_receiver, self._drain_wakeups)
 
-    def accept_at(self, listener: socket.socket, key: bytes, party: LinkParty) -> None:
-        """Accept connections from processes that have ``key``."""
+    def accept_at(
+        self, listener: socket.socket, key: bytes, party: LinkParty, credentials: Credentials | None = None
+    ) -> None:
+        """Accept connections from processes that have ``key``. With ``credentials``, require mutual TLS."""
         listener.setblocking(False)
-        self._listener, self._key, self._local_party = listener, key, party
-        self._register(listener, self._accept)
+        self._key, self._local_party = key, party
+        if credentials is None:
+            self._listener = listener
+            self._register(listener, self._accept)
+        else:
+            self._tls_acceptor = TlsAcceptor(listener, credentials, self._queue_secured)
 
-    def _register(self, sock: socket.socket, handler: Connection | Callable[[], None]) -> None:
+    def _register(self, sock: AnySocket, handler: Connection | Callable[[], None]) -> None:
         self._poller.register(sock.fileno(), READABLE)
         self._handlers[sock.fileno()] = handler
 
-    def _unregister(self, sock: socket.socket) -> None:
+    def _unregister(self, sock: AnySocket) -> None:
         del self._handlers[sock.fileno()]
         self._poller.unregister(sock.fileno())
 
@@ -127,7 +147,7 @@ class Hub:
     def connections(self) -> int:
         return len(self._connections)
 
-    def add(self, sock: socket.socket, node: int, version: int, *, is_client: bool = False) -> None:
+    def add(self, sock: AnySocket, node: int, version: int, *, is_client: bool = False) -> None:
         """Take ownership of a socket that has completed its handshake."""
         connection = Connection(self, sock, node, version)
         self._connections.add(connection)
@@ -135,6 +155,9 @@ class Hub:
             self._clients.add(connection)
         self._register(sock, connection)
         self._on_open(connection)
+        if isinstance(sock, TlsSocket) and sock.has_unread:
+            self._unread.append(connection)
+            self.wake()
 
     def wake(self) -> None:
         """Make `poll` return soon, so that its thread can pick up other work. Any thread may call this."""
@@ -147,6 +170,10 @@ class Hub:
         with contextlib.suppress(BlockingIOError):
             self._wakeup_receiver.recv(4096)
         self._wakeup_pending = False  # only after reading, so that the next wakeup is sent
+        while self._secured and (secured := self._take_secured()):
+            self._begin_handshake(*secured)()  # the hello may have arrived with the TLS handshake
+        while self._unread:
+            self._handle_events(self._unread.pop(), READABLE)
 
     def poll(self, timeout_s: float, spins: bool = True) -> None:
         """Wait up to ``timeout_s`` seconds for data, and deliver everything that has arrived.
@@ -217,24 +244,37 @@ class Hub:
 
     def _accept(self) -> None:
         assert self._listener is not None
+        if accepted := accept_socket(self._listener, partial(self._pause_accepting, self._listener)):
+            self._begin_handshake(accepted[0])
+
+    def _pause_accepting(self, listener: socket.socket) -> None:
+        self._unregister(listener)
+        self._resume_accepting_at = time.monotonic() + ACCEPT_PAUSE_SECONDS
+
+    def _queue_secured(self, sock: TlsSocket, certificate: bytes) -> None:
+        """Pass a connection to the hub's thread. Runs on the thread of the `TlsAcceptor`."""
+        if len(self._secured) >= MAX_HANDSHAKES and (oldest := self._take_secured()):
+            oldest[0].close()
+        self._secured.append((sock, certificate))
+        self.wake()
+
+    def _take_secured(self) -> tuple[TlsSocket, bytes] | None:
         try:
-            sock, _ = self._listener.accept()
-        except (BlockingIOError, ConnectionError):  # already closed
-            return
-        except OSError as error:  # too many open files: retrying without a pause would spin
-            log.warning("cannot accept connections, trying again in %s s: %s", ACCEPT_PAUSE_SECONDS, error)
-            self._unregister(self._listener)
-            self._resume_accepting_at = time.monotonic() + ACCEPT_PAUSE_SECONDS
-            return
-        sock.setblocking(False)
-        configure_socket(sock)
+            return self._secured.popleft()
+        except IndexError:
+            return None
+
+    def _begin_handshake(self, sock: AnySocket, certificate: bytes = b"") -> Callable[[], None]:
+        """Return the function that advances the handshake, which `poll` calls whenever data arrives."""
         if len(self._handshakes) >= MAX_HANDSHAKES:
             self._abort_handshake(min(self._handshakes, key=self._peer_handshakes.__contains__))
         self._handshakes[sock] = time.monotonic() + HANDSHAKE_TIMEOUT_SECONDS
-        handshake = accept(sock, self._key, self._local_party, partial(self._admit, sock))
-        self._register(sock, partial(self._advance_handshake, sock, handshake))
+        handshake = accept(sock, self._key, self._local_party, partial(self._admit, sock), certificate)
+        advance = partial(self._advance_handshake, sock, handshake)
+        self._register(sock, advance)
+        return advance
 
-    def _admit(self, sock: socket.socket, is_peer: bool) -> bool:
+    def _admit(self, sock: AnySocket, is_peer: bool) -> bool:
         if is_peer:
             self._peer_handshakes.add(sock)
             return True
@@ -245,7 +285,7 @@ class Hub:
             return False
         return True
 
-    def _advance_handshake(self, sock: socket.socket, handshake: Iterator[None]) -> None:
+    def _advance_handshake(self, sock: AnySocket, handshake: Iterator[None]) -> None:
         try:
             next(handshake)
         except StopIteration as end:
@@ -257,12 +297,12 @@ class Hub:
                 log.debug("rejected a connection: %s", error)
             self._abort_handshake(sock)
 
-    def _remove_handshake(self, sock: socket.socket) -> None:
+    def _remove_handshake(self, sock: AnySocket) -> None:
         del self._handshakes[sock]
         self._peer_handshakes.discard(sock)
         self._unregister(sock)
 
-    def _abort_handshake(self, sock: socket.socket) -> None:
+    def _abort_handshake(self, sock: AnySocket) -> None:
         self._remove_handshake(sock)
         sock.close()
 
@@ -279,6 +319,10 @@ class Hub:
 
     def close(self) -> None:
         """Close all connections without calling ``on_end``."""
+        if self._tls_acceptor is not None:
+            self._tls_acceptor.close()
+        while secured := self._take_secured():
+            secured[0].close()
         for connection in self._connections:
             connection.closed = True
             connection.sock.close()

@@ -104,7 +104,7 @@ class TlsSocket:
             incoming.write(data)
             try:
                 while True:
-                    count: int = tls.read(size - filled, buffer[filled:])  # type: ignore[arg-type,assignment]
+                    count: int = tls.read(size - filled, buffer[filled:])  # type: ignore[assignment]
                     filled += count
                     self.has_unread = bool(count and (incoming.pending or tls.pending()))
                     if filled == size or not self.has_unread:
@@ -159,7 +159,8 @@ def _chunks(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]
     """Regroup the parts into chunks of `CHUNK_BYTES`, so that small frames share a record."""
     taken: list[memoryview] = []
     room = CHUNK_BYTES
-    for part in map(memoryview, parts):
+    for each in parts:
+        part = memoryview(each)
         while len(part) >= room:
             yield b"".join([*taken, part[:room]]) if taken else part[:room]
             taken, part, room = [], part[room:], CHUNK_BYTES

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
+from rayraft.links.credentials import Credentials
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.handshake import LinkParty, connect, new_key
 from rayraft.links.hub import Connection, Hub, listen
@@ -34,13 +35,13 @@ def echo(connection: Connection, frame: Frame) -> None:
 class Called:
     """Answers calls until the end of the ``with`` block."""
 
-    def __init__(self, answer: Answer = echo, speaker: LinkParty = ME) -> None:
-        self._answer = answer
+    def __init__(self, answer: Answer = echo, speaker: LinkParty = ME, credentials: Credentials | None = None) -> None:
+        self._answer, self.credentials = answer, credentials
         self.key = new_key()
         self.hub = Hub(self._on_frames, self._on_end)
         listener = listen("127.0.0.1")
         self.address: tuple[str, int] = listener.getsockname()[:2]
-        self.hub.accept_at(listener, self.key, speaker)
+        self.hub.accept_at(listener, self.key, speaker, credentials)
         self.ended = threading.Event()  # a connection has
         self._stop = False
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -58,7 +59,7 @@ class Called:
         self.ended.set()
 
     def link(self, on_end: Callable[[LinkLost], None] = lambda _: None) -> Link:
-        return Link(connect(self.address, self.key, ME, 5.0)[0], on_end)
+        return Link(connect(self.address, self.key, ME, 5.0, self.credentials)[0], on_end)
 
     def __enter__(self) -> Called:
         self._thread.start()

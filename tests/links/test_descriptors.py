@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -54,7 +55,7 @@ def test_peers_get_links_when_clients_have_used_up_their_share(
     monkeypatch.setattr(descriptors, "max_client_links", lambda: 2)
     with Called() as called:
 
-        def join(speaker: LinkParty) -> socket.socket:
+        def join(speaker: LinkParty) -> Any:
             return sockets.enter_context(connect(called.address, called.key, speaker, 30.0)[0])
 
         first, _ = join(ME), join(ME)

@@ -11,6 +11,7 @@ import pytest
 from rayraft.links import hub as hub_module
 from rayraft.links.handshake import HELLO_BYTES, LinkParty, LinkRefused, connect, new_hello, new_key
 from rayraft.links.hub import listen
+from rayraft.links.tls import AnySocket
 from tests.links.support import ME, Called
 
 
@@ -77,7 +78,7 @@ def test_a_range_of_ports_is_kept_to() -> None:
 
 def test_handshakes_go_on_side_by_side() -> None:
     with Called() as called:
-        socks: list[socket.socket] = []
+        socks: list[AnySocket] = []
 
         def join() -> None:
             socks.append(connect(called.address, called.key, ME, 30.0)[0])

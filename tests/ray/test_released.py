@@ -10,8 +10,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
+import ray
 
 import rayraft
+from tests.certificates import create_certificates
 
 HERE = Path(__file__).parents[2]
 
@@ -131,3 +133,29 @@ def test_a_rolling_upgrade_from_the_last_release_under_load(shards: int, links: 
     arguments = map(str, (installed, HERE, tmp_path / "data", shards, links))
     with python(UPGRADE, installed, tmp_path, *arguments) as program:
         assert program.communicate(timeout=280)[0].splitlines()[-1] == "True True True True"
+
+
+LINKED_AFTERWARDS = """
+    def are_linked():
+        groups = kv.cluster.groups.values() if int(shards) else [kv.cluster]
+        return all(report.callers >= 2 for group in groups for report in group.reports().values())
+
+    stop.clear()
+    is_linked = any(are_linked() or stop.wait(0.1) for _ in range(600))
+    print(is_linked, kv.increment("a") == counts["a"] + 1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.parametrize("shards", [0, 2])
+def test_a_rolling_upgrade_enables_tls_links(shards: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The release has no links under TLS. Its client keeps using Ray calls, while the upgraded nodes link up."""
+    names = ("localhost", "127.0.0.1", ray.util.get_node_ip_address())
+    for name, value in create_certificates(tmp_path / "tls", names).ray_environment().items():
+        monkeypatch.setenv(name, value)
+    installed = tmp_path / "installed"
+    installed.symlink_to(released("68145007", tmp_path))
+    arguments = map(str, (installed, HERE, tmp_path / "data", shards, True))
+    with python(UPGRADE + LINKED_AFTERWARDS, installed, tmp_path, *arguments) as program:
+        assert program.communicate(timeout=280)[0].splitlines()[-2:] == ["True True True True", "True True"]

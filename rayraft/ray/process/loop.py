@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import socket
 import threading
 import time
 import traceback
@@ -23,13 +22,14 @@ from rayraft.client.uptime import uptime as raft_time
 from rayraft.errors import RayraftError, StorageError
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.hub import Connection, Hub
+from rayraft.links.tls import AnySocket
 from rayraft.machine.calls import encode_node_error
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.machine.user_code import UserCall
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
-from rayraft.ray.offers import Offer, listen_for_links, local_link_party
+from rayraft.ray.offers import Offer, listen_for_links, local_link_party, ray_credentials
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
 from rayraft.ray.process.host_memory import host_watermark_path
@@ -200,7 +200,7 @@ class RaftLoop:
         if made is None:
             return None
         offer, listener = made
-        self._hub.accept_at(listener, offer.key, local_link_party(spec.node_id))
+        self._hub.accept_at(listener, offer.key, local_link_party(spec.node_id), ray_credentials())
         return offer
 
     def start(self) -> None:
@@ -223,7 +223,7 @@ class RaftLoop:
         else:
             self._hub.wake()
 
-    def add_link(self, node: NodeId, sock: socket.socket, version: int) -> None:
+    def add_link(self, node: NodeId, sock: AnySocket, version: int) -> None:
         """Adopt a new connection to ``node``."""
         self.post(lambda _: self._hub.add(sock, node, version), lambda _: sock.close())
 

@@ -246,6 +246,8 @@ class RayTransport:
                     if (
                         self._connect(node, peer, force_lookup=attempts % RECONNECTS_PER_ACTOR_LOOKUP == 0)
                         or self._offer is None
+                        # Older versions have no TLS links. Once the peer has them, it connects to this node.
+                        or (self._offer.tls and peer.offer is None)
                     ):
                         return
                 if self._closed.wait(min(INITIAL_BACKOFF + (time.monotonic() - began) / 50, MAX_BACKOFF)):

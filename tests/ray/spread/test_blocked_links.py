@@ -1,15 +1,12 @@
-"""A sharded object starts, serves and fails over by Ray calls where links are blocked or not allowed."""
+"""A sharded object starts, serves and fails over by Ray calls where links are blocked."""
 
 from __future__ import annotations
 
-import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-import ray
 
 from tests.links.support import in_own_network
 
@@ -40,8 +37,8 @@ finally:
 """
 
 
-def assert_serves(command: list[str], environment: dict[str, str]) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=240, env=os.environ | environment)
+def assert_serves(command: list[str]) -> None:
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
     assert "served 8" in done.stdout, done.stderr[-3000:]
 
 
@@ -50,15 +47,4 @@ def assert_serves(command: list[str], environment: dict[str, str]) -> None:
 )
 def test_behind_a_firewall(tmp_path: Path, target: str) -> None:
     rule = f"iptables -w -A INPUT -p tcp --dport 7000:7100 -j {target}"
-    assert_serves(in_own_network(sys.executable, "-c", PROGRAM, str(tmp_path), "ip link set lo up", rule), {})
-
-
-@pytest.mark.long
-@pytest.mark.skipif(not shutil.which("openssl"), reason="it needs openssl, for a certificate")
-def test_with_tls(tmp_path: Path) -> None:
-    key, certificate = str(tmp_path / "key.pem"), str(tmp_path / "certificate.pem")
-    names = f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{ray.util.get_node_ip_address()}"
-    request = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext {names}".split()
-    subprocess.run([*request, "-keyout", key, "-out", certificate], check=True, capture_output=True)
-    files = {"RAY_TLS_SERVER_KEY": key, "RAY_TLS_SERVER_CERT": certificate, "RAY_TLS_CA_CERT": certificate}
-    assert_serves([sys.executable, "-c", PROGRAM, str(tmp_path / "kv")], {"RAY_USE_TLS": "1", **files})
+    assert_serves(in_own_network(sys.executable, "-c", PROGRAM, str(tmp_path), "ip link set lo up", rule))
