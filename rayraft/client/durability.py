@@ -79,7 +79,7 @@ class ArchivedClient(Client):
         config = parent.config
         config = replace(config, window=max(config.window, min(MIN_WINDOW, config.max_window)))
         super().__init__(ArchivedEndpoints(parent._endpoints), config, parent._clock, lock=parent._lock)
-        self._parent = parent
+        self._parent, self._cluster = parent, parent._cluster
         self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error
 
     def hold(self) -> KeepAlive:

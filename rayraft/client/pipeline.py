@@ -11,6 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
+from types import SimpleNamespace
+from typing import Any
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
@@ -20,11 +22,13 @@ from rayraft.client.interrupts import wait_for
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, copy_error, refusal_error
+from rayraft.client.other_python import COMMAND_RESULT, QUERY_RESULT, OtherPython, other_python
 from rayraft.client.pacing import MEASURE_EVERY_SECONDS, network_delay
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
-from rayraft.errors import ClientClosed, Overloaded, SessionExpired, TooStale
+from rayraft.errors import BadCall, ClientClosed, Overloaded, SessionExpired, TooStale
+from rayraft.machine.code.portable import THIS_PYTHON, may_depend_on_version
 from rayraft.machine.pieces import chunk_has_data, with_chunked_reply_flags
 from rayraft.machine.requests import (
     NEW_SESSION,
@@ -35,6 +39,8 @@ from rayraft.machine.requests import (
     encode_request,
     is_monitoring_read,
     pack_calls,
+    query_packet,
+    request_packet,
 )
 from rayraft.raft.types import NO_NODE, NodeId
 
@@ -67,6 +73,7 @@ class Pipeline(ABC):
        may have been applied fail with SessionExpired, because a retry could apply them twice. Calls that were
        definitely not applied are sent in the new session.
     4. `ClientConfig.max_open_bytes` and `max_open_calls` limit the pending calls.
+    5. If the cluster runs another Python version, no bytecode is sent to it or loaded from its replies.
     """
 
     def __init__(
@@ -76,6 +83,8 @@ class Pipeline(ABC):
         self.node_errors = NodeErrors()
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self._endpoints = endpoints
+        # Its ``python`` is the cluster's version, which may change after a reconnect.
+        self._cluster: Any = endpoints if hasattr(endpoints, "python") else SimpleNamespace(python=THIS_PYTHON)
         self._clock = clock
         self._leader_tracker = LeaderTracker(endpoints, random.Random())
         self._lock = lock  # reentrant, because a reply may arrive within the call that sends the request
@@ -112,6 +121,11 @@ class Pipeline(ABC):
     def _on_wrong_shard(self, lane: CallLane, refused: SentRequest) -> None:
         """Handle a request whose keys belong to another shard."""
 
+    @property
+    def other_python(self) -> OtherPython | None:
+        """The cluster's current Python version, or None if it is the same as this process's."""
+        return other_python(self._cluster.python)
+
     # --- the fast path ------------------------------------------------------------------------------------------------
 
     def send(
@@ -126,11 +140,13 @@ class Pipeline(ABC):
         """Send one encoded command, or a query if ``reads`` is given, in a packet shared with concurrent calls.
 
         ``waits`` means that the caller will block on the result immediately, so its thread can receive the reply
-        itself. Raise BadCall if the call is too large, Overloaded or ClientClosed.
+        itself. Raise BadCall if the call is too large or has code for another Python, Overloaded or ClientClosed.
         """
         size, config = len(call), self.config
         if size > config.max_call_bytes:
             raise call_too_large_error(size, config.max_call_bytes)
+        if self._cluster.python != THIS_PYTHON:
+            self.check_calls([call])
         if self._lock._is_owned():  # type: ignore[attr-defined]
             reject_in_signal_handler()
         with self._lock:  # this runs for every call, so per-packet work is done elsewhere
@@ -221,6 +237,8 @@ class Pipeline(ABC):
 
     def _send_attempt(self, lane: CallLane, sent: SentRequest, awaited: Packet | None = None) -> None:
         """Send or resend a request to a node."""
+        if self._cluster.python != THIS_PYTHON:
+            self._adapt_request(lane, sent)
         now, data = time.monotonic(), sent.data
         # Seconds until another node is tried.
         timeout = self.config.attempt_timeout + len(data) / MIN_TRANSFER_BYTES_PER_SECOND
@@ -281,6 +299,8 @@ class Pipeline(ABC):
             for tracing in sent.traces:
                 tracing.record_reply()
             reply = Reply(answer[1:])
+            if self._cluster.python != THIS_PYTHON:
+                self._guard_reply(lane, reply)
             with self._lock:
                 if lane.sent_requests.get(sent.number) is not sent:
                     return
@@ -343,6 +363,25 @@ class Pipeline(ABC):
             self._capacity_freed.notify_all()
         return calls
 
+    # --- a cluster with another Python version ------------------------------------------------------------------------
+
+    def check_calls(self, calls: list[bytes]) -> None:
+        """Raise BadCall if any of the encoded calls contains code that the cluster's Python cannot load."""
+        if (other := self.other_python) is not None:
+            for call in calls:
+                other.check_call(call)
+
+    def _adapt_request(self, lane: CallLane, sent: SentRequest) -> None:
+        """Rewrite the calls of a request for the cluster's Python. It keeps its number, so it is still applied once."""
+        if (other := self.other_python) is not None and may_depend_on_version(sent.data):
+            packet = request_packet(sent.data) if lane.reads is None else query_packet(sent.data)
+            sent.data = sent.data[: -len(packet)] + other.adapt_packet(packet)
+
+    def _guard_reply(self, lane: CallLane, reply: Reply) -> Reply:
+        if (other := self.other_python) is not None:
+            reply.make_safe = partial(other.safe_result, COMMAND_RESULT if lane.reads is None else QUERY_RESULT)
+        return reply
+
     # --- other entry points and admission control ---------------------------------------------------------------------
 
     command = send  # without ``reads``
@@ -353,6 +392,12 @@ class Pipeline(ABC):
 
     def batch(self, packet: Packet, timeout_s: float) -> None:
         """Send a packet of commands as one request. The caller must block on it immediately."""
+        if self._cluster.python != THIS_PYTHON:
+            try:
+                self.check_calls(packet.calls)
+            except BadCall as error:
+                packet.fail(error)
+                raise
         with self._lock:
             self._admit(packet.size, timeout_s)
             if self._commands.coalescer.expected_callers:
@@ -547,7 +592,7 @@ class Pipeline(ABC):
 
     def _on_chunk(self, lane: CallLane, sent: SentRequest, node: NodeId, answer: bytes) -> None:
         if (pieces := sent.on_chunk(node, answer)) is not None:
-            sent.outcome = ChunkedReply(chunks=pieces)
+            sent.outcome = self._guard_reply(lane, ChunkedReply(chunks=pieces))
             self._record_success(lane, sent, answer)
             sent.deliver()
         self._wake_thread()

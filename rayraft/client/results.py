@@ -38,12 +38,14 @@ class Reply(Struct, eq=False):
     _encoded: bytes = b""
     decoded: list[Any] | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
+    make_safe: Callable[[Any], Any] | None = None  # applied to each result from a cluster with another Python
 
     def results(self) -> list[Any]:
         if self.decoded is None:
             with self._lock:
                 if self.decoded is None:
-                    self.decoded = decode_results(self._encoded)
+                    results = decode_results(self._encoded)
+                    self.decoded = results if self.make_safe is None else [*map(self.make_safe, results)]
                     self._encoded = b""
         return self.decoded
 

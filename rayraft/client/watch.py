@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from rayraft.client.handle import Handle
+from rayraft.client.other_python import decode_event
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
-from rayraft.machine.calls import decode_results, unwrap_result
-from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, decode_value
+from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.shards import Elsewhere
 
 PUT, DELETE, RESET = "put", "delete", "reset"
@@ -162,7 +162,9 @@ class Watch:
             with self._lock:
                 if future is self._response:  # no other thread has handled it
                     self._on_response(response)
-        return change if data is None else change._replace(value=decode_value(data))
+        if data is None:
+            return change
+        return change._replace(value=decode_event(data, self._client.other_python, f"the value of {change.key!r}"))
 
     def _on_response(self, response: PollResponse) -> None:
         if response.state is not None:
@@ -177,7 +179,7 @@ class Watch:
     def _state_as_changes(self, response: PollResponse) -> list[Change]:
         """Return the full state as changes. Only the last has a position, since a watch cannot resume midway."""
         poll = self._poll_request
-        items = unwrap_result(decode_results(response.state)[0]) if response.state else []
+        items = decode_event(response.state, self._client.other_python, "the watched state") if response.state else []
         changes = [Change(PUT, key, value, "") for key, value in items if key == poll.topic or not poll.exact]
         if not self._is_first_response:
             changes.insert(0, Change(RESET, poll.topic, None, ""))

@@ -29,7 +29,7 @@ from rayraft.client.waiting import (
     wait_async,
 )
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.features import features_of, require_lifecycle
+from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
 from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
@@ -45,15 +45,23 @@ from rayraft.coordination.replay.children import (
     start_child,
 )
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import NO_STORED_CODE, Call, PackedCode, flag_as_archived, pack_code
+from rayraft.coordination.replay.code import (
+    NO_STORED_CODE,
+    Call,
+    PackedCode,
+    flag_as_archived,
+    pack_code,
+    pack_code_as_source,
+)
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run
 from rayraft.coordination.run_calls import run_calls
-from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost
+from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost, RayraftError
 from rayraft.machine.arguments import pickle_value
+from rayraft.machine.code.portable import find_code, load_with_stubs
 from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.flows import DEATHS
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
@@ -191,6 +199,8 @@ class Flow(Primitive):
 
         If this `Flow` was given a function and the run had already failed, it is retried from the failed step with that
         function. Otherwise waiting changes nothing. If the run is paused (see `status`), this raises FlowStopped.
+
+        If the cluster runs another Python version, this process never executes the run: it calls `start` and waits.
         """
         limit = check_timeout(timeout)
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
@@ -233,12 +243,16 @@ class Flow(Primitive):
 
     def _run_to_completion(self, limits: Timeouts, parent: ChildResult | None) -> WaitGenerator[Outcome]:
         """Execute the run or wait for it, and return its outcome."""
+        may_execute = other_python_of(self._coordinator) is None  # a history holds version-specific hashes and code
+        if not may_execute and self._function and not self._is_started and (parent is None or self._is_fresh):
+            yield from self._start(*self._pack_code(None, required=True), 0, parent.parent_call if parent else None)
+            self._is_fresh, self._is_started = False, parent is None  # a parent's replay would not set it
         if self._is_started and parent is None:
             if (outcome := (yield from self._outcome(must_exist=False))) is not None:
                 return outcome
             if self._code is None:
                 self._pack_code(None, required=False)  # for the classes in the outcome
-        if self._is_started or (parent and self._function is None):
+        if self._is_started or not may_execute or (parent and self._function is None):
             code, signature = PackedCode(b"", self._code[0].classes if self._code else Classes()), OMITTED_CODE
         else:
             code, signature = (parent and self._code) or self._pack_code(None, required=False)
@@ -251,7 +265,7 @@ class Flow(Primitive):
             wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
             if may_be_paused:
                 wait = PAUSE_CHECK_SECONDS if wait is None else min(wait, PAUSE_CHECK_SECONDS)
-            args = data, True, retry_failed, *submission, *awaits_cleanup
+            args = data, may_execute, retry_failed, *submission, *awaits_cleanup
             acquire = partial(acquire_run, self._coordinator, self.name, wait, *args)
             return acquire() if parent is None else parent.wait_in_line(acquire)
 
@@ -328,13 +342,17 @@ class Flow(Primitive):
             return None
         (state, data), trace, reason = record
         loads = self._code[0].classes.loads if self._code is not None else loads_result
+        other = other_python_of(self._coordinator)
         if state == DONE:
+            data = data if other is None else other.safe_pickle(f"the run {self.name!r} is done, but its result", data)
             return Outcome(loads(data), data=data)
         if state == CANCELLED:
             suffix = ", and its cleanup failed (cancel() retries the cleanup)" if trace else ""
             return Outcome(error=with_remote_traceback(self._cancelled_error(reason, suffix), trace))
         if not data:
             return Outcome(error=FlowStopped(f"the run {self.name!r} lost {DEATHS} workers at the same step: {trace}"))
+        if other is not None:  # without the data, which a parent would record and load
+            return Outcome(error=with_remote_traceback(other.load_error(data), trace, as_cause=True))
         return Outcome(error=with_remote_traceback(loads(data), trace, as_cause=True), data=data)
 
     def _cancelled_error(self, reason: str, suffix: str = "") -> CancelledError:
@@ -372,6 +390,8 @@ class Flow(Primitive):
                 # Create the pool before the run, because this process may exit between the two.
                 if (pool := pools.get(modules)) is None:
                     pool = pools[modules] = yield ensure_workers
+                if data and (other := other_python_of(group)) is not None:
+                    data = other.check_pickle(f"the run {self.name!r}", data)
                 extra_args = () if pool == SHARED_POOL and not submission else (pool, *submission)
                 if (
                     response := (yield LazyCall(group.begin_run, self.name, data, host.now(), delay, *extra_args))
@@ -391,8 +411,12 @@ class Flow(Primitive):
             return PackedCode(b"", Classes()), b""
         function = self._function[0]
         name = getattr(function, "__qualname__", None) or repr(function)
+        other = None
+        with suppress(RayraftError):  # `_start` checks again, where a workflow outlasts an outage
+            other = other_python_of(self._coordinator) if required or parent is None else None
         try:
-            code = pack_code(self._function, parent.classes if parent is not None else None)
+            pack = pack_code if other is None else pack_code_as_source
+            code = pack(self._function, parent.classes if parent is not None else None)
             check_size(
                 self._coordinator,
                 f"{name}, including its arguments and dependencies,",
@@ -404,6 +428,8 @@ class Flow(Primitive):
                     f"cannot send {name} to Ray's workers: {error}. Create objects that cannot be pickled inside a step"
                 ) from error
             code = PackedCode(NO_STORED_CODE, Classes() if parent is None else parent.classes.copy())
+        if other is not None and required:  # otherwise the code is not sent
+            code = code._replace(data=other.check_pickle(f"the workflow {name}", code.data))
         group = self._coordinator
         inherits = parent is not None and parent.is_archived and is_same_group(parent.coordinator, group)
         if inherits or group._access.durability == ARCHIVE:
@@ -431,6 +457,8 @@ class Flow(Primitive):
                 submission = submission._replace(sources=code.modules.sources)
             elif response == UNSIGNED and (yield from self._may_replace_code(signature, keep=keep)):
                 submission = submission._replace(compared=True)
+            elif response == CONFLICT and (yield from self._has_equal_arguments(signature)):
+                submission = submission._replace(signature=b"", compared=True)
             elif response is not None:
                 yield from self._report_conflict(parent)
                 data = b""
@@ -447,8 +475,18 @@ class Flow(Primitive):
         if stored is None or not (keep or (yield from self._status()).get("kept")):
             return True
         with suppress(Exception):  # the run is done, or its code cannot be loaded here
-            return hash_run_arguments(loads_result(stored[0])) == signature
+            loads = loads_result if other_python_of(self._coordinator) is None else load_with_stubs
+            return hash_run_arguments(loads(stored[0])) == signature
         return True
+
+    def _has_equal_arguments(self, signature: bytes) -> WaitGenerator[bool]:
+        """Hash a run's stored arguments in this process, because some types hash differently in each Python version."""
+        stored = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
+        with suppress(Exception):  # the run is done, or its code cannot be loaded here
+            # Stored bytecode comes from the cluster's version.
+            if other_python_of(self._coordinator) is not None or not find_code(stored[0]):
+                return hash_run_arguments(load_with_stubs(stored[0])) == signature
+        return False
 
     def _report_conflict(self, parent: ParentCall | None) -> WaitGenerator[None]:
         problem = f"the run {self.name!r} already exists with different arguments"
@@ -475,7 +513,9 @@ class Flow(Primitive):
         )
 
         def sending() -> WaitGenerator[None]:
-            if not (yield LazyCall(self._coordinator.send_to_run, self.name, data)):
+            other = other_python_of(self._coordinator)
+            portable = data if other is None else other.check_pickle("the message", data)
+            if not (yield LazyCall(self._coordinator.send_to_run, self.name, portable)):
                 raise rejection
 
         group = self._coordinator

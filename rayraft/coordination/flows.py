@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
-from rayraft.coordination.features import features_of, require_lifecycle
+from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.coordination.outcomes import remove_files, spilled_files
@@ -103,6 +103,8 @@ class Flows:
         Flow(group := self._coordinator, "any", function)
         if not features_of(group).ownership:
             raise unsupported_error(group, "upgrading runs")
+        if (other := other_python_of(group)) is not None:
+            raise BadCall(f"upgrade() has to load the bytecode of the runs, but {other}: call it on the cluster")
         runs = self.list(prefix, state=[state for state in STATES if state != DONE])
         return RunUpgrade(group, function, prefix).apply(name for name, _ in runs if not name.startswith(RUN_PREFIX))
 

@@ -19,6 +19,7 @@ from rayraft.client.durability import ARCHIVE, QUORUM
 from rayraft.client.handle import Handle
 from rayraft.client.identity import this_process
 from rayraft.client.node_errors import copy_error
+from rayraft.client.other_python import decode_event
 from rayraft.client.results import Result
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts, WaitableFuture, WaitGenerator
 from rayraft.coordination.lease import ProcessLease
@@ -30,10 +31,12 @@ from rayraft.errors import (
     CommandTimeout,
     LockLost,
     RayraftError,
+    Unreadable,
     WrongGroup,
 )
-from rayraft.machine.calls import encode_call
-from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, decode_value
+from rayraft.machine.calls import decode_results, encode_call
+from rayraft.machine.code.portable import first_string
+from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.spare_polls import spare_poll
 
 if TYPE_CHECKING:
@@ -101,7 +104,7 @@ class Waiter:
             if self._mailbox.error is not None:
                 arrival.set_exception(copy_error(self._mailbox.error))
             elif self.early_response is not _UNSET:
-                arrival.set_result(self.early_response)
+                arrival.resolve(self.early_response)
         return arrival
 
     def deliver(self, response: Any) -> None:
@@ -215,7 +218,7 @@ class Mailbox:
             self._spare_polls -= 1
         if isinstance(response, BaseException):
             return
-        for ticket, grant in (decode_value(data) for _, _, data in response.events if data is not None):
+        for ticket, grant in (self._decode_event(data) for _, _, data in response.events if data is not None):
             if grant is not None and (waiter := self._early_grant_waiters.get(ticket)) is not None:
                 waiter.deliver(grant)
 
@@ -291,7 +294,14 @@ class Mailbox:
         self._resend_failed()
         for _, _, data in response.events:
             if data is not None:
-                self._deliver(*decode_value(data))
+                self._deliver(*self._decode_event(data))
+
+    def _decode_event(self, data: bytes) -> tuple[str, Any]:
+        """Return an event's ticket and response. An unreadable response becomes an error for its waiter alone."""
+        try:
+            return decode_event(data, self._client.other_python, "the job")  # type: ignore[no-any-return]
+        except Unreadable as error:
+            return first_string(decode_results(data)[0].data), error
 
     def _reconnect(self) -> None:
         """Resume polling once the group restarts, because the group still counts this process as a holder."""
@@ -336,11 +346,10 @@ class Mailbox:
         """Query the state of all tickets after events were missed. Block until the group replies."""
         waiting = {each.ticket: each.pending_response for each in self._live_waiters()}
         tickets = [*waiting, *self._holdings]
-        call = encode_call("answers", (tickets,), {})
         answers: dict[str, Any] | None = None
         while answers is None and self._is_polling:
             try:
-                answers = self._client.query(call, self._timeout_s, waits=True).result()
+                answers = self._query_answers(tickets)
             except RayraftError:  # the group is unavailable
                 time.sleep(RECONNECT_SECONDS)
         for ticket, answer in (answers or {}).items():
@@ -352,6 +361,15 @@ class Mailbox:
                 arrival.resolve(LockLost("the group has no record of this request: send it again"))
         if answers is not None:
             self.lease.resume()
+
+    def _query_answers(self, tickets: list[str]) -> dict[str, Any]:
+        call = encode_call("answers", (tickets,), {})
+        try:
+            return self._client.query(call, self._timeout_s, waits=True).result()  # type: ignore[no-any-return]
+        except Unreadable as error:  # one job must not hide the answers for the other tickets
+            if len(tickets) == 1:
+                return {tickets[0]: error}
+        return {ticket: self._query_answers([ticket]).get(ticket) for ticket in tickets}
 
     # --- commands -----------------------------------------------------------------------------------------------------
 

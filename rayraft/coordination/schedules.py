@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator, wait
 from rayraft.coordination.cron import compile_cron
-from rayraft.coordination.features import features_of, require_lifecycle
+from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
 from rayraft.coordination.flow import Flow, continue_as_new
 from rayraft.coordination.outcomes import unpack
 from rayraft.coordination.pauses import receive
@@ -27,6 +27,7 @@ from rayraft.coordination.replay.execution import current_branch
 from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.steps import step
 from rayraft.errors import BadCall
+from rayraft.machine.code.portable import load_with_stubs
 from rayraft.machine.coordination.cron import Cron, Timetable, tick_name
 from rayraft.machine.coordination.pools import CLOSED
 from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, DONE, FAILED
@@ -237,9 +238,12 @@ class Schedule:
     def _stored_scheduler(self, default: Scheduler) -> WaitGenerator[Scheduler]:
         stored = yield LazyCall(self._coordinator.run, self._run.name, sys.maxsize)
         with suppress(Exception):  # the run is gone, or its code cannot be loaded here
-            if isinstance(scheduler := Classes().load_code(stored[0])[0], Scheduler):
+            if isinstance(scheduler := self._load_scheduler(stored[0]), Scheduler):
                 return scheduler
         return default
+
+    def _load_scheduler(self, code: bytes) -> Any:
+        return (Classes().load_code if other_python_of(self._coordinator) is None else load_with_stubs)(code)[0]
 
     def _start_scheduler(self, scheduler: Scheduler, state: str) -> None:
         """Create or update the run that drives the schedule on a coordinator without `Features.schedules`."""
@@ -269,7 +273,7 @@ class Schedule:
         if (stored := self._coordinator.run(self._run.name, sys.maxsize)) is None or stored[1] is not None:
             return None
         now = backend_for(self._coordinator).now()
-        tick = Classes().load_code(stored[0])[0].compile(now).next_tick(int(now))
+        tick = self._load_scheduler(stored[0]).compile(now).next_tick(int(now))
         return None if tick is None else datetime.fromtimestamp(tick, UTC)
 
     def delete(self) -> bool:

@@ -13,12 +13,13 @@ from functools import cache, partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rayraft.client.handle import Handle
+from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
-from rayraft.errors import BadCall, LockLost, RayraftError
+from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
@@ -159,9 +160,13 @@ class TaskSource(Primitive, Generic[TaskT]):
                 yield from task.catch_up(requested_at)
                 return task
         arguments, make = self._take_command_arguments(limit != 0), partial(self._make_task, since)
-        taken: TaskT | None = yield from request(
-            self._coordinator, self.command, self._place, limit, *arguments, make=make
-        )
+        try:
+            taken: TaskT | None = yield from request(
+                self._coordinator, self.command, self._place, limit, *arguments, make=make
+            )
+        except Unreadable as error:
+            reason = str(error).replace(COMMAND_RESULT, "the job")
+            raise Unreadable(f"{reason}. The job stays in {self.name!r} for another worker") from error.__cause__
         if taken is not None:
             yield from taken.catch_up(since)
         return taken
@@ -207,6 +212,8 @@ class TaskSource(Primitive, Generic[TaskT]):
         arguments, make = self._take_command_arguments(False, ticket), partial(self._make_task, requested_at)
         try:
             task = yield from request(self._coordinator, self.command, self._place, None, *arguments, make=make)
+        except Unreadable:  # only the next task is, and it was put back
+            task = None
         except BaseException:
             self._finish_later(mailbox, ticket)
             raise

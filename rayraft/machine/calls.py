@@ -35,6 +35,7 @@ from rayraft.machine.yielding import gil_yielding_stream
 
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
 FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore
+REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
 _MAX_TRACEBACK_FRAMES = 20
 _MAX_TRACEBACK_CHARS = 4096
 _PICKLE_FIRST_BYTE = 0x80

@@ -19,6 +19,7 @@ from rayraft.machine.arguments import PLAIN_TYPES, SealedArguments
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     PICKLE_PREFIX,
+    REJECTED_CALL,
     Call,
     Raised,
     decode_calls,
@@ -74,7 +75,6 @@ log = logging.getLogger("rayraft")
 # Internal commands. User commands cannot start with an underscore.
 UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class
 FIRE_TIMER_COMMAND = "__rayraft_later__"  # runs a scheduled call that is due
-REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
 _NOT_UPGRADED = Upgraded(0, b"")
 

@@ -62,6 +62,11 @@ class PickleOutline:
 
     _parts: list[Any]  # args, kwargs, state, list items, dict items
 
+    @property
+    def arguments(self) -> tuple[Any, ...]:
+        """The positional arguments that the class was called with."""
+        return self._parts[0]  # type: ignore[no-any-return]
+
     def __setstate__(self, state: Any) -> None:
         self._parts[2] = state
 
@@ -91,22 +96,22 @@ def _numpy_scalar(kind: Any, data: bytes) -> Any:
     """Convert a pickled NumPy scalar to a Python number."""
     code, byte_order = kind._parts[0][0], kind._parts[2][1]
     if code not in _NUMPY_FORMATS:
-        return _stub_for_class("numpy", "scalar")(kind, data)
+        return stub_for_class("numpy", "scalar")(kind, data)
     return struct.unpack(("<" if byte_order in "|=<" else ">") + _NUMPY_FORMATS[code], data)[0]
 
 
 @lru_cache(10_000)
-def _stub_for_class(module: str, name: str) -> type[PickleOutline]:
+def stub_for_class(module: str, name: str) -> type[PickleOutline]:
     """Return the stub for a class. It is cached because a value may itself be a class."""
     return type(name.rpartition(".")[2], (PickleOutline,), {"of": (module, name)})
 
 
 # The functions with which cloudpickle rebuilds by-value classes. Only the class name matters here.
 _CLASS_BUILDERS: dict[str, Callable[..., Any]] = {
-    "_make_skeleton_class": lambda kind, name, bases, attributes, *rest: _stub_for_class(
+    "_make_skeleton_class": lambda kind, name, bases, attributes, *rest: stub_for_class(
         attributes.get("__module__", ""), name
     ),
-    "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: _stub_for_class(module, qualname),
+    "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: stub_for_class(module, qualname),
     "_class_setstate": lambda cls, state: cls,
 }
 
@@ -124,7 +129,7 @@ class _OutlineUnpickler(pickle.Unpickler):
             return _CLASS_BUILDERS[name]
         if name == "scalar" and module.startswith("numpy."):
             return _numpy_scalar
-        return _stub_for_class(module, name)
+        return stub_for_class(module, name)
 
 
 class _NumberUnpickler(_OutlineUnpickler):

@@ -20,6 +20,7 @@ from rayraft.client.hints import reject_await
 from rayraft.client.results import Packet, Result
 from rayraft.errors import BadCall, ClientClosed, CommandFailed, CommandTimeout
 from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.calls import encode_call
 from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.shards import Elsewhere, encode_broadcast
@@ -265,6 +266,8 @@ class ShardedMethod:
             raise not_atomic_error(self._name, len(owners))
         parts = route.split_by_shard(args, kwargs, routing.shard_by_slot)
         methods = {number: self._method(routing, number) for number in parts}
+        if (client := self._router.client(routing.handles[min(parts)])).other_python is not None:
+            client.check_calls([encode_call(self._name, args, kwargs)])  # before any part is sent
         results = [self._send_part(methods[number], *given) for number, given in parts.items()]
         return MergedResult(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
 
@@ -427,6 +430,8 @@ class ShardedBatch:
             return
         if len(self._batches) > 1 and not self._handle._in_parts:
             raise not_atomic_error("a batch", len(self._batches))
+        for batch in self._batches.values() if len(self._batches) > 1 else ():  # before any part is sent
+            batch._access.client(batch._timeout_s)[0].check_calls(batch._packet.calls)
         for number, batch in self._batches.items():
             batch._packet.whole = not self._handle._in_parts
             try:

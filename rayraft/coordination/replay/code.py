@@ -96,6 +96,11 @@ def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
     if copied := [name for name in own if name.partition(".")[0] == package]:
         with suppress(Exception):
             return _pack(call, copied, parent, ModuleGlobals(copied))
+    return pack_code_as_source(call, parent)
+
+
+def pack_code_as_source(call: Call, parent: Classes | None = None) -> PackedCode:
+    """Like `pack_code`, but refer to user modules by name and ship their source, which any Python can compile."""
     return _pack(call, (), parent, ModuleGlobals(()))
 
 

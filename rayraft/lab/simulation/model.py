@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from rayraft.lab.simulation.plan import Plan
-from rayraft.machine.calls import Raised, decode_call, decode_results
+from rayraft.machine.calls import REJECTED_CALL, Raised, decode_call, decode_results
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.feed import NumberedEvent
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.marks import command
 from rayraft.machine.moment import after
-from rayraft.machine.objects import REJECTED_CALL, ObjectMachine
+from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import (
     CLOSE_SESSION,
     NEW_SESSION,

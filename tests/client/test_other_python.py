@@ -1,0 +1,325 @@
+"""A client whose cluster runs another Python version. Both run on this one here, and the endpoints claim otherwise."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import pickle
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import cloudpickle
+import pytest
+
+import rayraft
+from rayraft.client.client import Client
+from rayraft.client.durability import archived_client
+from rayraft.client.handle import Handle
+from rayraft.client.other_python import load_routes
+from rayraft.errors import BadCall, CommandFailed, Unreadable
+from rayraft.machine.calls import encode_call
+from rayraft.machine.code.by_value import pickling_by_value
+from rayraft.machine.code.portable import THIS_PYTHON
+from rayraft.machine.routes import Route
+from tests.client.support import PATIENCE
+from tests.client.test_handle import access_to
+from tests.coordination.support import Solo, Thread, solo, until
+from tests.spread.support import spread
+
+OTHER = 3, 99
+ENDPOINT_ATTRIBUTES = "nodes", "shutdown_error", "refresh", "submit", "query", "watch", "poll", "close"
+BOTH_VERSIONS = rf"cluster runs Python 3\.99 and this process runs Python 3\.{THIS_PYTHON[1]}\b"
+
+
+class Color(enum.Enum):
+    RED = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    color: Color
+    note: Any = None
+
+    def describe(self) -> str:
+        return f"{self.color} {self.note}"
+
+
+def local_instance() -> Any:
+    class Point:
+        def norm(self) -> int:
+            return 0
+
+    return Point()
+
+
+class NestedPickle:
+    def __reduce__(self) -> Any:
+        return pickle.loads, (cloudpickle.dumps(lambda: 1),)
+
+
+class Box:
+    def __init__(self) -> None:
+        self.items: list[Any] = []
+
+    @rayraft.command
+    def add(self, item: Any) -> Any:
+        self.items.append(item)
+        return item
+
+    @rayraft.command
+    def add_function(self) -> Any:
+        return self.add(lambda: 1)
+
+    @rayraft.command
+    def fail(self, importable: bool) -> None:
+        class Overdrawn(Exception):
+            def amount(self) -> Any:
+                return self.args[1]
+
+        raise KeyError("no such account") if importable else Overdrawn("the balance is too low", 5)
+
+    @rayraft.query
+    def count(self, _: Any = None) -> int:
+        return len(self.items)
+
+
+def outside(group: Solo, python: tuple[int, int] = OTHER) -> Any:
+    """Return a handle whose client sees a cluster with this version."""
+    endpoints = SimpleNamespace(python=python, **{name: getattr(group, name) for name in ENDPOINT_ATTRIBUTES})
+    return Handle(access_to(Client(endpoints)), group, PATIENCE)
+
+
+@contextmanager
+def no_code_is_built() -> Iterator[None]:
+    """Fail if this thread unpickles a code object."""
+    built = []
+
+    def profile(frame: Any, event: str, argument: Any) -> None:
+        if event == "call" and frame.f_code is cloudpickle.cloudpickle._make_function.__code__:
+            built.append(frame.f_locals["code"])
+
+    sys.setprofile(profile)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+    assert not built
+
+
+@pytest.fixture
+def box() -> Iterator[Solo]:
+    with solo(Box) as group:
+        yield group
+
+
+@pytest.fixture
+def store() -> Iterator[Solo]:
+    with solo(rayraft.KeyValue) as group:
+        yield group
+
+
+@pytest.fixture
+def coordinator() -> Iterator[Solo]:
+    with solo() as group:
+        yield group
+
+
+CODE = {
+    "lambda": (lambda: lambda: 1, r"the function tests\.client\.test_other_python\.<lambda>"),
+    "instance": (local_instance, r"the class tests\.client\.test_other_python\.Point"),
+    "enum": (lambda: enum.Enum("Size", "S M").S, r"the class \S+\.Size"),  # type: ignore[attr-defined]
+    "attribute": (lambda: [Order(Color.RED, {"key": partial(lambda: 1)})], "the function"),
+    "code": (lambda: local_instance.__code__, "a code object"),
+    "nested pickle": (NestedPickle, "the function"),
+}
+WAYS_TO_SEND: dict[str, Callable[[Any, Any], Any]] = {
+    "command": lambda kv, value: kv.put("key", value),
+    "remote": lambda kv, value: kv.put.remote("key", value),
+    "keyword": lambda kv, value: kv.put("key", value=value),
+    "many": lambda kv, value: kv.put_many({"plain": 1, "key": value}),
+    "query": lambda kv, value: kv.get("key", value),
+    "fenced": lambda kv, value: kv.options(fence="lock:1").put("key", value),
+    "traced": lambda kv, value: kv.options(trace=print).put("key", value),
+    "transaction": lambda kv, value: rayraft.transaction(lambda view: view.put("key", value))(kv),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_SEND)
+def test_code_is_rejected_before_anything_is_logged(store: Solo, way: str) -> None:
+    kv = outside(store)
+    kv.put("first", 1)
+    logged = store.do(lambda: store._log.last_index)
+    for make, name in CODE.values():
+        with pytest.raises(BadCall, match=f"{name}.*{BOTH_VERSIONS}.*module that both sides can import"):
+            WAYS_TO_SEND[way](kv, make())
+    assert store.do(lambda: store._log.last_index) == logged
+
+
+def test_a_batch_with_code_is_rejected_whole(box: Solo) -> None:
+    handle = outside(box)
+    with pytest.raises(BadCall, match=BOTH_VERSIONS), handle.batch() as batch:
+        first, _ = batch.add(1), batch.add(lambda: 1)
+    with pytest.raises(BadCall, match=BOTH_VERSIONS):
+        first.result()
+    assert handle.count() == 0
+
+
+def test_no_part_of_a_sharded_call_with_code_is_sent() -> None:
+    with spread(1, 2) as shards:
+        for group in shards.groups:
+            group.python = OTHER  # type: ignore[attr-defined]
+        diary, people = shards.handle().options(in_parts=True), [f"person {number}" for number in range(8)]
+        for last in people:
+            notes = dict.fromkeys(people, 1) | {last: lambda: 1}
+            with pytest.raises(BadCall, match=BOTH_VERSIONS):
+                diary.note_all(notes)
+            with pytest.raises(BadCall, match=BOTH_VERSIONS), diary.batch() as batch:
+                [*map(batch.note, notes, notes.values())]
+        assert diary.count() == 0
+        diary.close()
+
+
+def test_the_archived_client_checks_calls_too(box: Solo) -> None:
+    box.python = OTHER  # type: ignore[attr-defined]
+    client, _held = box.connect()._access.client(PATIENCE)
+    with pytest.raises(BadCall, match=BOTH_VERSIONS):
+        archived_client(client).send(encode_call("add", (lambda: 1,), {}), PATIENCE)
+
+
+def test_a_pending_call_is_rejected_if_the_version_changes(box: Solo) -> None:
+    box.python = THIS_PYTHON  # type: ignore[attr-defined]
+    handle = box.connect()
+    box.be_silent()  # the calls wait for their session
+    results = [handle.add.remote(item) for item in (1, lambda: 1, 2)]
+    box.python = OTHER  # type: ignore[attr-defined]
+    box.answer_again()
+    with pytest.raises(BadCall, match=BOTH_VERSIONS):
+        results[1].result()
+    assert (results[0].result(), results[2].result(), box.object.items) == (1, 2, [1, 2])
+
+
+def test_importable_classes_and_pickles_as_bytes_are_plain_data(box: Solo, store: Solo) -> None:
+    pickled = cloudpickle.dumps((local_instance(), lambda: 1))
+    for value in (Order(Color.RED), local_instance, pickled, Order(Color.RED, pickled), ["CodeType", {pickled}]):
+        assert outside(box).add(value) == value
+        kv = outside(store)
+        kv.put("key", value)
+        assert kv.get("key") == value
+
+
+def test_the_same_version_still_ships_code(box: Solo) -> None:
+    assert outside(box, THIS_PYTHON).add(lambda: 7)() == 7
+
+
+def test_a_result_with_code_is_not_loaded(box: Solo) -> None:
+    handle = outside(box)
+
+    async def add() -> None:
+        await handle.add_function.remote()
+
+    for call in (handle.add_function, lambda: asyncio.run(add())):
+        with no_code_is_built(), pytest.raises(Unreadable, match=f"command took effect.*<lambda>.*{BOTH_VERSIONS}"):
+            call()
+    with handle.batch() as batch:
+        _, other = batch.add_function(), batch.add(Order(Color.RED))
+    assert (other.result(), handle.count()) == (Order(Color.RED), 4)
+
+
+@pytest.mark.parametrize("kind", CODE)
+def test_a_stored_value_with_code_is_not_loaded(store: Solo, kind: str) -> None:
+    make, name = CODE[kind]
+    store.connect().put("key", make())
+    kv = outside(store)
+    for read in (partial(kv.get, "key"), kv.scan, rayraft.watch(kv).next):
+        with no_code_is_built(), pytest.raises(Unreadable, match=f"^the (query's result|watched state).*{name}"):
+            read()
+
+
+def test_a_class_that_was_shipped_by_value_is_imported_instead(store: Solo) -> None:
+    with pickling_by_value([__name__]):
+        store.connect().put_many({"plain": Order(Color.RED), "method": Order(Color.RED, Order.describe)})
+    kv = outside(store)
+    with no_code_is_built():
+        assert (kv.get("plain"), kv.get_many(["plain"])) == (Order(Color.RED), {"plain": Order(Color.RED)})
+        with pytest.raises(Unreadable, match=BOTH_VERSIONS):
+            kv.get("method")
+
+
+def test_exceptions_are_legible(box: Solo) -> None:
+    handle = outside(box)
+    with no_code_is_built(), pytest.raises(CommandFailed, match=r"^Overdrawn: the balance is too low, 5"):
+        handle.fail(False)
+    with pytest.raises(KeyError, match="no such account"):
+        handle.fail(True)
+
+
+def test_a_watch_continues_after_an_event_with_code(store: Solo) -> None:
+    inside, changes = store.connect(), rayraft.watch(outside(store))
+    inside.put("first", 1)
+    assert changes.next(PATIENCE).key == "first"
+    inside.put_many({"code": lambda: 1, "plain": Order(Color.RED)})
+    with no_code_is_built(), pytest.raises(Unreadable, match=f"the value of 'code'.*{BOTH_VERSIONS}"):
+        changes.next(PATIENCE)
+    assert changes.next(PATIENCE).value == Order(Color.RED)
+
+
+# --- queues -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_job_with_code_is_not_sent(coordinator: Solo) -> None:
+    jobs = rayraft.Queue(outside(coordinator), "jobs")
+    with pytest.raises(BadCall, match=BOTH_VERSIONS):
+        jobs.put_many([1, local_instance()])
+    assert jobs.qsize() == 0
+
+
+@pytest.mark.parametrize("arrival", ["reply", "event", "resync", "prefetch"])
+def test_a_job_with_code_stays_in_the_queue(coordinator: Solo, arrival: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.coordination.tasks.PREFETCH_SECONDS", float("inf") if arrival == "prefetch" else 0)
+    inside, handle = rayraft.Queue(coordinator.connect(), "jobs"), outside(coordinator)
+    jobs = rayraft.Queue(handle, "jobs", attempts=1)
+    if arrival in ("reply", "prefetch"):
+        inside.put_many(["plain", lambda: 7])
+        with jobs.take() as job:
+            assert job.value == "plain"
+    taking = Thread(jobs.get)
+    if arrival in ("event", "resync"):
+        until(lambda: handle._access.mailbox and handle._access.mailbox._live_waiters())
+        mailbox = handle._access.mailbox
+        until(lambda: mailbox._live_waiters()[0].pending_response)
+        if arrival == "resync":
+            monkeypatch.setattr(mailbox, "_decode_event", lambda _: ("", None))
+            _lock = rayraft.Lock(handle, "other ticket").acquire()
+        inside.put(lambda: 7)
+        if arrival == "resync":
+            mailbox._resync_tickets()
+    with pytest.raises(Unreadable, match=f"{BOTH_VERSIONS}.*The job stays in 'jobs'"):
+        taking.result()
+    with inside.take(timeout=PATIENCE) as job:
+        assert (job.value(), job.attempt) == (7, 1)
+
+
+# --- routes -----------------------------------------------------------------------------------------------------------
+
+
+def test_only_a_merge_function_that_is_shipped_by_value_fails() -> None:
+    routes = {"get": Route(("key",), "key"), "count": Route((), merge=sum), "top": Route((), merge=lambda _: 1)}
+    data = cloudpickle.dumps(routes)
+    assert load_routes(data, THIS_PYTHON)["top"].merge_results("top", [1, 2], (), {}) == 1
+    with no_code_is_built():
+        loaded = load_routes(data, OTHER)
+    assert (loaded["get"], loaded["count"]) == (routes["get"], routes["count"])
+    with pytest.raises(Unreadable, match=rf"top\(\) ran on 2 shards.*{BOTH_VERSIONS}"):
+        loaded["top"].merge_results("top", [1, 2], (), {})
+
+
+@pytest.mark.parametrize("python", [THIS_PYTHON, OTHER])
+def test_routes_load_without_the_module_of_a_merge_function(python: tuple[int, int]) -> None:
+    data = pickle.dumps({"top": Route((), merge=local_instance)}).replace(b"tests.client", b"tests.absent")
+    with pytest.raises(Unreadable, match="merge function"):
+        load_routes(data, python)["top"].merge_results("top", [1, 2], (), {})

@@ -1,0 +1,141 @@
+"""Workflows that a client starts and awaits from another Python version."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft import Flow, Flows, Schedule
+from rayraft.coordination import flow
+from rayraft.coordination.replay import worker
+from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
+from rayraft.machine.code.portable import find_code
+from tests.client.test_other_python import BOTH_VERSIONS, Color, Order, local_instance, no_code_is_built, outside
+from tests.coordination.support import PATIENCE, Solo
+
+WORKER_THREAD = "cluster worker"
+
+
+@rayraft.step
+def fill(order: Order) -> Order:
+    return Order(order.color, threading.current_thread().name)
+
+
+def process(order: Order) -> Any:
+    return fill(order)
+
+
+def relay(*_: Any) -> Any:
+    return rayraft.receive()
+
+
+def return_code() -> Any:
+    return local_instance()
+
+
+def fail() -> None:
+    class Declined(Exception):
+        def reason(self) -> Any:
+            return self.args[0]
+
+    raise KeyError("order") from Declined("no funds")
+
+
+@pytest.fixture
+def coord(group: Solo, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """The handle of a client on another Python. A thread serves as the cluster's worker."""
+    monkeypatch.setattr(workflow_runtime.backend, "ensure_workers", lambda *_: "")
+    inside = group.connect()
+
+    def serve() -> None:
+        with suppress(RayraftError):
+            while run := worker.take_run_from_shared_pool(inside, None):
+                worker.execute_run(run)
+
+    thread = threading.Thread(target=serve, name=WORKER_THREAD, daemon=True)
+    thread.start()
+    yield outside(group)
+    inside.close()
+    thread.join(PATIENCE)
+
+
+@pytest.mark.parametrize("function", [process, fill])
+@pytest.mark.parametrize("is_started", [True, False])
+def test_an_importable_workflow_runs_on_the_workers(coord: Any, function: Callable[..., Any], is_started: bool) -> None:
+    run = Flow(coord, "order", function, Order(Color.RED))
+    with no_code_is_built():
+        assert (run.start() if is_started else run).result(PATIENCE) == Order(Color.RED, WORKER_THREAD)
+
+
+def test_a_workflow_is_stored_as_source(coord: Any, group: Solo) -> None:
+    run = Flow(coord, "relay", relay).start()
+    assert not find_code(coord.run("relay", sys.maxsize)[0])
+    assert __name__ in run._code[0].modules.overlay().sources  # type: ignore[index]
+    with pytest.raises(BadCall, match=f"the message was not sent.*{BOTH_VERSIONS}"):
+        run.send(local_instance())
+    run.send(Order(Color.RED))
+    assert run.result(PATIENCE) == Order(Color.RED)
+
+
+@pytest.mark.parametrize("call", [(lambda: 1,), (process, local_instance())])
+def test_code_by_value_creates_no_run(coord: Any, call: tuple[Any, ...]) -> None:
+    run = Flow(coord, "run", *call)
+    for submit in (run.start, run.result):
+        with pytest.raises(BadCall, match=f"the workflow .* was not sent.*{BOTH_VERSIONS}"):
+            submit()
+    assert not Flows(coord).counts()
+
+
+def test_schedules_need_an_importable_workflow(coord: Any) -> None:
+    pytest.importorskip("cronsim")
+    with pytest.raises(BadCall, match=BOTH_VERSIONS):
+        Schedule(coord, "yearly", "0 0 1 1 *", lambda tick: 1).start()
+    assert not Flows(coord).counts()
+    assert f"{Schedule(coord, 'yearly', '0 0 1 1 *', relay).start().next_run():%m-%d}" == "01-01"
+
+
+def test_a_waiting_client_never_executes_stored_bytecode(group: Solo) -> None:
+    def interrupted() -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Flow(group.connect(), "left", interrupted).result()
+    run = Flow(outside(group), "left")
+    with no_code_is_built(), pytest.raises(TimeoutError, match="state: left"):
+        run.result(0.05)
+    with pytest.raises(BadCall, match=BOTH_VERSIONS):
+        Flows(run._coordinator).upgrade(process)
+
+
+def test_the_outcomes_of_runs_from_inside_the_cluster(coord: Any, group: Solo) -> None:
+    for function, *args in ((process, Order(Color.RED)), (return_code,), (fail,)):
+        Flow(group.connect(), function.__name__, function, *args).start()
+    with no_code_is_built():
+        assert Flow(coord, "process").result(PATIENCE) == Order(Color.RED, WORKER_THREAD)
+        with pytest.raises(Unreadable, match=f"'return_code' is done, but its result .*Point.*{BOTH_VERSIONS}"):
+            Flow(coord, "return_code").result(PATIENCE)
+        with pytest.raises(KeyError, match="order") as raised:
+            Flow(coord, "fail").result(PATIENCE)
+    assert repr(raised.value.__cause__) == repr(CommandFailed("Declined: no funds"))
+
+
+@pytest.mark.parametrize("starts_outside", [True, False])
+def test_a_repeated_start_compares_arguments_that_hash_differently(
+    coord: Any, group: Solo, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, starts_outside: bool
+) -> None:
+    first, second = (coord, group.connect()) if starts_outside else (group.connect(), coord)
+    with monkeypatch.context() as patch:
+        patch.setattr(flow, "hash_run_arguments", lambda _: b"the hash in another version")
+        Flow(first, "run", relay, Order(Color.RED)).start(delay=3600)
+    Flow(second, "run", relay, Order(Color.RED, "other")).start(delay=3600)
+    assert "already exists with different arguments" in caplog.text
+    caplog.clear()
+    Flow(second, "run", relay, Order(Color.RED)).start(delay=3600)
+    assert not caplog.text
