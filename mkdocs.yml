@@ -29,6 +29,7 @@ nav:
       - ycsb.md
   - Operations:
       - deploy.md
+      - gateway.md
       - members.md
       - failures.md
       - wrong-disks.md
