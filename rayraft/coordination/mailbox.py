@@ -454,10 +454,11 @@ def _start_deferred_thread() -> None:
     threading.Thread(target=run, name="rayraft-helper", daemon=True).start()
 
 
-def release_all_holdings() -> None:
+def release_all_holdings(applies_to: Callable[[Handle], bool] = lambda coordinator: True) -> None:
     """Leave every wait queue and release every holding, for a process exit that the group cannot detect."""
     for mailbox in [*_mailboxes]:
-        mailbox.release_all()
+        if applies_to(mailbox.coordinator):
+            mailbox.release_all()
 
 
 def check_handle(handle: Handle) -> Handle:

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from concurrent import futures
 from typing import Any, NamedTuple
 
-from rayraft.errors import NoQuorum, NoSuchGroup, WrongGroup
+from rayraft.errors import ClientClosed, NoQuorum, NoSuchGroup, WrongGroup
 from rayraft.raft.types import NodeId
+from rayraft.ray.client.connection import RayClientConnection, current_connection, honors_deadline
 from rayraft.ray.names import Groups, find_nodes, is_shard, list_groups, object_name_of, shard_name
 from rayraft.ray.registry import find_record
 from rayraft.ray.spec import NodeSpec
@@ -32,18 +33,23 @@ class Binding:
        its name, and an actor's spec pins its cluster ID.
     2. The ID never changes once it is set. Until then, the binding stands for whichever object has the name.
     3. With ``follows_successors``, a group that was restored or recovered from the object counts as the object.
+    4. While the Ray Client connection that it was created with is open, it accepts lookups only through that one.
 
     A group starts only while its name has no actors, so one node vouches for all nodes that were looked up before it
     responded. This is how nodes that are down are identified.
     """
 
+    ray_client: RayClientConnection | None = None  # not pickled
+
     def __init__(self, group: str, cluster_id: str = "", *, follows_successors: bool = False) -> None:
         self.anchor = anchor_of(group)
         self.cluster_id, self._follows_successors = cluster_id, follows_successors
         self._accepted: set[Any] = set()
+        self.ray_client = current_connection()
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_accepted": set()}  # actor handles cannot be unpickled in another Ray cluster
+        state = {name: value for name, value in vars(self).items() if name != "ray_client"}
+        return state | {"_accepted": set()}  # actor handles cannot be unpickled in another Ray cluster
 
     def for_client(self) -> Binding:
         """Return the binding for calls to the object. Unlike admin operations, they follow a restore or recovery."""
@@ -72,6 +78,7 @@ class Binding:
 
     def check_groups(self, found: Mapping[str, Mapping[NodeId, Any]]) -> None:
         """Do the same as `check` for several shards at once."""
+        self._check_connection()
         actors = [actor for nodes in found.values() for actor in nodes.values()]
         if self.cluster_id and not self._accepted.issuperset(actors):
             self._check_anchor(actors if found.keys() == {self.anchor} else self._anchor_actors())
@@ -82,6 +89,7 @@ class Binding:
 
         Call this after looking up the supervisor or workers. ``has_helpers`` tells whether any were found.
         """
+        self._check_connection()
         if not self.cluster_id:
             return
         running, name = list_groups(), object_name_of(self.anchor)
@@ -90,6 +98,13 @@ class Binding:
         actors = self._anchor_actors(running)
         if actors or (has_helpers and find_record(self.anchor) is not None):
             self._check_anchor(actors)
+
+    def _check_connection(self) -> None:
+        if self.ray_client is not None and self.ray_client.is_open and current_connection() is not self.ray_client:
+            raise ClientClosed(
+                f"this handle to {object_name_of(self.anchor)!r} belongs to another Ray Client connection. With "
+                "allow_multiple=True, call the methods of handle.cluster inside the `with` block of its own connection"
+            )
 
     def _anchor_actors(self, running: Groups | None = None) -> list[Any]:
         with contextlib.suppress(NoSuchGroup):
@@ -132,6 +147,7 @@ def anchor_of(group: str) -> str:
     return shard_name(object_name_of(group), 0) if is_shard(group) else group
 
 
+@honors_deadline
 def _ask_nodes(actors: list[Any]) -> Ancestry | None:
     """Return the ancestry according to the first of ``actors`` to respond, or None if none does."""
     spec: NodeSpec | None = next(_replies(actors, "spec"), None)

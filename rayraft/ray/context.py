@@ -8,8 +8,9 @@ import socket
 import ray
 
 from rayraft.client.client import FORKED_MESSAGE
-from rayraft.errors import ClientClosed
+from rayraft.errors import BadCall, ClientClosed
 from rayraft.lazy import was_forked_from_ray
+from rayraft.ray.client.connection import current_connection, disconnected_error, has_used_ray_client
 
 REACHABILITY_TIMEOUT_SECONDS = 5.0
 
@@ -34,7 +35,19 @@ def ray_is_up() -> bool:
     `ray.is_initialized` briefly stays true while Ray shuts down, and a call at that point may silently start another
     cluster.
     """
+    if (connection := current_connection()) is not None:
+        return connection.is_open
     return ray.is_initialized() and not _shutting_down
+
+
+def can_launch_steps() -> bool:
+    """Return whether remote steps can run as Ray tasks. Raises BadCall if they would reach the wrong cluster."""
+    if not ray.util.client.ray.is_default():  # the thread that launches them uses the default connection
+        raise BadCall(
+            "remote steps cannot be launched through a Ray Client connection with allow_multiple=True. Call "
+            "Flow.start() to execute the run in the cluster, or connect without allow_multiple"
+        )
+    return ray_is_up()
 
 
 def record_ray_shutdown(*, finished: bool = False) -> None:
@@ -50,6 +63,8 @@ def was_connected() -> bool:
 
 def ray_shutdown_error() -> ClientClosed:
     """Return the error for a call that needs Ray after it was shut down."""
+    if has_used_ray_client():
+        return disconnected_error()
     return ClientClosed(
         "Ray was shut down in this process. If the group is still running, call ray.init(...), then "
         "rayraft.connect(name)"
@@ -59,7 +74,11 @@ def ray_shutdown_error() -> ClientClosed:
 def require_ray() -> None:
     """Raise ClientClosed if a Ray call would hang forever or silently start another Ray cluster."""
     check_not_forked()
-    if not ray.is_initialized():
+    if (connection := current_connection()) is not None:
+        connection.require_open()
+    elif not ray.is_initialized():
+        if has_used_ray_client():
+            raise disconnected_error()
         raise ClientClosed("Ray is not initialized in this process. Call ray.init(...) first")
 
 
@@ -72,7 +91,7 @@ def check_reachable(address: str) -> None:
 
 def _after_fork() -> None:
     global _forked
-    _forked = ray.is_initialized()
+    _forked = is_ray_client() or ray.is_initialized()
 
 
 os.register_at_fork(after_in_child=_after_fork)

@@ -37,8 +37,9 @@ from rayraft.coordination.replay.worker import (
 from rayraft.errors import BadConfiguration, CommandTimeout, LockLost, Overloaded, RayraftError, SessionExpired
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import CANCELLED, RESTING, RUNS
+from rayraft.ray.client.connection import in_cluster_of_handle
 from rayraft.ray.cluster import connect
-from rayraft.ray.context import ray_is_up, require_ray
+from rayraft.ray.context import can_launch_steps, require_ray
 from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.scheduling import colocation_options, is_misplaced
@@ -300,6 +301,7 @@ def ensure_dispatcher(coordinator: Handle) -> None:
         create_actors(FlowDispatcher, coordinator.name, names, (generation,))
 
 
+@in_cluster_of_handle
 def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[str] = ()) -> str:
     """Open the pool for this process's runtime environment, create its missing workers, and return its key.
 
@@ -328,6 +330,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
     return pool
 
 
+@in_cluster_of_handle
 def restore_workers(coordinator: Handle) -> None:
     """Create the dispatcher actor if any workflow worker pool needs it. The dispatcher creates the workers."""
     require_ray()
@@ -407,7 +410,7 @@ class RayBackend(WorkflowBackend):
     """Executes started runs on Ray actors, and remote steps as Ray tasks."""
 
     reference_types = ray.ObjectRef, ray.actor.ActorHandle
-    has_cluster = staticmethod(ray_is_up)
+    has_cluster = staticmethod(can_launch_steps)
     launch_step = staticmethod(launch)
     pass_out_of_band = staticmethod(externalize)
     wait_for_remote_steps = staticmethod(wait_releasing_cpus)

@@ -15,6 +15,7 @@ from ray.exceptions import RayError
 
 from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.raft.types import NodeId
+from rayraft.ray.client.connection import honors_deadline
 from rayraft.ray.process.hosting.handle import HostedNode
 
 if TYPE_CHECKING:
@@ -113,6 +114,7 @@ def backoff_delays(first_s: float, max_s: float) -> Iterator[float]:
         pause = min(2 * pause, max_s)
 
 
+@honors_deadline
 def node_handle(group: str, node: NodeId) -> ActorHandle | HostedNode:
     """Look up a node's actor on the Ray head. Raises ValueError if it does not exist."""
     try:
@@ -133,6 +135,7 @@ def prefetch_address(handle: Any) -> Any:
     return handle
 
 
+@honors_deadline
 def find_supervisor(group: str) -> ActorHandle | None:
     """Return the supervisor of a group, or None if it has none."""
     with contextlib.suppress(ValueError):
@@ -147,6 +150,7 @@ def has_other_actor(nodes: Collection[NodeKey], ours: Collection[str]) -> bool:
     return any(key in hosted or actor_name(*key) in names for key in nodes)
 
 
+@honors_deadline
 def actor_names() -> list[str]:
     """Return the names of rayraft's actors."""
     actors = ray.util.list_named_actors(all_namespaces=True)
@@ -191,6 +195,7 @@ def list_groups() -> Groups:
     )
 
 
+@honors_deadline
 def _find_hosted_nodes(names: Iterable[str]) -> dict[NodeKey, HostAndVitals]:
     """Return the hosted nodes with their hosts. Each host is queried, because its name also lists stopped nodes."""
     hosts: dict[Any, tuple[ActorHandle, list[NodeKey]]] = {}
@@ -210,6 +215,7 @@ def _find_hosted_nodes(names: Iterable[str]) -> dict[NodeKey, HostAndVitals]:
     return hosted
 
 
+@honors_deadline
 def find_nodes(group: str, groups: Groups | None = None) -> dict[NodeId, Any]:
     """Return a group's node actors. ``groups`` is a recent result of `list_groups`. Raises NoSuchGroup."""
     groups = list_groups() if groups is None else groups

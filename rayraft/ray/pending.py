@@ -1,21 +1,16 @@
 """In-flight remote calls, whose replies are handled by the waiting thread or by a Ray thread.
 
 A thread that waits inside Ray gets the reply 0.1 ms sooner than one that a Ray thread wakes, which is a tenth of the
-call's latency.
+call's latency. Calls through Ray Client use `RayClientConnection.call` instead.
 """
 
 from __future__ import annotations
 
-import functools
-import threading
 from collections.abc import Callable
-from queue import SimpleQueue
 from typing import Any, TypeAlias
 
 import ray
 from ray.exceptions import GetTimeoutError
-
-from rayraft.ray.context import is_ray_client
 
 OnReply: TypeAlias = Callable[[Any], None]  # receives the reply or the error
 
@@ -40,10 +35,7 @@ class PendingCall:
         except Exception as error:  # Ray is shutting down
             on_end(error)
             return
-        if is_ray_client():  # keep its thread free, because ``on_end`` may wait for another reply
-            future.add_done_callback(lambda ended: _reply_queue().put((on_end, ended)))
-        else:
-            future.add_done_callback(lambda ended: on_end(_result_or_exception(ended)))
+        future.add_done_callback(lambda ended: on_end(_result_or_exception(ended)))
 
     def wait(self, timeout_s: float = MAX_BLOCKING_WAIT_SECONDS) -> None:
         """Handle the reply on this thread if it arrives within ``timeout_s`` and `MAX_BLOCKING_WAIT_SECONDS`, or
@@ -63,23 +55,6 @@ class PendingCall:
             self.detach()
             raise
         self._on_end(answer)
-
-
-@functools.cache
-def _reply_queue() -> SimpleQueue[tuple[OnReply, Any]]:
-    """Start a thread that handles Ray Client replies, and return its queue.
-
-    An executor would reject the replies that arrive during interpreter shutdown, while the process is waiting for them.
-    """
-    queue: SimpleQueue[tuple[OnReply, Any]] = SimpleQueue()
-
-    def run() -> None:
-        while True:
-            on_end, ended = queue.get()
-            on_end(_result_or_exception(ended))
-
-    threading.Thread(target=run, name="rayraft-answers", daemon=True).start()
-    return queue
 
 
 def _result_or_exception(future: Any) -> Any:

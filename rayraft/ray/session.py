@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,12 +11,17 @@ from typing import Any
 import ray
 
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError
-from rayraft.ray.context import check_not_forked, check_reachable, is_ray_client, was_connected
+from rayraft.ray.client.connection import (
+    current_connection,
+    disconnected_error,
+    has_used_ray_client,
+    record_direct_connection,
+)
+from rayraft.ray.context import check_not_forked, check_reachable, was_connected
 from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
 from rayraft.ray.ground import RAY_SESSION_NAME_PATTERN
 from rayraft.ray.operate.actors import FAIL_FAST_ENV
 
-log = logging.getLogger("rayraft")
 OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
 _parent_ray_address = ""
 
@@ -35,9 +39,11 @@ def ray_session(
     Use the cluster at ``address``, or else at RAY_ADDRESS. If neither is set, start a new cluster if ``local`` is True,
     or else use the one running on this machine. Raises NoRayCluster.
     """
-    if ray.is_initialized():
+    if is_connected():
         yield
         return
+    if not address:
+        _refuse_fallback()
     address = address or os.environ.get("RAY_ADDRESS") or ("local" if local else "auto")
     with preserve_env_vars([*FAIL_FAST_ENV, "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "RAY_USAGE_STATS_ENABLED"]):
         _begin_session(address, local, runtime_env)
@@ -71,12 +77,27 @@ def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None
 
 
 def connect_to_ray(group: str) -> None:
-    """Connect to an existing Ray cluster, since a new one would not have ``group``. Raises NoSuchGroup."""
+    """Connect to an existing Ray cluster, since a new one would not have ``group``. Raises NoSuchGroup.
+
+    Raises ClientClosed if this process has closed or lost its Ray Client connection.
+    """
     check_not_forked()
     with connect_lock:
         if not is_connected():
+            _refuse_fallback()
             _connect_to_running(group)
-    ensure_ray()
+
+
+def _refuse_fallback() -> None:
+    """Raise ClientClosed if connecting would replace a Ray Client connection with one to a different cluster."""
+    if current_connection() is not None or (has_used_ray_client() and not _ray_client_address()):
+        raise disconnected_error()
+
+
+def _ray_client_address() -> str:
+    """Return RAY_ADDRESS if it is a Ray Client address, or else ""."""
+    address = os.environ.get("RAY_ADDRESS", "")
+    return address if address.startswith("ray://") else ""
 
 
 def _connect_to_running(group: str) -> None:
@@ -89,7 +110,7 @@ def _connect_to_running(group: str) -> None:
             raise ConnectionError(
                 f"nothing is listening at {'' if _parent_ray_address else 'RAY_ADDRESS='}{address}: {error}"
             ) from None
-        init_ray(address=_parent_ray_address or "auto", log_to_driver=True)
+        init_ray(address=_parent_ray_address or _ray_client_address() or "auto", log_to_driver=True)
     except (OSError, ValueError, RuntimeError) as error:  # OSError covers ConnectionError
         reason, *_ = " ".join(str(error).split()).split(". ")
         raise NoSuchGroup(
@@ -116,7 +137,12 @@ def connect_to_ray_for_handle(group: str) -> None:
 
 def is_connected() -> bool:
     """Return whether this process is connected to a Ray cluster. If not, a Ray call may start one."""
-    return bool(ray.is_initialized()) or is_ray_client()
+    if (connection := current_connection()) is not None:
+        return connection.is_open
+    if not ray.is_initialized():
+        return False
+    record_direct_connection()
+    return True
 
 
 def owns_ray_cluster() -> bool:
@@ -134,14 +160,12 @@ def session_name() -> str:
 
 
 def ensure_ray() -> None:
-    """Connect to Ray if not yet connected: at RAY_ADDRESS, to a cluster on this machine, or to a new one."""
+    """Connect to Ray if not yet connected: at RAY_ADDRESS, to a cluster on this machine, or to a new one.
+
+    Raises ClientClosed if this process has closed or lost its Ray Client connection.
+    """
     check_not_forked()
-    if is_ray_client():
-        log.warning(
-            "this driver is connected through Ray Client (ray://), which is limited to about 500 calls per second. "
-            "Run code that sends many commands as a Ray task or actor"
-        )
-        return
     with connect_lock:
-        if not ray.is_initialized():
+        if not is_connected():
+            _refuse_fallback()
             init_ray(log_to_driver=True)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 from concurrent.futures import Future
-from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -32,7 +30,6 @@ class Ray:
     def __init__(self) -> None:
         self.timeouts: list[float] = []
         self.runs = True
-        self.is_client = False
 
     def is_initialized(self) -> bool:
         return self.runs
@@ -55,7 +52,6 @@ class Ray:
 def ray(monkeypatch: pytest.MonkeyPatch) -> Ray:
     ray = Ray()
     monkeypatch.setattr(pending, "ray", ray)
-    monkeypatch.setattr(pending, "is_ray_client", lambda: ray.is_client)
     return ray
 
 
@@ -129,25 +125,3 @@ def test_an_interrupt_is_not_taken_for_an_answer() -> None:
         calls("a", reference).wait()
     reference.futures[0].set_result(b"yes")
     assert calls.taken == [("a", b"yes")]
-
-
-def test_by_ray_client_no_answer_is_taken_in_the_thread_that_brings_it(ray: Ray) -> None:
-    """That thread would wait for the client's lock, whose holder may be waiting for this thread."""
-    ray.is_client = True
-    taken: SimpleQueue[tuple[Any, threading.Thread]] = SimpleQueue()
-    lock = threading.Lock()
-
-    def take(answer: Any) -> None:
-        with lock:
-            taken.put((answer, threading.current_thread()))
-
-    references = [Reference(), Reference()]
-    for reference in references:
-        PendingCall(reference, take).detach()
-    with lock:  # held by somebody who asks Ray for something
-        references[0].futures[0].set_result(b"first")
-        references[1].futures[0].set_exception(ConnectionError("lost"))
-    answer, thread = taken.get(timeout=30)
-    assert answer == b"first"
-    assert thread is not threading.current_thread()
-    assert isinstance(taken.get(timeout=30)[0], ConnectionError)

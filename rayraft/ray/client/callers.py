@@ -17,6 +17,7 @@ from rayraft.client.leader import View
 from rayraft.errors import CommandFailed
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost
+from rayraft.ray.client.connection import RayClientConnection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import PendingCall
@@ -117,6 +118,20 @@ class NodeCaller:
         if link is not None:
             with contextlib.suppress(Exception):
                 link.close(LinkLost("the client was closed"))
+
+
+class RayClientCaller(NodeCaller):
+    """Calls one node from outside the cluster, where there are no links. No method blocks."""
+
+    def __init__(self, handle: Any, connection: RayClientConnection, on_failure: Callable[[], None]) -> None:
+        super().__init__(handle, lambda _: None, on_failure)
+        self._connection = connection
+
+    def call_through_ray(self, kind: Kind, data: bytes, done: ReplyCallback) -> None:
+        self._connection.call(partial(self._start_remote_call, kind, data), partial(self._on_reply, done))
+
+    def open_link(self) -> None:
+        pass
 
 
 def _validate_reply(answer: Any) -> bytes | BaseException:

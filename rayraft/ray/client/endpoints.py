@@ -18,7 +18,8 @@ from rayraft.machine.steps import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client import lifelines
-from rayraft.ray.client.callers import NodeCaller
+from rayraft.ray.client.callers import NodeCaller, RayClientCaller
+from rayraft.ray.client.connection import current_connection
 from rayraft.ray.client.exit_hooks import install_drain_hooks
 from rayraft.ray.context import ray_is_up
 from rayraft.ray.names import find_nodes, find_supervisor, prefetch_address
@@ -32,16 +33,21 @@ class RayEndpoints:
 
     1. After Ray is shut down in this process, calls continue over each link until it closes.
     2. Only actors that pass the `Binding` are called. A link needs the key that such an actor offers.
+    3. Through Ray Client, all threads use the connection that the endpoints were created with.
     """
 
     def __init__(self, group: str, handles: Mapping[NodeId, Any], binding: Binding | None = None) -> None:
         self._group, self._binding = group, binding or Binding(group)
         self._binding.accept(handles.values())
+        self.ray_client = current_connection()
         self.nodes: Sequence[NodeId] = tuple(sorted(handles))
         self.shutdown_error: NoSuchGroup | None = None
         self.submit, self.query = partial(self._call, Kind.SUBMIT), partial(self._call, Kind.QUERY)
         for handle in handles.values():
-            prefetch_address(handle)
+            if self.ray_client is None:
+                prefetch_address(handle)
+            else:
+                self.ray_client.call(partial(_ping, handle), lambda _: None)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
         # Pending watches: the node and the request.
         self._pending_leader_watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}
@@ -99,7 +105,10 @@ class RayEndpoints:
             self._refresh_now.set()
         if self._refreshing.acquire(blocking=False):
             try:
-                threading.Thread(target=self._refresh_nodes, args=(delay_s,), name="rayraft-look", daemon=True).start()
+                look_up = self._refresh_nodes
+                if self.ray_client is not None:
+                    look_up = self.ray_client.bind(look_up, may_block=True)
+                threading.Thread(target=look_up, args=(delay_s,), name="rayraft-look", daemon=True).start()
             except BaseException as error:
                 self._refreshing.release()
                 if not isinstance(error, RuntimeError):  # cannot start a thread, as at exit; retried later
@@ -143,7 +152,10 @@ class RayEndpoints:
             raise
 
     def _new_caller(self, node: NodeId, handle: Any) -> NodeCaller:
-        return NodeCaller(handle, partial(self._resend_watches, node), partial(self.refresh, REFRESH_DELAY_SECONDS))
+        on_failure = partial(self.refresh, REFRESH_DELAY_SECONDS)
+        if self.ray_client is not None:
+            return RayClientCaller(handle, self.ray_client, on_failure)
+        return NodeCaller(handle, partial(self._resend_watches, node), on_failure)
 
     def _resend_watches(self, node: NodeId, link: Link) -> None:
         """Resend pending leader-change long polls over the new link to ``node``, which is faster than Ray calls."""
@@ -154,3 +166,7 @@ class RayEndpoints:
     def close(self) -> None:
         for caller in list(self._callers.values()):
             caller.close()
+
+
+def _ping(handle: Any) -> Any:
+    return handle.__ray_ready__.remote()

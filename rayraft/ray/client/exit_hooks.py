@@ -21,18 +21,20 @@ import ray
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.coordination.mailbox import release_all_holdings
 from rayraft.ray.client.cancellation import install_cancellation_check
+from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
 from rayraft.ray.context import is_ray_client, record_ray_shutdown
 
 log = logging.getLogger("rayraft")
 RAY_POLL_SECONDS = 0.2
 EXIT_WITHOUT_RAY_SECONDS = 3
+UNREACHABLE_SECONDS = 3.0  # how long a hook waits for a Ray Client server that does not respond
 _is_outside_cluster = False  # whether this process may be outside the Ray cluster, where its exit cannot be detected
-_disconnect_hooks: dict[str, Callable[[], None]] = {}
+_disconnect_hooks: dict[tuple[str, RayClientConnection | None], Callable[[], None]] = {}
 
 
 def call_before_disconnect(key: str, hook: Callable[[], None]) -> None:
     """Call ``hook`` once after the last commands are drained, before this driver exits or shuts Ray down."""
-    _disconnect_hooks[key] = hook
+    _disconnect_hooks[key, current_connection()] = hook
     _replace_sigterm_handler()
 
 
@@ -66,15 +68,20 @@ def _exit_if_ray_stops(processes: list[Any]) -> None:
         time.sleep(RAY_POLL_SECONDS)
 
 
-def _run_disconnect_hooks() -> None:
-    while _disconnect_hooks:
-        key, hook = next(reversed(_disconnect_hooks.items()))
+def _run_disconnect_hooks(only: RayClientConnection | None = None) -> None:
+    """Run the hooks of the connection ``only``, or else all hooks, in reverse order."""
+    for (key, connection), hook in reversed([*_disconnect_hooks.items()]):
+        if only not in (None, connection):
+            continue
         try:
-            hook()
+            if connection is None:
+                hook()
+            elif connection.is_open:
+                connection.run(hook, UNREACHABLE_SECONDS)
         except Exception as error:  # Ray must shut down regardless
             log.error("the final work for %r failed: %s", key, error)
         finally:
-            _disconnect_hooks.pop(key, None)
+            _disconnect_hooks.pop((key, connection), None)
 
 
 os.register_at_fork(after_in_child=_disconnect_hooks.clear)
@@ -108,9 +115,12 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
 
     @functools.wraps(shutdown)
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:
-        release_all_holdings()  # the holdings become unusable, and the process may run for a long time
+        # Closing a connection with ``allow_multiple=True`` leaves the others open.
+        only = None if ray.util.client.ray.is_default() else current_connection()
+        # The holdings become unusable, and the process may run for a long time.
+        release_all_holdings(lambda coordinator: only is None or connection_of(coordinator) is only)
         wait_for_pending_commands("the shutdown of Ray in this process")
-        _run_disconnect_hooks()
+        _run_disconnect_hooks(only)
         record_ray_shutdown()
         try:
             shutdown(*args, **kwargs)

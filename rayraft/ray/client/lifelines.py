@@ -19,7 +19,8 @@ from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, encode
 from rayraft.raft.types import NodeId
-from rayraft.ray.client.callers import NodeCaller
+from rayraft.ray.client.callers import NodeCaller, RayClientCaller
+from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
 from rayraft.ray.names import NodeKey, node_handle
 from rayraft.ray.pending import PendingCall
@@ -39,7 +40,8 @@ class Lifeline:
 
     def __init__(self, key: NodeKey, handle: Any, wake: Callable[[], None]) -> None:
         self._node_key, self._wake = key, wake
-        self.actor = ActorResolver(self._find_actor, wake, handle)
+        self._ray_client = current_connection()
+        self.actor = ActorResolver(inherit_connection(self._find_actor, may_block=True), wake, handle)
         self._caller = self._new_caller()
         self._link: Link | None = None
         self._next_keepalive = time.monotonic() + KEEPALIVE_SECONDS
@@ -51,7 +53,9 @@ class Lifeline:
 
     @property
     def is_obsolete(self) -> bool:
-        """Whether the node has had no actor for `NODE_PRESUMED_REMOVED_SECONDS`."""
+        """Whether the node has had no actor for `NODE_PRESUMED_REMOVED_SECONDS`, or Ray Client has disconnected."""
+        if self._ray_client is not None and not self._ray_client.is_open:
+            return True
         since = self._actor_missing_since
         return since is not None and not self.is_open and time.monotonic() - since > NODE_PRESUMED_REMOVED_SECONDS
 
@@ -75,7 +79,10 @@ class Lifeline:
         if time.monotonic() >= self._next_keepalive:  # links are disabled or blocked
             self._next_keepalive = time.monotonic() + KEEPALIVE_SECONDS
             keepalive = encode(Poll("", POLL_FROM_CURRENT_POSITION, f"@{this_process()}", exact=True, state=False))
-            PendingCall(handle.poll.remote(keepalive), self._on_keepalive_reply).detach()
+            if self._ray_client is None:
+                PendingCall(handle.poll.remote(keepalive), self._on_keepalive_reply).detach()
+            else:
+                self._ray_client.call(lambda: handle.poll.remote(keepalive), self._on_keepalive_reply)
 
     def _find_actor(self) -> Any:
         if not ray_is_up():  # a lookup would start a new Ray cluster
@@ -89,6 +96,8 @@ class Lifeline:
         return handle
 
     def _new_caller(self) -> NodeCaller:
+        if self._ray_client is not None:
+            return RayClientCaller(self.actor.handle, self._ray_client, self.actor.on_call_failed)
         return NodeCaller(self.actor.handle, self._on_link, self.actor.on_call_failed)
 
     def _on_keepalive_reply(self, answer: Any) -> None:
@@ -105,19 +114,21 @@ class Lifelines:
     """All lifelines of this process. A background thread reopens closed ones immediately."""
 
     def __init__(self) -> None:
-        self._lifeline_by_node: dict[NodeKey, Lifeline] = {}
+        self._lifeline_by_node: dict[tuple[NodeKey, RayClientConnection | None], Lifeline] = {}
         self._wakeup = threading.Event()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
     def add_nodes(self, group: str, handles: Mapping[NodeId, Any]) -> None:
         """Keep a connection open to each of these nodes, once `rayraft.this_process` has been called."""
+        connection = current_connection()  # several clusters may have a group with this name
         with self._lock:
             for node, handle in handles.items():
-                if (line := self._lifeline_by_node.get((group, node))) is not None:
+                key = (group, node), connection
+                if (line := self._lifeline_by_node.get(key)) is not None:
                     line.update_handle(handle)
                 else:
-                    self._lifeline_by_node[group, node] = Lifeline((group, node), handle, self._wakeup.set)
+                    self._lifeline_by_node[key] = Lifeline((group, node), handle, self._wakeup.set)
         if has_process_name():
             self.start_reconnect_thread()
 
@@ -132,16 +143,15 @@ class Lifelines:
         while True:
             self._wakeup.wait(LIFELINE_CHECK_INTERVAL_SECONDS)
             self._wakeup.clear()
-            if not ray_is_up():
-                continue
             with self._lock:
                 self._lifeline_by_node = {
                     key: line for key, line in self._lifeline_by_node.items() if not line.is_obsolete
                 }
                 lines = list(self._lifeline_by_node.items())
-            for key, line in lines:
+            for (key, connection), line in lines:
                 try:
-                    line.reconnect()
+                    if connection is not None or ray_is_up():
+                        line.reconnect()
                 except Exception as error:  # Ray is shutting down, or the node is permanently lost
                     log.debug("no lifeline to %s: %s", key, error)
 

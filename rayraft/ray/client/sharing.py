@@ -24,6 +24,7 @@ from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
+from rayraft.ray.client.connection import inherit_connection
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.context import require_ray
 from rayraft.ray.names import find_nodes
@@ -86,7 +87,7 @@ def _find_nodes(group: str, binding: Binding, left_s: float, timeout_s: float) -
         except BaseException as error:
             lookup.set_exception(error)
 
-    threading.Thread(target=find, name="rayraft-find", daemon=True).start()
+    threading.Thread(target=inherit_connection(find, may_block=True), name="rayraft-find", daemon=True).start()
     if not wait_for(lookup.wait_done, left_s):
         raise _head_timeout_error(group, timeout_s)
     return lookup.result()  # type: ignore[no-any-return]

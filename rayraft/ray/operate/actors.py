@@ -9,13 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
 
 import ray
 
 from rayraft.errors import BadConfiguration
 from rayraft.raft.types import NO_NODE, NodeId
+from rayraft.ray.client.connection import inherit_connection, run_until_deadline
 from rayraft.ray.names import NAMESPACE, NodeKey, actor_name, host_name
 from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
@@ -173,7 +174,7 @@ def restart_process(node: Any) -> None:
 
 def map_concurrently(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
     """Apply ``work`` to each item, up to `MAX_CONCURRENT_GROUPS` at a time, and return the results in order."""
-    context = copy_context()  # propagates the deadline
+    context, work = copy_context(), inherit_connection(work)  # the context propagates the deadline
     with ThreadPoolExecutor(MAX_CONCURRENT_GROUPS, "rayraft-groups") as pool:
         return list(pool.map(lambda item: context.copy().run(work, item), items))
 
@@ -205,6 +206,10 @@ def gather(references: Mapping[NodeId, Any], timeout_s: float = FOREVER) -> dict
     """Return the results by node. A call that fails or exceeds ``timeout_s`` or the deadline maps to an exception."""
     if not references:
         return {}
+    return run_until_deadline(partial(_gather, references, timeout_s), timeout_s)
+
+
+def _gather(references: Mapping[NodeId, Any], timeout_s: float) -> dict[NodeId, Any]:
     seconds = seconds_left(timeout_s)
     ready, _ = ray.wait(list(references.values()), num_returns=len(references), timeout=seconds)
     # The time left before the deadline would understate how long the whole operation has waited.

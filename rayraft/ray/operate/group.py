@@ -14,6 +14,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, StateDiverged, WrongGroup
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.binding import Binding
+from rayraft.ray.client.connection import run_until_deadline
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.names import find_nodes, find_supervisor, is_shard
 from rayraft.ray.operate.actors import call_all, error_message, errors_by_node, gather, result_of
@@ -88,6 +89,9 @@ class GroupActors:
 
         Raises WrongVersion if a node runs an incompatible version of rayraft.
         """
+        return run_until_deadline(lambda: self._call_live_nodes(method, timeout_s, enough), timeout_s)
+
+    def _call_live_nodes(self, method: str, timeout_s: float, enough: Callable[[Reports], bool]) -> dict[NodeId, Any]:
         try:
             answers = call_all(self._handles, method, timeout_s, enough)
         except Exception:  # Ray raises a bare Exception for the handles of an earlier session

@@ -23,6 +23,7 @@ from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
+from rayraft.ray.client.connection import run_with_timeout
 from rayraft.ray.cluster import Cluster, Found, Passed, connect, find_cluster, stop_supervisor
 from rayraft.ray.names import Groups, find_nodes, list_groups, shard_name, shard_number_of, shard_numbers_in
 from rayraft.ray.operate.actors import gather, map_concurrently
@@ -135,7 +136,9 @@ def _connect_group(spread: ShardedObject, number: int, first: Handle, shared: bo
     passed = replace(cast("Passed", first._group.passed(config)), name=name)
     if not shared:
         binding = Binding(name, passed._cluster_id, follows_successors=True)
-        return Cluster(name, binding=binding).handle(config, DEFAULT_TIMEOUT_S)
+        return run_with_timeout(
+            lambda: Cluster(name, binding=binding).handle(config, DEFAULT_TIMEOUT_S), DEFAULT_TIMEOUT_S, first
+        )
     return Handle(passed.access(), passed)
 
 
@@ -150,6 +153,10 @@ def _fetch_routing_table(first: GroupActors, initial_shards: int, timeout_s: flo
 
 def connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
     """Return a handle to an object of this Ray cluster, sharded or not."""
+    return run_with_timeout(lambda: _connect_by_name(name, config, timeout_s), timeout_s)
+
+
+def _connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
     try:
         return connect(name, timeout_s=timeout_s, config=config)
     except NoSuchGroup:

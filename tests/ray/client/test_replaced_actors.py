@@ -89,7 +89,7 @@ def test_hosted_nodes_without_links_fail_over(ray_cluster: None, tmp_path: Path,
 def test_a_lifeline_follows_its_node_without_a_client(start_group: Any) -> None:
     rayraft.this_process()
     kv = start_group(rayraft.KeyValue, "moved-lifeline", nodes=1)
-    line = lifelines.lifelines._lifeline_by_node["moved-lifeline", 1]
+    line = lifelines.lifelines._lifeline_by_node[("moved-lifeline", 1), None]
     wait_until(lambda: line.is_open, what="the lifeline")
     old = line._link
     recreate([kv.name], 1)

@@ -1,0 +1,87 @@
+"""Groups used through a real Ray Client server. The assertions are in laptop.py."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import rayraft
+from rayraft.ray.operate.deadlines import poll
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+SECOND_CLUSTER = """
+import sys, ray
+ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False, logging_level="ERROR")
+print(ray.get_runtime_context().gcs_address, flush=True)
+sys.stdin.read()
+"""
+
+
+@contextlib.contextmanager
+def client_server(address: str) -> Iterator[str]:
+    """Run a Ray Client server for the cluster at ``address``, and yield its port."""
+    pytest.importorskip("grpc")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    command = [sys.executable, "-m", "ray.util.client.server", "--address", address, "--host", "127.0.0.1"]
+    with subprocess.Popen([*command, "--port", str(port), "--mode", "legacy"], stderr=subprocess.DEVNULL) as server:
+        try:
+            for _ in poll(120):
+                with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)):
+                    break
+            yield str(port)
+        finally:
+            server.kill()
+
+
+@pytest.fixture(scope="module")
+def groups(start_shared: Callable[..., Any]) -> None:
+    start_shared(rayraft.KeyValue, name="remote-kv", nodes=1, supervise=False)
+    start_shared(rayraft.Coordinator, name="remote-coord", nodes=1, supervise=False)
+
+
+@pytest.fixture
+def port(groups: None) -> Iterator[str]:
+    with client_server(ray.get_runtime_context().gcs_address) as port:
+        yield port
+
+
+def run_laptop(*arguments: object, **environment: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "tests.ray.client.laptop", *map(str, arguments)]
+    root = Path(__file__).parents[3]
+    return subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, text=True, timeout=200)
+
+
+def test_no_call_blocks_during_an_outage_and_commands_run_once(port: str) -> None:
+    laptop = run_laptop("outage", port)
+    assert laptop.returncode == 0, laptop.stderr
+
+
+def test_a_lost_connection_is_not_replaced_by_a_local_cluster(port: str, tmp_path: Path) -> None:
+    address = ray.get_runtime_context().gcs_address  # a fallback would succeed
+    laptop = run_laptop("lost", port, tmp_path, RAY_CLIENT_RECONNECT_GRACE_PERIOD="0", RAY_ADDRESS=address)
+    assert laptop.returncode == 0, laptop.stderr
+
+
+def test_handles_keep_their_own_connections(port: str) -> None:
+    laptop = run_laptop("multiple", port, port)
+    assert laptop.returncode == 0, laptop.stderr
+
+
+@pytest.mark.slow
+def test_groups_with_one_name_in_two_clusters_are_not_confused(port: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", SECOND_CLUSTER]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as cluster:
+        assert cluster.stdout is not None
+        with client_server(cluster.stdout.readline().strip()) as second_port:
+            laptop = run_laptop("multiple", port, second_port, tmp_path)
+    assert laptop.returncode == 0, laptop.stderr
