@@ -1,0 +1,34 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rayraft.connecting import remote
+from rayraft.gateway import connection, keepalive
+from rayraft.testing import Sandbox
+from tests.gateway.support import Served
+
+
+@pytest.fixture(autouse=True)
+def new_client_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Forget earlier gateways, whose ports may be reused."""
+    for name in ("RAYRAFT_TOKEN", "RAYRAFT_CA_FILE"):
+        monkeypatch.delenv(name, raising=False)
+    yield
+    for client in remote._shared_clients.values():
+        client.close()
+    for registry in (remote._known_credentials, remote._shared_clients, keepalive.keepalives._groups):
+        registry.clear()
+    for key in [*connection._connections]:
+        if (left_open := connection._connections.pop(key, None)) is not None:
+            left_open._step = lambda: 3600.0  # it must not dial a port that another test has by then
+
+
+@pytest.fixture
+def served(tmp_path: Path) -> Iterator[Served]:
+    with Sandbox() as sandbox:
+        made = Served(sandbox, tmp_path)
+        yield made
+        made.close()

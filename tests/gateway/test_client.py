@@ -1,0 +1,246 @@
+"""A handle that was made from a URL, against a sandbox."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import pickle
+import random
+import subprocess
+import sys
+import threading
+import weakref
+from pathlib import Path
+
+import pytest
+
+import rayraft
+from rayraft.client.handle import is_same_group
+from rayraft.connecting import remote
+from rayraft.gateway import connection, protocol
+from rayraft.gateway.endpoints import LARGE_REQUEST_BYTES
+from rayraft.testing import Sandbox
+from tests.gateway.support import PATIENCE, TOKEN, Served, until
+
+
+@pytest.fixture
+def fast_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(protocol, "HEARTBEAT_SECONDS", 0.1)
+    monkeypatch.setattr(connection, "MAX_BACKOFF", 0.1)
+    monkeypatch.setattr("rayraft.gateway.handshake.HANDSHAKE_TIMEOUT_SECONDS", 2.0)
+
+
+def run_client(served: Served, program: str) -> str:
+    environment = os.environ | {"RAYRAFT_TOKEN": TOKEN, "RAYRAFT_CA_FILE": str(served.files.ca)}
+    prelude = f"import sys, rayraft\nkv, coord = map(rayraft.connect, {[served.url(), served.url('coord')]})\n"
+    return subprocess.check_output([sys.executable, "-c", prelude + program], env=environment, text=True)
+
+
+def test_commands_queries_batches_and_traces(served: Served) -> None:
+    kv, traces = served.connect(), list[rayraft.Trace]()
+    kv.put("large", large := os.urandom(5 << 20))
+    with kv.batch() as batch:
+        batch.put("a", 1)
+        batch.increment("a")
+    assert batch.results == [None, 2]
+    assert kv.options(trace=traces.append).increment("a") == 3
+    assert len(traces) == 1
+    assert kv.get("large") == served.kv.get("large") == large
+    with pytest.raises(TypeError):
+        kv.increment("large")
+
+
+def test_async_calls(served: Served) -> None:
+    kv = served.connect()
+
+    async def main() -> list[int]:
+        return await asyncio.gather(*(kv.increment.remote("n") for _ in range(100)))
+
+    assert asyncio.run(main()) == [*range(1, 101)]
+
+
+@rayraft.step
+def double(number: int) -> int:
+    return 2 * number
+
+
+def add_message(number: int) -> int:
+    return double(number) + rayraft.receive()
+
+
+def test_locks_queues_and_workflows(served: Served) -> None:
+    coord = served.connect("coord")
+    with rayraft.Lock(coord, "lock"):
+        assert rayraft.Lock(served.coord, "lock").acquire(timeout=0) is None
+    rayraft.Queue(served.coord, "jobs").put("job")
+    with rayraft.Queue(coord, "jobs").take() as job:
+        assert job.value == "job"
+    run = rayraft.Flow(coord, "run", add_message, 4).start()
+    run.send(1)
+    assert run.result(PATIENCE) == 9
+
+
+def test_the_client_imports_neither_ray_nor_rocksdb(served: Served) -> None:
+    program = "kv.put('a', 1)\nwith rayraft.Lock(coord, 'lock'): print({'ray', 'rocksdict'} & {*sys.modules})"
+    assert run_client(served, program) == "set()\n"
+
+
+def test_exit_drains_commands_and_releases_locks(served: Served) -> None:
+    run_client(served, "held = rayraft.Lock(coord, 'lock').acquire()\nfor _ in range(5000): kv.increment.remote('n')")
+    assert served.kv.get("n") == 5000
+    assert rayraft.Lock(served.coord, "lock").acquire(timeout=0) is not None
+
+
+def test_a_forked_child_connects_anew(served: Served) -> None:
+    program = (
+        "import os\nkv.increment('n')\n"
+        f"if not os.fork(): rayraft.connect({served.url()!r}).increment('n'); os._exit(0)\n"
+        "os.wait(); print(kv.increment('n'))"
+    )
+    assert run_client(served, program) == "3\n"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_commands_apply_once_while_connections_and_gateways_fail(served: Served, seed: int) -> None:
+    kv, rng, results = served.connect(), random.Random(seed), []
+    for _ in range(8):
+        results += [kv.increment.remote("n") for _ in range(rng.randrange(1, 200))]
+        rng.choice(results[-10:]).result()
+        results += [kv.increment.remote("n") for _ in range(rng.randrange(1, 200))]
+        rng.choice([served.restart, served.proxy.reset])()
+    assert [result.result() for result in results] == [*range(1, len(results) + 1)]
+
+
+def test_a_silent_connection_is_replaced(fast_heartbeats: None, served: Served) -> None:
+    kv = served.connect(config=rayraft.ClientConfig(attempt_timeout=3600))
+    assert kv.increment("n") == 1
+    served.proxy.drops_replies = True
+    result = kv.increment.remote("n")
+    until(lambda: served.kv.get("n") == 2 and served.proxy.connections > 1)
+    served.proxy.drops_replies = False
+    assert (result.result(), kv.get("n")) == (2, 2)
+
+
+def test_a_timeout_names_the_gateway_and_the_handle_survives(served: Served) -> None:
+    kv = served.connect()
+    served.gateway.close()
+    with pytest.raises(rayraft.CommandTimeout, match=f"the gateway at 127.0.0.1:{served.proxy.port}") as raised:
+        kv.options(timeout_s=1).get("a")
+    assert isinstance(raised.value.__cause__, rayraft.GatewayError)
+    served.restart()
+    assert kv.increment("n") == 1
+
+
+def test_a_watch_misses_nothing_during_an_outage(served: Served) -> None:
+    with rayraft.watch(served.connect(), "key") as changes:
+        served.kv.put("key", 0)
+        assert changes.next(PATIENCE).value == 0
+        served.gateway.close()
+        for number in (1, 2):
+            served.kv.put("key", number)
+        served.restart()
+        assert [changes.next(PATIENCE).value for _ in range(2)] == [1, 2]
+
+
+def test_another_group_with_the_same_name_is_refused(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.client.client.MIN_RESTART_GRACE_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.client.client.RESTART_GRACE_FRACTION", 0.0)
+    kv = served.connect()
+    with Sandbox() as other:
+        stranger, served.directory.sandbox = other.start(rayraft.KeyValue, name="kv"), other
+        served.restart()
+        with pytest.raises(rayraft.CommandTimeout) as raised:
+            kv.put("a", 1)
+        assert isinstance(raised.value.__cause__, rayraft.WrongGroup)
+        assert stranger.get("a") is None
+        served.gateway.close()
+
+
+def test_a_large_request_is_not_resent_while_it_is_in_transit(served: Served) -> None:
+    endpoints, replies = served.connect()._access.client(1)[0]._endpoints, []
+    served.proxy.drops_requests = True
+    assert endpoints.submit(1, request := bytes(LARGE_REQUEST_BYTES), replies.append) is not None
+    assert endpoints.submit(1, request, replies.append) is None
+    assert "still being sent" in str(*replies)
+    served.proxy.drops_requests = False
+    served.proxy.reset()
+    until(lambda: not endpoints._uploads)
+
+
+def test_handles_share_a_connection_that_closes_with_the_last(
+    fast_heartbeats: None, served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.gateway.keepalive.has_process_name", lambda: False)
+    handles = [rayraft.connect(served.url(name), token=TOKEN, ca_file=served.files.ca) for name in ("kv", "coord")]
+    references = {weakref.ref(handle._access.client(1)[0]._endpoints.connection) for handle in handles}
+    assert len(references) == 1
+    del handles
+    until(lambda: gc.collect() >= 0 and not served.gateway._relays)
+
+
+def test_a_pickled_handle_has_no_token(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    kv = served.connect()
+    data = pickle.dumps(kv)
+    credentials = kv._access.client(1)[0]._endpoints.connection.credentials
+    assert TOKEN.encode() not in data
+    assert credentials.key not in data
+    assert TOKEN not in repr([kv, kv.cluster, kv._group, credentials])
+    assert pickle.loads(data).increment("n") == 1
+
+    remote._known_credentials.clear()
+    remote._shared_clients.popitem()[1].close()
+    monkeypatch.setattr(remote, "_local_cluster", lambda: None)
+    with pytest.raises(rayraft.BadConfiguration, match="Set RAYRAFT_TOKEN"):
+        pickle.loads(data).increment("n")
+    assert run_client(served, f"import pickle; print(pickle.loads({data!r}).increment('n'))") == "2\n"
+
+
+def test_a_name_behind_a_gateway_is_not_the_local_group_of_that_name(served: Served) -> None:
+    assert is_same_group(served.connect("coord"), served.connect("coord"))
+    assert not is_same_group(served.connect("coord"), served.coord)
+
+
+def test_administration_names_the_alternative(served: Served) -> None:
+    cluster = served.connect().cluster
+    assert cluster.status() == {1: "kv"}
+    with pytest.raises(rayraft.BadConfiguration, match=r"requires Ray.*rayraft.connect\('kv'\).cluster.shutdown"):
+        cluster.shutdown()
+    assert not hasattr(cluster, "scale")
+
+
+def test_a_hidden_group_looks_like_a_missing_one(served: Served) -> None:
+    coord = served.connect("coord")
+    served.restart(groups=frozenset({"kv"}))
+    served.directory.lookups.clear()
+    for name in ("coord", "missing", "coord#0"):
+        with pytest.raises(rayraft.NoSuchGroup, match=rf"no group '{name}' \(it serves: kv\)"):
+            served.connect(name)
+    with pytest.raises(rayraft.CommandTimeout):
+        coord.options(timeout_s=0.5).count_runs("")
+    assert not served.directory.lookups
+
+
+def test_connect_times_out_while_the_ray_head_hangs(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    kv, head_is_back = served.connect(), threading.Event()
+    kv.put("a", 1)
+    monkeypatch.setattr(remote, "MIN_REPLY_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(served.directory, "describe", lambda _: head_is_back.wait(PATIENCE))
+    with pytest.raises(rayraft.GatewayError, match=r"did not reply within 0\.2 s"):
+        served.connect(timeout_s=0.2)
+    assert kv.get("a") == 1
+    head_is_back.set()
+
+
+def test_connect_rejects_bad_arguments(served: Served, tmp_path: Path) -> None:
+    for options, message in [
+        ({"token": None}, "Pass token=..., or set RAYRAFT_TOKEN"),
+        ({"token": served.token_file}, "must be a string, not PosixPath"),
+        ({"ca_file": tmp_path / "missing.pem"}, "cannot load the CA file .*No such file"),
+        ({"ca_file": served.token_file}, "cannot load the CA file"),
+        ({"timeout_s": -1}, "timeout_s must be"),
+    ]:
+        with pytest.raises(rayraft.BadConfiguration, match=message):
+            served.connect(**options)
+    with pytest.raises(rayraft.BadConfiguration, match="'kv' is a name"):
+        rayraft.connect("kv", token=TOKEN)
