@@ -51,11 +51,14 @@ class GatewayConnection:
         self._round_trips: deque[float] = deque(maxlen=ROUND_TRIP_SAMPLES)
         self._silent_checks = self._checks = 0
         self._backoff = INITIAL_BACKOFF
-        self._wakeup = wakeup = threading.Event()
+        self._wakeup = threading.Event()
         self._changed = threading.Condition()  # notified after each attempt to connect
         self._attempts = 0
-        reference = weakref.ref(self)
-        threading.Thread(target=_run, args=(reference, wakeup), name="rayraft-gateway-client", daemon=True).start()
+
+    def start(self) -> None:
+        """Start dialing. Until then, every call fails."""
+        arguments = weakref.ref(self), self._wakeup
+        threading.Thread(target=_run, args=arguments, name="rayraft-gateway-client", daemon=True).start()
 
     @property
     def is_up(self) -> bool:
@@ -203,7 +206,9 @@ def connection_to(address: GatewayAddress, credentials: Credentials) -> GatewayC
     with _lock:
         with contextlib.suppress(KeyError):
             return _connections[address, credentials]
-        connection = _connections[address, credentials] = GatewayConnection(address, credentials)
+        connection = GatewayConnection(address, credentials)
+        connection.start()
+        _connections[address, credentials] = connection
         return connection
 
 

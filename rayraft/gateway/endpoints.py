@@ -127,4 +127,6 @@ class GatewayEndpoints:
                 self.nodes = tuple(outcome.nodes)
 
     def close(self) -> None:
-        """Do nothing: the connection is shared, and closes when nothing refers to it."""
+        """Let go of the shared connection, which closes when nothing refers to it."""
+        unstarted = GatewayConnection(self.connection.address, self.connection.credentials)
+        unstarted.python, self.connection = self.python, unstarted

@@ -175,7 +175,9 @@ def test_handles_share_a_connection_that_closes_with_the_last(
     handles = [rayraft.connect(served.url(name), token=TOKEN, ca_file=served.files.ca) for name in ("kv", "coord")]
     references = {weakref.ref(handle._access.client(1)[0]._endpoints.connection) for handle in handles}
     assert len(references) == 1
-    del handles
+    handles[0].put("a", 1)
+    handles[0].close()
+    del handles[1]
     until(lambda: gc.collect() >= 0 and not served.gateway._relays)
 
 
