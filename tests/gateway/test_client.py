@@ -92,6 +92,15 @@ def test_exit_drains_commands_and_releases_locks(served: Served) -> None:
     assert rayraft.Lock(served.coord, "lock").acquire(timeout=0) is not None
 
 
+def test_shutting_ray_down_releases_no_lock_behind_a_gateway(served: Served) -> None:
+    program = (
+        "from rayraft.ray.client.exit_hooks import _wrap_to_drain_commands\n"
+        "held = rayraft.Lock(coord, 'lock').acquire()\n"
+        "_wrap_to_drain_commands(lambda: None)()\nprint(held.lost.is_set())"
+    )
+    assert run_client(served, program) == "False\n"
+
+
 def test_a_forked_child_connects_anew(served: Served) -> None:
     program = (
         "import os\nkv.increment('n')\n"

@@ -19,7 +19,9 @@ from typing import Any
 import ray
 
 from rayraft.client.client import wait_for_pending_commands
+from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import release_all_holdings
+from rayraft.gateway.endpoints import GatewayEndpoints
 from rayraft.ray.client.cancellation import install_cancellation_check
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
 from rayraft.ray.context import is_ray_client, record_ray_shutdown
@@ -118,7 +120,7 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
         # Closing a connection with ``allow_multiple=True`` leaves the others open.
         only = None if ray.util.client.ray.is_default() else current_connection()
         # The holdings become unusable, and the process may run for a long time.
-        release_all_holdings(lambda coordinator: only is None or connection_of(coordinator) is only)
+        release_all_holdings(lambda handle: _uses_ray(handle) and (only is None or connection_of(handle) is only))
         wait_for_pending_commands("the shutdown of Ray in this process")
         _run_disconnect_hooks(only)
         record_ray_shutdown()
@@ -129,6 +131,11 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
 
     wait_and_shut_down.waits = True  # type: ignore[attr-defined]
     return wait_and_shut_down
+
+
+def _uses_ray(handle: Handle) -> bool:
+    client = handle._access.current_client
+    return client is None or not isinstance(client._endpoints, GatewayEndpoints)
 
 
 def _at_exit() -> None:
