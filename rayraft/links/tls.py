@@ -14,8 +14,9 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
-# Bytes per system call. A connection's buffers grow to this size and never shrink.
-CHUNK_BYTES = 64 << 10
+# Bytes per system call. A connection's buffers grow to these sizes and never shrink.
+RECEIVE_BYTES = 64 << 10  # each read allocates this much, and malloc would map a larger block from the kernel
+ENCRYPT_BYTES = 256 << 10  # each chunk releases the GIL twice, which is slow while another thread is busy
 MAX_HANDSHAKE_BYTES = 256 << 10
 HANDSHAKE_RECORD = b"\x16"  # the first byte that a TLS client sends
 
@@ -36,7 +37,7 @@ class TlsSocket:
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
         self._lock = threading.Lock()
-        self._unsent = b""  # ciphertext
+        self._unsent = memoryview(b"")  # ciphertext
         self._unsent_plaintext_bytes = 0  # the size of the chunk that ``_unsent`` is the end of
         self.has_unread = False
         self.fileno, self.close, self.shutdown = sock.fileno, sock.close, sock.shutdown
@@ -51,7 +52,7 @@ class TlsSocket:
 
     def check(self) -> None:
         """Check invariant 2."""
-        assert not self._unsent or 0 < self._unsent_plaintext_bytes <= CHUNK_BYTES
+        assert not self._unsent or 0 < self._unsent_plaintext_bytes <= ENCRYPT_BYTES
 
     def handshake(self, deadline: float, max_bytes: int = MAX_HANDSHAKE_BYTES) -> None:
         """Block until the handshake is complete, reading at most ``max_bytes``.
@@ -82,7 +83,7 @@ class TlsSocket:
                 raise ConnectionError("the TLS handshake is too long")
             yield has_sent
             with contextlib.suppress(BlockingIOError):
-                if not (data := self._sock.recv(min(max_bytes, CHUNK_BYTES))):
+                if not (data := self._sock.recv(min(max_bytes, RECEIVE_BYTES))):
                     raise ConnectionError("the remote process closed the connection during the TLS handshake")
                 max_bytes -= len(data)
                 self._incoming.write(data)
@@ -97,47 +98,51 @@ class TlsSocket:
         Raise BlockingIOError if no whole record has arrived, even if the socket is blocking.
         """
         data = b""
-        if not self.has_unread and not (data := self._sock.recv(CHUNK_BYTES)):
+        if not self.has_unread and not (data := self._sock.recv(RECEIVE_BYTES)):
             return 0
-        filled, size, tls, incoming = 0, len(buffer), self._tls, self._incoming
+        filled, size, incoming = 0, len(buffer), self._incoming
         with self._lock:
             incoming.write(data)
+            self.has_unread = False
             try:
-                while True:
-                    count: int = tls.read(size - filled, buffer[filled:])  # type: ignore[assignment]
-                    filled += count
-                    self.has_unread = bool(count and (incoming.pending or tls.pending()))
-                    if filled == size or not self.has_unread:
-                        return filled
+                # Each read returns one record, or as much of it as fits, or nothing once the other side has closed.
+                while count := self._tls.read(size - filled, buffer[filled:] if filled else buffer):
+                    filled += count  # type: ignore[operator]
+                    if filled == size:
+                        self.has_unread = bool(incoming.pending or self._tls.pending())
+                        break
+                    if not incoming.pending:
+                        break
+                return filled
             except ssl.SSLWantReadError:
-                self.has_unread = False
+                pass
         if not filled:
             raise BlockingIOError
         return filled
 
     def sendmsg(self, parts: Sequence[bytes | memoryview]) -> int:
         """Send until the socket is full. Return how many bytes were sent, or raise BlockingIOError (invariant 2)."""
-        sent = 0
-        try:
-            if self._unsent:
-                self._send(self._unsent)
-                return self._unsent_plaintext_bytes
-            for chunk in (b"".join(parts),) if sum(map(len, parts)) <= CHUNK_BYTES else _chunks(parts):
-                with self._lock:
-                    self._unsent_plaintext_bytes = self._tls.write(chunk)
-                    ciphertext = self._outgoing.read()
-                self._send(ciphertext)
-                sent += len(chunk)
-        except BlockingIOError:
-            if not sent:
-                raise
-        return sent
-
-    def _send(self, ciphertext: bytes) -> None:
-        self._unsent = ciphertext  # in case the socket accepts nothing
-        self._unsent = ciphertext[self._sock.send(ciphertext) :]
         if self._unsent:
-            raise BlockingIOError
+            self._unsent = self._unsent[self._sock.send(self._unsent) :]
+            if self._unsent:
+                raise BlockingIOError
+            return self._unsent_plaintext_bytes
+        sent = 0
+        for chunk in (b"".join(parts),) if sum(map(len, parts)) <= ENCRYPT_BYTES else _chunks(parts):
+            with self._lock:
+                count = self._tls.write(chunk)
+                ciphertext = self._outgoing.read()
+            try:
+                accepted = self._sock.send(ciphertext)
+            except BlockingIOError:
+                accepted = 0
+            if accepted < len(ciphertext):
+                self._unsent, self._unsent_plaintext_bytes = memoryview(ciphertext)[accepted:], count
+                if not sent:
+                    raise BlockingIOError
+                break
+            sent += count
+        return sent
 
     def sendall(self, data: bytes) -> None:
         """Send a handshake message. The socket must be blocking."""
@@ -156,14 +161,14 @@ AnySocket: TypeAlias = socket.socket | TlsSocket
 
 
 def _chunks(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
-    """Regroup the parts into chunks of `CHUNK_BYTES`, so that small frames share a record."""
+    """Regroup the parts into chunks of `ENCRYPT_BYTES`, so that small frames share a record."""
     taken: list[memoryview] = []
-    room = CHUNK_BYTES
+    room = ENCRYPT_BYTES
     for each in parts:
         part = memoryview(each)
         while len(part) >= room:
             yield b"".join([*taken, part[:room]]) if taken else part[:room]
-            taken, part, room = [], part[room:], CHUNK_BYTES
+            taken, part, room = [], part[room:], ENCRYPT_BYTES
         if part:
             taken.append(part)
             room -= len(part)

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from rayraft.links.frames import Frame, FrameWriter, new_frame_reader, new_read_buffer
-from rayraft.links.tls import CHUNK_BYTES, TlsSocket
+from rayraft.links.tls import ENCRYPT_BYTES, TlsSocket
 from tests.certificates import CertificateFiles, create_certificates
 
-SIZES = (0, 1, 300, (16 << 10) - 13, 16 << 10, 33 << 10, CHUNK_BYTES - 13, CHUNK_BYTES, 300_000)
+SIZES = (0, 1, 300, (16 << 10) - 13, 16 << 10, 33 << 10, ENCRYPT_BYTES - 13, ENCRYPT_BYTES, 600_000)
 
 
 class Choppy(socket.socket):
@@ -94,10 +94,12 @@ def test_frames_survive_partial_reads_and_writes(files: CertificateFiles, seed: 
         assert received == frames
 
 
-def test_a_large_frame_is_sent_at_once_if_the_socket_has_room(files: CertificateFiles, pair: Any) -> None:
+def test_a_large_frame_is_sent_at_once_if_the_socket_has_room(
+    files: CertificateFiles, pair: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.links.tls.ENCRYPT_BYTES", 1000)
     writer = FrameWriter(connected(files, *pair)[0])
-    pair[0].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * CHUNK_BYTES)
-    writer.put(1, 0, bytes(2 * CHUNK_BYTES))
+    writer.put(1, 0, bytes(5000))
     assert not writer.buffered_bytes
 
 
