@@ -47,6 +47,7 @@ from rayraft.lab.bench.sections.sharding import (
     scaling_results,
 )
 from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results
+from rayraft.lab.bench.sections.tls import tls_results
 from rayraft.lab.bench.sections.workflow_scaling import scaling_rows
 from rayraft.lab.bench.sections.workflows import workflow_results
 from rayraft.lab.bench.sections.workloads import workload_results
@@ -169,6 +170,7 @@ def everything(speed: float) -> dict[str, Results]:
         ),
         "archive": example_results(speed),
         "disk": example_disk_results(speed),
+        "tls": tls_results(256, {"plain": [one], "tls": [latency(0.0011)]}, {"plain": [9e4], "tls": [8e4 * speed]}),
     }
 
 

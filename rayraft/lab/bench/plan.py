@@ -127,7 +127,7 @@ class Plan:
         "number of commands of each kind, or of workflow steps.",
         least=20,
         name="commands",
-        section="sequential, reads, workflows, disk",
+        section="sequential, reads, workflows, disk, tls",
     )
     callers: int = option(64, "number of threads or coroutines.", least=1, section="links, callers, coroutines, peers")
     offered: tuple[float, ...] = option(

@@ -20,7 +20,7 @@ from rayraft.lab.bench.metrics import Unit
 from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, Plan, SharedGroup
 from rayraft.lab.bench.report import Report
 
-# The sections that the targets need, ordered so that as many as possible share a group. Together they take about five
+# The sections that the targets need, ordered so that as many as possible share a group. Together they take about six
 # minutes on two cores.
 QUICK_SECTIONS: Final = (
     "sequential",
@@ -36,6 +36,7 @@ QUICK_SECTIONS: Final = (
     "memory",
     "coordination",
     "workflows",
+    "tls",
     "imports",
 )
 TARGETS_FOOTNOTE: Final = (
@@ -353,6 +354,15 @@ TARGETS: Final = (
     PerformanceTarget("agent loop, replay of 1,000 steps", le, 0.5, SECONDS, "workflows.agent.replay", (DEFAULT_RUNS,)),
     PerformanceTarget(
         "cancelling 10,000 children / 1,000, leader CPU", le, 12, RATIO, "workflows.cancel.growth", (DEFAULT_RUNS,)
+    ),
+    PerformanceTarget("sequential put, p50, TLS / plain", le, 1.15, RATIO, "tls.of_plain.p50", LATENCY_CONDITIONS),
+    PerformanceTarget(
+        "batched puts, TLS / plain",
+        ge,
+        0.75,
+        RATIO,
+        "tls.of_plain.rate",
+        (*THROUGHPUT_CONDITIONS, REQUIRES_STANDARD_BATCHES, REQUIRES_MIN_RECORDS),
     ),
 )
 

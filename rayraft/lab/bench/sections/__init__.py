@@ -25,6 +25,7 @@ from rayraft.lab.bench.sections.peer_comparison import peers
 from rayraft.lab.bench.sections.processes import processes
 from rayraft.lab.bench.sections.sharding import reshard, shards
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes
+from rayraft.lab.bench.sections.tls import tls
 from rayraft.lab.bench.sections.workflows import workflows
 from rayraft.lab.bench.sections.workloads import workload
 
@@ -35,7 +36,7 @@ SECTIONS: Final[dict[str, SectionFunction]] = {
     for measure in (
         sequential, anatomy, links, packed, single, callers, coroutines, offered, curve, processes, sizes, nodes,
         shards, reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers,
-        imports, network, coordination, workflows, archive, disk,
+        imports, network, coordination, workflows, archive, disk, tls,
     )
 }  # fmt: skip
 
