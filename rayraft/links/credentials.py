@@ -24,7 +24,7 @@ class UnusableCertificate(ConnectionError):
     """This process has no certificate for links."""
 
 
-class Credentials:
+class TlsCredentials:
     """Loads PEM files, and loads them again when they change. Thread-safe: at worst, two threads both load them.
 
     1. Only files that complete a handshake with themselves are used. In the middle of a rotation, the previous ones

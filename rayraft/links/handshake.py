@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 
-from rayraft.links.credentials import Credentials, report_handshake_failure
+from rayraft.links.credentials import TlsCredentials, report_handshake_failure
 from rayraft.links.tls import AnySocket, TlsSocket
 
 log = logging.getLogger("rayraft")
@@ -123,7 +123,7 @@ def negotiate_version(local: LinkParty, hello: bytes) -> tuple[LinkParty, int]:
 
 
 def connect(
-    address: tuple[str, int], key: bytes, party: LinkParty, timeout_s: float, credentials: Credentials | None = None
+    address: tuple[str, int], key: bytes, party: LinkParty, timeout_s: float, credentials: TlsCredentials | None = None
 ) -> tuple[AnySocket, int]:
     """Connect to a listening `Hub`, with TLS if there are ``credentials``. Return the socket and the protocol version.
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.links import descriptors
-from rayraft.links.credentials import Credentials
+from rayraft.links.credentials import TlsCredentials
 from rayraft.links.eviction import warn_descriptor_limit
 from rayraft.links.frames import BrokenFrame, Frame, FrameWriter, new_frame_reader, new_read_buffer
 from rayraft.links.handshake import (
@@ -124,7 +124,7 @@ class Hub:
         self._register(self._wakeup_receiver, self._drain_wakeups)
 
     def accept_at(
-        self, listener: socket.socket, key: bytes, party: LinkParty, credentials: Credentials | None = None
+        self, listener: socket.socket, key: bytes, party: LinkParty, credentials: TlsCredentials | None = None
     ) -> None:
         """Accept connections from processes that have ``key``. With ``credentials``, require mutual TLS."""
         listener.setblocking(False)

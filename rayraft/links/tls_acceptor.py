@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from rayraft.links.credentials import Credentials, UnusableCertificate, report_handshake_failure
+from rayraft.links.credentials import TlsCredentials, UnusableCertificate, report_handshake_failure
 from rayraft.links.handshake import ACCEPT_PAUSE_SECONDS, HANDSHAKE_TIMEOUT_SECONDS, MAX_HANDSHAKES, accept_socket
 from rayraft.links.poller import READABLE, new_poller
 from rayraft.links.tls import TlsSocket
@@ -37,7 +37,7 @@ class TlsAcceptor:
     """
 
     def __init__(
-        self, listener: socket.socket, credentials: Credentials, on_secured: Callable[[TlsSocket, bytes], None]
+        self, listener: socket.socket, credentials: TlsCredentials, on_secured: Callable[[TlsSocket, bytes], None]
     ) -> None:
         """``on_secured`` takes each connection, with the certificate that this side presented. It must not block."""
         self._listener, self._credentials, self._on_secured = listener, credentials, on_secured

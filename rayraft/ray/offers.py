@@ -9,7 +9,7 @@ import socket
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from rayraft.links.credentials import Credentials
+from rayraft.links.credentials import TlsCredentials
 from rayraft.links.handshake import LinkParty, LinkRefused, connect, new_key
 from rayraft.links.hub import listen
 from rayraft.links.tls import AnySocket
@@ -69,14 +69,14 @@ class _TlsOfferLoader:
         return getattr, (Offer, "_load_tls", {}.get)
 
 
-def ray_credentials() -> Credentials | None:
+def ray_credentials() -> TlsCredentials | None:
     """Return the credentials that Ray is configured with, or None if it does not use TLS."""
     if os.environ.get("RAY_USE_TLS", "0").lower() not in ("1", "true"):
         return None
     return _shared_credentials(*(os.environ.get(name) or f"${name}" for name in TLS_FILE_VARIABLES))
 
 
-_shared_credentials = functools.cache(Credentials)
+_shared_credentials = functools.cache(TlsCredentials)
 
 
 def local_link_party(node: NodeId = NO_NODE) -> LinkParty:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.links.credentials import Credentials
+from rayraft.links.credentials import TlsCredentials
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.handshake import LinkParty, connect, new_key
 from rayraft.links.hub import Connection, Hub, listen
@@ -35,7 +35,9 @@ def echo(connection: Connection, frame: Frame) -> None:
 class Called:
     """Answers calls until the end of the ``with`` block."""
 
-    def __init__(self, answer: Answer = echo, speaker: LinkParty = ME, credentials: Credentials | None = None) -> None:
+    def __init__(
+        self, answer: Answer = echo, speaker: LinkParty = ME, credentials: TlsCredentials | None = None
+    ) -> None:
         self._answer, self.credentials = answer, credentials
         self.key = new_key()
         self.hub = Hub(self._on_frames, self._on_end)

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from rayraft.links import credentials as credentials_module
 from rayraft.links import hub as hub_module
 from rayraft.links import tls_acceptor
-from rayraft.links.credentials import Credentials, UnusableCertificate
+from rayraft.links.credentials import TlsCredentials, UnusableCertificate
 from rayraft.links.frames import Frame, FrameWriter, Kind
 from rayraft.links.handshake import HELLO_BYTES, MAGIC, LinkRefused, connect, key_proof, new_hello, new_key
 from rayraft.links.hub import Connection, Hub, listen
@@ -31,8 +31,8 @@ from tests.links.support import ME, Called
 PATIENCE = 60.0
 
 
-def load(files: CertificateFiles) -> Credentials:
-    return Credentials(*map(str, files))
+def load(files: CertificateFiles) -> TlsCredentials:
+    return TlsCredentials(*map(str, files))
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +51,7 @@ def called(files: CertificateFiles) -> Iterator[Called]:
         yield called
 
 
-def echo(called: Called, body: bytes = b"a", credentials: Credentials | None = None, address: Any = None) -> Any:
+def echo(called: Called, body: bytes = b"a", credentials: TlsCredentials | None = None, address: Any = None) -> Any:
     sock, _ = connect(address or called.address, called.key, ME, PATIENCE, credentials or called.credentials)
     link, replies = Link(sock), SimpleQueue[Any]()
     link.call(Kind.QUERY, body, replies.put)
