@@ -7,7 +7,7 @@ rejected before they are sent, and never unpickled when they arrive.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -103,7 +103,7 @@ class OtherPython:
     def safe_result(self, what: str, result: Any) -> Any:
         """Return an item from `decode_results` that is safe to pass to `unwrap_result`."""
         if type(result) is Raised:
-            result.pickled = _safe_exception(result.pickled)
+            result.pickled = Raised.of(_load_exception(result.pickled)).pickled
         elif type(result) is Pickled:
             try:
                 result.data = self.safe_pickle(what, result.data)
@@ -113,7 +113,7 @@ class OtherPython:
 
     def load_error(self, data: bytes) -> BaseException:
         """Unpickle the error of a workflow run. Each error in its chain is a separate pickle."""
-        before = LOADS_OVERRIDE.set(lambda part: pickle.loads(_safe_exception(part)))
+        before = LOADS_OVERRIDE.set(_load_exception)
         try:
             error: BaseException = loads_result(data)
         finally:
@@ -144,20 +144,18 @@ def _pickles_in_call(call: bytes) -> Iterator[tuple[str, bytes]]:
             yield from ((item[0], value.data) for value in values if type(value) is Sealed)
 
 
-def _safe_exception(data: bytes) -> bytes:
-    """Return a pickled exception that loads here. CommandFailed replaces one whose class or content is unavailable."""
-    with suppress(Exception):
-        pickle.loads(portable := without_code(data))
-        return portable
+def _load_exception(data: bytes) -> Any:
+    """Unpickle an exception without code. CommandFailed replaces one whose class or content is unavailable here."""
     try:
         error = load_with_stubs(data)
+        if _is_complete(error):
+            return error
         if type(error) is tuple:  # the class, message and attributes of an exception group
             error = error[0](error[1])
         name, args = (error.of[1], error.arguments) if is_stub(error) else (type(error).__name__, error.args)
-        text = f"{name}: {', '.join(map(_describe, args))}"
-    except Exception:
-        text = f"an exception that cannot be unpickled in this process: it contains {find_code(data) or 'a class'}"
-    return pickle.dumps(CommandFailed(text))
+        return CommandFailed(f"{name}: {', '.join(map(_describe, args))}")
+    except Exception as failure:
+        return CommandFailed(f"an exception was raised that cannot be unpickled here: {find_code(data) or failure}")
 
 
 def _describe(argument: Any) -> str:
@@ -180,9 +178,9 @@ def load_routes(data: bytes, version: PythonVersion) -> dict[str, Route]:
     }
 
 
-def _is_complete(merge: Callable[..., Any] | None) -> bool:
+def _is_complete(value: Any) -> bool:
     try:
-        pickle_without_stubs(merge)
+        pickle_without_stubs(value)
     except Exception:
         return False
     return True

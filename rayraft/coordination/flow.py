@@ -13,6 +13,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
+from pathlib import PurePath
 from typing import Any, Final, NoReturn
 
 from rayraft.client.durability import ARCHIVE
@@ -54,7 +55,7 @@ from rayraft.coordination.replay.code import (
     pack_code_as_source,
 )
 from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.identity import call_hash
+from rayraft.coordination.replay.identity import call_hash, stable_value
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run
@@ -81,6 +82,7 @@ from rayraft.machine.coordination.runs import (
     Step,
 )
 from rayraft.machine.coordination.workflows import Submission
+from rayraft.machine.digest import digest_of
 from rayraft.machine.paused_runs import describe_pause
 
 log = logging.getLogger("rayraft")
@@ -457,7 +459,7 @@ class Flow(Primitive):
                 submission = submission._replace(sources=code.modules.sources)
             elif response == UNSIGNED and (yield from self._may_replace_code(signature, keep=keep)):
                 submission = submission._replace(compared=True)
-            elif response == CONFLICT and (yield from self._has_equal_arguments(signature)):
+            elif response == CONFLICT and (yield from self._has_equal_arguments()):
                 submission = submission._replace(signature=b"", compared=True)
             elif response is not None:
                 yield from self._report_conflict(parent)
@@ -479,13 +481,14 @@ class Flow(Primitive):
             return hash_run_arguments(loads(stored[0])) == signature
         return True
 
-    def _has_equal_arguments(self, signature: bytes) -> WaitGenerator[bool]:
-        """Hash a run's stored arguments in this process, because some types hash differently in each Python version."""
+    def _has_equal_arguments(self) -> WaitGenerator[bool]:
+        """Compare a run's stored arguments with these, because some types hash differently in each Python version."""
         stored = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
         with suppress(Exception):  # the run is done, or its code cannot be loaded here
-            # Stored bytecode comes from the cluster's version.
-            if other_python_of(self._coordinator) is not None or not find_code(stored[0]):
-                return hash_run_arguments(load_with_stubs(stored[0])) == signature
+            # Stored bytecode comes from the cluster's version, so the hashes of a client with that version are final.
+            if self._function and (other_python_of(self._coordinator) is not None or not find_code(stored[0])):
+                calls = self._function, load_with_stubs(stored[0])
+                return len({digest_of(_run_arguments(call), _comparable_value) for call in calls}) == 1
         return False
 
     def _report_conflict(self, parent: ParentCall | None) -> WaitGenerator[None]:
@@ -663,7 +666,16 @@ def has_code(data: bytes) -> bool:
 
 
 def hash_run_arguments(call: Call) -> bytes:
-    """Return a hash of a run's arguments, including a bound method's ``self`` and a partial's arguments."""
+    return call_hash("", *_run_arguments(call)).hash
+
+
+def _comparable_value(value: Any) -> Any:
+    """Like `stable_value`. Equal paths may differ in how they were joined, which Python 3.13 pickles."""
+    return (type(value).__name__, value.parts) if isinstance(value, PurePath) else stable_value(value)
+
+
+def _run_arguments(call: Call) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return a run's arguments, including a bound method's ``self`` and a partial's arguments."""
     function, args, kwargs = call
     while isinstance(function, partial):
         args, kwargs = (*function.args, *args), function.keywords | kwargs
@@ -671,7 +683,7 @@ def hash_run_arguments(call: Call) -> bytes:
     owner = function.__self__ if inspect.ismethod(function) else None
     if owner is None and not inspect.isroutine(function) and type(function).__module__.partition(".")[0] != "rayraft":
         owner = function
-    return call_hash("", args if owner is None else (owner, *args), dict(sorted(kwargs.items()))).hash
+    return args if owner is None else (owner, *args), dict(sorted(kwargs.items()))
 
 
 def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:

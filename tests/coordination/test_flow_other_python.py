@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -40,12 +41,17 @@ def return_code() -> Any:
     return local_instance()
 
 
+class Rejected(Exception):
+    def __init__(self, what: str, code: int) -> None:  # pickle cannot recreate it from its args
+        super().__init__(f"{what} {code}")
+
+
 def fail() -> None:
     class Declined(Exception):
         def reason(self) -> Any:
             return self.args[0]
 
-    raise KeyError("order") from Declined("no funds")
+    raise Rejected("order", 7) from Declined("no funds")
 
 
 @pytest.fixture
@@ -121,7 +127,7 @@ def test_the_outcomes_of_runs_from_inside_the_cluster(coord: Any, group: Solo) -
         assert Flow(coord, "process").result(PATIENCE) == Order(Color.RED, WORKER_THREAD)
         with pytest.raises(Unreadable, match=f"'return_code' is done, but its result .*Point.*{BOTH_VERSIONS}"):
             Flow(coord, "return_code").result(PATIENCE)
-        with pytest.raises(KeyError, match="order") as raised:
+        with pytest.raises(Rejected, match="order 7") as raised:
             Flow(coord, "fail").result(PATIENCE)
     assert repr(raised.value.__cause__) == repr(CommandFailed("Declined: no funds"))
 
@@ -133,9 +139,9 @@ def test_a_repeated_start_compares_arguments_that_hash_differently(
     first, second = (coord, group.connect()) if starts_outside else (group.connect(), coord)
     with monkeypatch.context() as patch:
         patch.setattr(flow, "hash_run_arguments", lambda _: b"the hash in another version")
-        Flow(first, "run", relay, Order(Color.RED)).start(delay=3600)
+        Flow(first, "run", relay, Order(Color.RED, Path("/a", "b"))).start(delay=3600)
     Flow(second, "run", relay, Order(Color.RED, "other")).start(delay=3600)
     assert "already exists with different arguments" in caplog.text
     caplog.clear()
-    Flow(second, "run", relay, Order(Color.RED)).start(delay=3600)
+    Flow(second, "run", relay, Order(Color.RED, Path("/a/b"))).start(delay=3600)
     assert not caplog.text
