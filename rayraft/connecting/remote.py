@@ -16,6 +16,7 @@ from typing import Any, NoReturn, cast
 from rayraft.client.client import Client, KeepAlive, wait_for_pending_commands
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle
+from rayraft.client.other_python import load_routes
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.coordination.mailbox import release_all_holdings
 from rayraft.coordination.replay.backend import WorkflowBackend
@@ -54,7 +55,8 @@ def connect_to_url(
     if not found.routes:
         return PartHandle(handles[0]._access, group, timeout_s) if "#" in name else handles[0]
     find = partial(RemoteCluster, address)
-    spread = ShardedObject(name, commands, queries, pickle.loads(found.routes), find, _connect_shard, found.sealed)
+    routes = load_routes(found.routes, connection.python)
+    spread = ShardedObject(name, commands, queries, routes, find, _connect_shard, found.sealed)
     return ShardedHandle((), spread, router=spread.router(handles, decode_table(found.table) if found.table else None))
 
 
