@@ -188,6 +188,6 @@ def _is_complete(value: Any) -> bool:
 
 def _cannot_merge(method: str, reason: str, answers: list[Any]) -> NoReturn:
     raise Unreadable(
-        f"{method}() ran on {len(answers)} shards, so a command took effect, but its merge function cannot combine "
-        f"the results: {reason}. Define it in a module that both sides can import"
+        f"{method}() ran on {len(answers)} shards, and any changes took effect, but its merge function cannot "
+        f"combine the results: {reason}. Define it in a module that both sides can import"
     )

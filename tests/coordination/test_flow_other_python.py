@@ -107,14 +107,17 @@ def test_schedules_need_an_importable_workflow(coord: Any) -> None:
     assert f"{Schedule(coord, 'yearly', '0 0 1 1 *', relay).start().next_run():%m-%d}" == "01-01"
 
 
-def test_a_waiting_client_never_executes_stored_bytecode(group: Solo) -> None:
+def test_a_waiting_client_never_executes_stored_bytecode(group: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted() -> None:
         raise KeyboardInterrupt
 
+    inside = Flow(group.connect(), "left", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        Flow(group.connect(), "left", interrupted).result()
+        inside.result()
+    assert inside.status()["state"] == "left"
+    monkeypatch.setattr(Flow, "_execute_here", lambda *_: pytest.fail("the client took the run"))
     run = Flow(outside(group), "left")
-    with no_code_is_built(), pytest.raises(TimeoutError, match="state: left"):
+    with pytest.raises(TimeoutError, match="state: left"):
         run.result(0.05)
     with pytest.raises(BadCall, match=BOTH_VERSIONS):
         Flows(run._coordinator).upgrade(process)
