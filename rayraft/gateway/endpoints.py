@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from math import inf
+from operator import attrgetter
 
 from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.leader import View
@@ -44,10 +45,7 @@ class GatewayEndpoints:
         self._refreshed_at = self._measured_at = -inf
         self._uploads: dict[bytes, LinkCall] = {}  # large requests in flight
 
-    @property
-    def python(self) -> tuple[int, int]:
-        """The cluster's Python version."""
-        return self.connection.python
+    python = property(attrgetter("connection.python"))  # the cluster's version; every call reads it
 
     @property
     def shutdown_error(self) -> RayraftError | None:
