@@ -39,7 +39,7 @@ def client() -> Path:
 @pytest.mark.timeout(900)
 def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction puts each key only once, so looking for enough keys would never end."""
-    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_leader", min)
+    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_leader", lambda endpoints, _: endpoints[0])
     with pytest.raises(RayraftError, match="120 puts in a transaction need as many keys, not 64"):
         run_etcd_load(["http://127.0.0.1:9"], [], LoadShape(8, 120), 256, 64, 0.01)
 

@@ -59,6 +59,7 @@ from rayraft.machine.steps import FOLLOWER_SPANS
 from rayraft.ray.settings import Settings
 from tests.bench.test_archive import example_results
 from tests.bench.test_disk import example_disk_results
+from tests.bench.test_gateway import example_results as example_gateway_results
 from tests.bench.test_sections import text
 
 SURROUNDINGS = {
@@ -155,6 +156,7 @@ def everything(speed: float) -> dict[str, Results]:
             256, 10, [ResourceUsageSample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
         ),
         "peers": results_by_system(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
+        "gateway": example_gateway_results(speed),
         "imports": import_results({"ray": [0.5, 1.0], "import": [0.05, 0.1], "help": [0.35, 0.7]}),
         "network": plain("1.p50", 0.01),
         "coordination": replace(

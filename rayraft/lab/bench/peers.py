@@ -16,6 +16,7 @@ import logging
 import os
 import shlex
 import shutil
+import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -68,7 +69,7 @@ class PeerSystem(NamedTuple):
     run_load: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
 
 
-def _parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
+def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
     """Parse a load generator's output. Every put in a transaction is counted, with the transaction's latency."""
     return CallStats.from_latencies(
         printed["latencies"] * shape.puts_per_call,
@@ -103,11 +104,12 @@ def start_peers(
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
-def etcd_leader(endpoints: list[str]) -> str:
+def etcd_leader(endpoints: list[str], ca_file: Path | None = None) -> str:
     """Return the endpoint of the leader. Raises OSError, or ValueError while there is no leader."""
+    context = ssl.create_default_context(cafile=ca_file) if ca_file else None
     for endpoint in endpoints:
         request = Request(f"{endpoint}/v3/maintenance/status", b"{}", {"Content-Type": "application/json"})
-        with urlopen(request, timeout=5) as response:
+        with urlopen(request, timeout=5, context=context) as response:
             status = json.load(response)
         if status.get("leader") == status["header"]["member_id"]:
             return endpoint
@@ -122,16 +124,19 @@ def run_etcd_load(
     records: int,
     seconds: float,
     *flags: str,
+    ca_file: Path | None = None,
 ) -> CallStats:
     """Run the etcd load generator, and append its command line to ``commands``."""
     options = {
-        "endpoints": etcd_leader(endpoints),  # going through a follower is up to a third slower
+        "endpoints": etcd_leader(endpoints, ca_file),  # going through a follower is up to a third slower
         "clients": shape.clients,
         "batch": shape.puts_per_call,
         "value-size": value_size,
         "records": records,
         "seconds": seconds,
     }
+    if ca_file:
+        options["ca-file"] = str(ca_file)
     if shape.pause_seconds:
         options["pause"] = shape.pause_seconds
     if shape.rate:
@@ -147,24 +152,32 @@ def run_etcd_load(
     ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
     if ended.returncode:
         raise RayraftError(f"the etcd client failed: {ended.stderr.strip()}")
-    calls = _parse_stats(json.loads(ended.stdout), shape)
+    calls = parse_stats(json.loads(ended.stdout), shape)
     check_late_sends(calls.late, calls.latency.count + calls.error_count, shape.rate, "etcd's load generator")
     return calls
 
 
 @contextlib.contextmanager
-def start_etcd(directory: Path, hosts: Sequence[str], size: int = PEER_CLUSTER_SIZE) -> Iterator[PeerSystem]:
-    """Start an etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
+def start_etcd(
+    directory: Path, hosts: Sequence[str], size: int = PEER_CLUSTER_SIZE, certificate: Path | None = None
+) -> Iterator[PeerSystem]:
+    """Start an etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled.
+
+    With ``certificate``, a file that holds a self-signed certificate and its key, clients connect with TLS.
+    """
     if not shutil.which("etcd"):
         raise NotInstalled("etcd is not installed (Debian: etcd-server)")
     build_etcd_client()
     with contextlib.closing(PeerCluster(hosts, directory, size)) as members:
-        urls = [[f"http://{address}" for address in two] for two in members.addresses(2)]
+        scheme = "https" if certificate else "http"
+        urls = [(f"http://{peer}", f"{scheme}://{client}") for peer, client in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
-        commands = members.start(etcd_commands(directory, peers, clients))
-        wait_until_up("etcd", lambda: run_etcd_load(clients, [], LoadShape(1), 16, 1, 0.01).rate)
+        tls = [f"--cert-file={certificate}", f"--key-file={certificate}"] if certificate else []
+        commands = members.start([command + tls for command in etcd_commands(directory, peers, clients)])
+        run_load = partial(run_etcd_load, clients, ca_file=certificate)
+        wait_until_up("etcd", lambda: run_load([], LoadShape(1), 16, 1, 0.01).rate)
         about = subprocess.run(["etcd", "--version"], capture_output=True, text=True, timeout=30).stdout
-        yield PeerSystem("etcd", about.partition("\n")[0], commands, partial(run_etcd_load, clients, commands))
+        yield PeerSystem("etcd", about.partition("\n")[0], commands, partial(run_load, commands))
 
 
 def etcd_commands(
@@ -227,7 +240,7 @@ def start_pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[PeerSyste
 
     def put(shape: LoadShape, value_size: int, records: int, seconds: float) -> CallStats:
         load = {"outstanding": shape.clients, "seconds": seconds, "value_size": value_size, "records": records}
-        return _parse_stats(ray.get(leader().ask.remote(load)), shape)
+        return parse_stats(ray.get(leader().ask.remote(load)), shape)
 
     with contextlib.closing(PeerCluster(hosts, directory)) as members:
         program = [sys.executable, str(LOAD_GENERATOR_DIR / "pysyncobj_load.py")]

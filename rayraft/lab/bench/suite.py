@@ -28,7 +28,7 @@ DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload"
 ALL_SECTIONS_KEYWORD: Final = "all"
 OPEN_LOOP_SECTIONS: Final = ("offered", "curve", "workload")  # the sections that `Plan.rate` applies to
 # These run once for a list of group sizes: they compare the sizes themselves, or always use three nodes.
-RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "imports", "network", "workflows")
+RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "gateway", "imports", "network", "workflows")
 
 
 def run_sections(

@@ -37,6 +37,7 @@ QUICK_SECTIONS: Final = (
     "coordination",
     "workflows",
     "tls",
+    "gateway",
     "imports",
 )
 TARGETS_FOOTNOTE: Final = (
@@ -103,6 +104,7 @@ PEER_COMPARISON_CONDITIONS: Final = (
     REQUIRES_MIN_RECORDS,
 )  # this section always uses three nodes with fsync
 PEAK_THROUGHPUT_CONDITIONS: Final = (*PEER_COMPARISON_CONDITIONS, REQUIRES_STANDARD_BATCHES)
+GATEWAY_CONDITIONS: Final = (REQUIRES_LINKS, REQUIRES_STANDARD_VALUE_SIZE, REQUIRES_MIN_DURATION)
 DEFAULT_RUNS: Final = _setting_equals("500 runs", "runs", 500)
 LATENCY_CONDITIONS: Final = (*STANDARD_GROUP_CONDITIONS, _setting_at_least(600, "commands", "sequential"))
 
@@ -127,12 +129,12 @@ class PerformanceTarget:
         return min((figures[name].median for name in self.metric.split(", ") if name in figures), default=None)
 
     def why_not_measured(self, report: Report) -> str:
-        section, peers = (report.sections.get(name) for name in (self.metric.partition(".")[0], "peers"))
+        section = report.sections.get(self.metric.partition(".")[0])
         if section is not None and self.compared_system in ("ZooKeeper", "DBOS"):
             return str(section.details["peer"])
         return (
             f"{self.compared_system} is not installed"
-            if peers is not None and self.compared_system in peers.details["left_out"]
+            if section is not None and self.compared_system in section.details.get("left_out", ())
             else ""
         )
 
@@ -303,6 +305,24 @@ TARGETS: Final = (
         Unit.BYTES,
         "memory.growth",
         (*STANDARD_GROUP_CONDITIONS, _setting_at_least(100_000, "commands", "memory_commands")),
+    ),
+    PerformanceTarget(
+        "put through a gateway with TLS, p50 / Ray Client",
+        le,
+        0.2,
+        RATIO,
+        "gateway.sequential.of_ray_client_p50",
+        GATEWAY_CONDITIONS,
+        "Ray Client",
+    ),
+    PerformanceTarget(
+        "put through a gateway with TLS, p50 / etcd with TLS",
+        le,
+        1,
+        RATIO,
+        "gateway.sequential.of_etcd_p50",
+        GATEWAY_CONDITIONS,
+        "etcd",
     ),
     PerformanceTarget("import rayraft / import ray", le, 0.4, RATIO, "imports.import.of_ray", ()),
     PerformanceTarget("rayraft --help / import ray", le, 0.6, RATIO, "imports.help.of_ray", ()),

@@ -6,6 +6,8 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -53,6 +55,7 @@ func main() {
 	pause := flag.Float64("pause", 0, "each closed-loop client pauses for a random time of up to this many seconds before a call")
 	rate := flag.Float64("rate", 0, "puts per second in an open loop")
 	late := flag.Float64("late", 0.01, "seconds behind schedule at which a send counts as late")
+	caFile := flag.String("ca-file", "", "connect with TLS, and trust the certificates in this PEM file")
 	flag.Parse()
 	if *batch > *records {
 		fmt.Fprintf(os.Stderr, "%d puts in a transaction need as many keys, not %d\n", *batch, *records)
@@ -62,7 +65,7 @@ func main() {
 	var shared []*clientv3.Client
 	for i := 0; i < connections && i < *clients; i++ {
 		client, err := clientv3.New(clientv3.Config{
-			Endpoints: strings.Split(*endpoints, ","), DialTimeout: 10 * time.Second,
+			Endpoints: strings.Split(*endpoints, ","), DialTimeout: 10 * time.Second, TLS: tlsConfig(*caFile),
 		})
 		if err != nil {
 			fmt.Fprintln(os.Stderr, err)
@@ -103,6 +106,19 @@ func main() {
 		total.Latencies = append(total.Latencies, w.Latencies...)
 	}
 	report(total)
+}
+
+// tlsConfig returns nil, which means no TLS, if caFile is empty.
+func tlsConfig(caFile string) *tls.Config {
+	if caFile == "" {
+		return nil
+	}
+	roots := x509.NewCertPool()
+	if pem, err := os.ReadFile(caFile); err != nil || !roots.AppendCertsFromPEM(pem) {
+		fmt.Fprintf(os.Stderr, "cannot read a PEM certificate from %s\n", caFile)
+		os.Exit(1)
+	}
+	return &tls.Config{RootCAs: roots}
 }
 
 func report(total result) {

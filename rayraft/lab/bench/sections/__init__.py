@@ -17,6 +17,7 @@ from rayraft.lab.bench.sections.coordination import coordination
 from rayraft.lab.bench.sections.curve import curve
 from rayraft.lab.bench.sections.disk import disk
 from rayraft.lab.bench.sections.failures import kills, recovery, snapshots
+from rayraft.lab.bench.sections.gateway import gateway
 from rayraft.lab.bench.sections.imports import imports
 from rayraft.lab.bench.sections.latency import offered, reads, sequential
 from rayraft.lab.bench.sections.memory import idle, memory, writes
@@ -36,7 +37,7 @@ SECTIONS: Final[dict[str, SectionFunction]] = {
     for measure in (
         sequential, anatomy, links, packed, single, callers, coroutines, offered, curve, processes, sizes, nodes,
         shards, reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers,
-        imports, network, coordination, workflows, archive, disk, tls,
+        gateway, imports, network, coordination, workflows, archive, disk, tls,
     )
 }  # fmt: skip
 

@@ -1,0 +1,106 @@
+"""The `gateway` section: puts from outside the Ray cluster, beside Ray Client and etcd with TLS."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from statistics import median
+from typing import Final
+
+from rich.markup import escape
+
+from rayraft.lab.bench import outside
+from rayraft.lab.bench.loops import CallStats
+from rayraft.lab.bench.metrics import Metric, count_metric, rate_metric
+from rayraft.lab.bench.outside import GATEWAY, IN_CLUSTER, RAY_CLIENT
+from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled
+from rayraft.lab.bench.peers import LoadShape, PeerSystem, start_etcd
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.sections.peer_comparison import (
+    CONCURRENT_ROUND_SECONDS,
+    SEQUENTIAL_ROUND_SECONDS,
+    SystemResult,
+)
+
+TITLE: Final = "Clients outside the cluster"
+SEQUENTIAL, BATCHED = "sequential", "batched"
+METRIC_NAMES: Final = {IN_CLUSTER: "inside", GATEWAY: "gateway", RAY_CLIENT: "ray_client", "etcd": "etcd"}
+FOOTNOTES: Final = (
+    "gateway, etcd: TLS from the client to the server. Ray Client: no TLS. Each has its own client process",
+    "gateway / other: the median of the per-round ratios",
+)
+
+
+def gateway(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Puts through a gateway with TLS, compared with Ray Client and etcd.
+
+    The group has three nodes and fsync, regardless of the plan. The servers and their clients run on loopback.
+    """
+    if not shutil.which("openssl"):
+        return Results(TITLE, [], ["not measured: install openssl, which creates the certificate"])
+    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
+    left_out: dict[str, str] = {}
+    with plan.start_group(stage) as handle, plan.disks.directory() as directory, contextlib.ExitStack() as stack:
+        group, certificate = handle.cluster.name, outside.loopback_certificate(directory)
+        systems = [outside.in_cluster(handle)]
+        for name, start in {
+            GATEWAY: outside.start_gateway(directory / "gateway", group, certificate),
+            RAY_CLIENT: outside.start_ray_client(directory / "ray-client", group),
+            "etcd": start_etcd(directory / "etcd", (), certificate=certificate),
+        }.items():
+            try:
+                systems.append(stack.enter_context(stage.enter_with_progress(f"Starting {name}", start)))
+            except NotInstalled as why:
+                if name == GATEWAY:
+                    raise
+                left_out[name] = str(why)
+                stage.print_line(escape(f"Skipping {name}: {why}"))
+        batches = LoadShape(plan.in_flight, max(2, plan.put_many_size))
+        measured = [
+            *_alternate(plan, stage, SEQUENTIAL, systems, LoadShape(1), SEQUENTIAL_ROUND_SECONDS),
+            *_alternate(plan, stage, BATCHED, systems[:2], batches, CONCURRENT_ROUND_SECONDS),
+        ]
+    results = gateway_results(plan.put_value_bytes, measured, left_out)
+    results.details["versions"] = {system.name: system.version for system in systems}
+    results.details["commands"] = [line for system in systems for line in system.command_lines]
+    return results
+
+
+def _alternate(
+    plan: Plan, stage: ProgressDisplay, scenario: str, systems: Sequence[PeerSystem], shape: LoadShape, each: float
+) -> list[SystemResult]:
+    """Measure the systems in alternating rounds of about ``each`` seconds."""
+    count, load = max(plan.turns, round(plan.seconds / each)), (shape, plan.put_value_bytes, plan.record_count)
+    rounds: dict[str, list[CallStats]] = {system.name: [] for system in systems}
+    for number in stage.track(f"Alternating rounds of {scenario} puts", range(count)):
+        for system in systems:
+            if plan.warmup and not number:
+                system.run_load(*load, plan.warmup)
+            rounds[system.name].append(system.run_load(*load, plan.seconds / count))
+    return [SystemResult.from_rounds(scenario, name, shape, stats) for name, stats in rounds.items()]
+
+
+def gateway_results(value_size: int, measured: Sequence[SystemResult], left_out: Mapping[str, str]) -> Results:
+    """Return each system's figures, and the gateway's ratios to them. ``left_out`` says why a system was skipped."""
+    rows = []
+    for scenario in SEQUENTIAL, BATCHED:
+        systems = {result.system: result for result in measured if result.contest == scenario}
+        ours = systems[GATEWAY]
+        rows.append(Row(f"{scenario} puts" + f" ({ours.shape})" * (scenario == BATCHED)))
+        for system, result in systems.items():
+            name = f"{scenario}.{METRIC_NAMES[system]}"
+            cells: dict[str, Metric | str] = {"ops/s": rate_metric(f"{name}.rate", median(result.rates))}
+            cells |= result.latency.p50_p99_cells(name)
+            rows.append(Row(f"  {system}", cells | ({"failed": count_metric(result.errors)} if result.errors else {})))
+        rows += [
+            Row(f"  gateway / {system}", ours.ratios_to(result, f"{scenario}.of_{METRIC_NAMES[system]}"))
+            for system, result in systems.items()
+            if result is not ours
+        ]
+    notes = [*FOOTNOTES, *(f"{system} was not measured: {why}" for system, why in left_out.items())]
+    title = f"{TITLE}: {value_size}-byte values, three members, in alternating rounds"
+    return Results(title, rows, notes, details={"value_size": value_size, "entrants": measured, "left_out": left_out})
