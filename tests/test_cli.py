@@ -148,7 +148,7 @@ def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     def session(address: str | None = None, **options: object) -> Iterator[None]:
         yield
 
-    for module in (cli.status, cli.operations):
+    for module in (cli.ray_status, cli.operations):
         monkeypatch.setattr(module, "ray_session", session)
 
 
@@ -221,8 +221,8 @@ class FakeCluster:
 @pytest.fixture
 def ledger(no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cli.operations, "shut_down", lambda name, timeout_s: FakeCluster(name))
-    monkeypatch.setattr(cli.status, "list_groups", lambda: {"ledger": [1, 2, 3]})
-    for module in (cli.status, cli.operations):
+    monkeypatch.setattr(cli.ray_status, "list_groups", lambda: {"ledger": [1, 2, 3]})
+    for module in (cli.ray_status, cli.operations):
         monkeypatch.setattr(module, "find_cluster", FakeCluster)
         monkeypatch.setattr(module, "groups_of", lambda name: [name])
 

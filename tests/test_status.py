@@ -51,7 +51,7 @@ def test_a_zone_with_a_majority_is_named(shown: Callable[..., list[str]], monkey
             Machine(Place("", f"ip-{node}"), f"ip-{node}", "", {ZONE_LABEL: zone}, ())
             for node, zone in enumerate(zones, 1)
         ]
-        monkeypatch.setattr("rayraft.cli.status.alive_machines", lambda _, machines=machines: machines)
+        monkeypatch.setattr("rayraft.cli.ray_status.alive_machines", lambda _, machines=machines: machines)
         assert ("warning: zone a holds 2 of the 3 voters of ledger" in shown(reports)[0]) is is_named
 
 

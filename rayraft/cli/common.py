@@ -13,7 +13,7 @@ import signal
 import sys
 import textwrap
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final, NoReturn, TypeVar, cast
 
 import typer
@@ -207,6 +207,7 @@ def with_one_line_errors(function: Function) -> Function:
     @functools.wraps(function)
     def run(*args: Any, **options: Any) -> Any:
         try:
+            _reject_misplaced_url(options)
             return function(*args, **options)
         except RayraftError as error:
             fail(_format_error_for_cli(str(error), options), 2 if isinstance(error, BadConfiguration) else 1)
@@ -214,11 +215,27 @@ def with_one_line_errors(function: Function) -> Function:
     return cast("Function", run)
 
 
+def _reject_misplaced_url(options: Mapping[str, Any]) -> None:
+    """Raise BadConfiguration for a gateway's URL where Ray is needed. Commands that accept one have --ca-file."""
+    from rayraft.gateway.url import SCHEME, is_url, parse_url  # too slow to import for --help
+
+    if str(options.get("address")).startswith(f"{SCHEME}://"):
+        raise BadConfiguration(
+            "--address takes the HOST:PORT of a Ray cluster, not a gateway's URL. Administration needs Ray, so run it "
+            "on the cluster. Data commands, such as get and status, take the URL in place of NAME"
+        )
+    if is_url(options.get("name")) and "ca_file" not in options:
+        raise BadConfiguration(
+            "administration needs Ray, so this command does not accept a gateway's URL. Run it with the name "
+            f"{parse_url(options['name'])[1]!r} instead, on a machine of the Ray cluster or with --address HOST:PORT"
+        )
+
+
 def _format_error_for_cli(message: str, options: Collection[str]) -> str:
     """Collapse a message to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
 
     def option(match: re.Match[str]) -> str:
-        name = match[1].removesuffix("_s")
+        name = "token_file" if match[1] == "token" else match[1].removesuffix("_s")
         return OPTION_NAME_BY_PARAMETER.get(name, f"--{name.replace('_', '-')}") if name in options else match[0]
 
     return re.sub(

@@ -9,7 +9,6 @@ import typer
 
 from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
-    GroupNameArgument,
     JsonFlag,
     RayAddressOption,
     command,
@@ -18,12 +17,12 @@ from rayraft.cli.common import (
     print_json,
     print_table,
 )
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.client.watch import watch as follow
 from rayraft.coordination.locks import Lock
 from rayraft.errors import BadConfiguration
-from rayraft.ray.connecting import connect
-from rayraft.ray.session import ray_session
+from rayraft.gateway.url import is_url
 
 
 @command(
@@ -32,7 +31,7 @@ from rayraft.ray.session import ray_session
     "is unavailable, 2 on a usage error.",
 )
 def lock(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     lock_name: Annotated[str, typer.Argument(metavar="LOCK", help="Name of the lock.")],
     command_line: Annotated[
         list[str], typer.Argument(metavar="COMMAND", help="Command to run while holding the lock. Put -- before it.")
@@ -46,6 +45,8 @@ def lock(
         ),
     ] = None,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Run a command while holding a lock.
 
@@ -54,31 +55,36 @@ def lock(
     the lock is released. The command receives the fencing token in RAYRAFT_FENCE, for use with --fence and
     handle.options(fence=...).
     """
-    with guarded_job(command_line) as job, ray_session(address, local=False):
-        held = Lock(connect(name), lock_name).acquire(timeout=wait)
+    with guarded_job(command_line) as job, connected(name, address, token_file, ca_file) as handle:
+        held = Lock(handle, lock_name).acquire(timeout=wait)
         if held is None:
             fail(f"could not acquire {lock_name} within {wait:g} s")
         with held:
-            code = job.run(held)
+            code = job.run(held, is_leased=is_url(name))
     raise typer.Exit(code)
 
 
 @command(HELP_PANEL_COORDINATION)
-def locks(name: GroupNameArgument, address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
+def locks(
+    name: NameOrUrlArgument,
+    address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
+    as_json: JsonFlag = False,
+) -> None:
     """List a coordinator's locks, queues and other primitives.
 
     Shows holders and waiters. Each process is identified by its machine, its PID and a unique suffix. Unused primitives
     are not stored, so they are not listed.
     """
-    with ray_session(address, local=False):
-        handle = connect(name)
+    with connected(name, address, token_file, ca_file) as handle:
         if "overview" not in handle._group.queries:
-            raise BadConfiguration(f"{name!r} has no locks: its object is not a rayraft.Coordinator")
+            raise BadConfiguration(f"{handle.name!r} has no locks: its object is not a rayraft.Coordinator")
         primitives: dict[str, dict[str, Any]] = handle.overview()
     if as_json:
         print_json(primitives)
     elif not primitives:
-        typer.echo(f"{name} has no locks, queues or other primitives in use")
+        typer.echo(f"{handle.name} has no locks, queues or other primitives in use")
     else:
         print_table(
             ("kind", "name", "state"), [_coordination_primitive_row(path, state) for path, state in primitives.items()]
@@ -105,7 +111,7 @@ def _describe_coordination_primitive(state: dict[str, Any]) -> str:
     exit_codes="0 if the output pipe is closed, 1 on failure, 2 on a usage error, 130 on Ctrl-C.",
 )
 def watch(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only watch keys with this prefix.")] = "",
     key: Annotated[str | None, typer.Option(metavar="KEY", help="Only watch this key.")] = None,
     after: Annotated[
@@ -115,14 +121,16 @@ def watch(
     old: Annotated[bool, flag("--old", help="Show the previous value of deleted keys.")] = False,
     as_json: JsonFlag = False,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Print an object's current contents, then stream its changes until Ctrl-C.
 
     Each line shows the kind of change, the key and the value. The kinds are put, delete and reset. A reset means that
     the watch missed changes, and is followed by the current contents.
     """
-    with ray_session(address, local=False):
-        for change in follow(connect(name), prefix, key=key, after=after, old=old):
+    with connected(name, address, token_file, ca_file) as handle:
+        for change in follow(handle, prefix, key=key, after=after, old=old):
             if as_json:
                 typer.echo(json.dumps(change._asdict(), default=repr))
             else:

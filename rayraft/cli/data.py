@@ -8,13 +8,13 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
 from rayraft.cli.common import (
     HELP_PANEL_DATA,
-    GroupNameArgument,
     JsonFlag,
     RayAddressOption,
     add_cwd_to_path,
@@ -23,12 +23,11 @@ from rayraft.cli.common import (
     flag,
     plural,
 )
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.values import format_cell, format_json, format_raw, parse_argument, parse_json
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, RayraftError
-from rayraft.ray.connecting import connect
-from rayraft.ray.session import ray_session
 from rayraft.spread.handle import ShardedHandle
 
 SCAN_PAGE_SIZE: Final = 256
@@ -51,10 +50,16 @@ class ValueType(str, enum.Enum):
 
 
 @contextlib.contextmanager
-def _connected_handle(name: str, address: str | None, timeout: float, fence: str | None = None) -> Iterator[Handle]:
+def _connected_handle(
+    name: str,
+    address: str | None,
+    token_file: Path | None,
+    ca_file: Path | None,
+    timeout: float,
+    fence: str | None = None,
+) -> Iterator[Handle]:
     check_timeout(timeout)
-    with ray_session(address, local=False):
-        handle = connect(name, timeout_s=timeout)
+    with connected(name, address, token_file, ca_file, timeout) as handle:
         add_cwd_to_path()  # results may be instances of the user's classes
         yield handle if fence is None else handle.options(fence=fence)
 
@@ -83,22 +88,24 @@ def _invoke_method(handle: Handle, method: str, /, *args: Any, **kwargs: Any) ->
 
 @command(HELP_PANEL_DATA, exit_codes="0 if the key exists, 1 if it does not or the request failed, 2 on a usage error.")
 def get(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     key: KeyArgument,
     no_newline: Annotated[bool, flag("--no-newline", "-n", help="Do not print a trailing newline.")] = False,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Print the value of a key in a KeyValue.
 
     Strings and bytes are printed as they are, other values as their Python repr.
     """
-    with _connected_handle(name, address, timeout) as handle:
+    with _connected_handle(name, address, token_file, ca_file, timeout) as handle:
         _require_key_value_store(handle)
         values = _invoke_method(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
     if key not in values:
-        fail(f"{name!r} has no key {key!r}")
+        fail(f"{handle.name!r} has no key {key!r}")
     typer.echo(
         format_json({"key": key, "value": values[key]}) if as_json else format_raw(values[key]), nl=not no_newline
     )
@@ -106,7 +113,7 @@ def get(
 
 @command(HELP_PANEL_DATA)
 def put(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     key: KeyArgument,
     value: Annotated[
         str | None, typer.Argument(metavar="VALUE", help="The value. Default: read from standard input.")
@@ -121,6 +128,8 @@ def put(
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Set a key in a KeyValue.
 
@@ -130,7 +139,7 @@ def put(
     if ttl is not None and not 0 < ttl < float("inf"):
         raise BadConfiguration(f"--ttl must be a positive number of seconds, not {ttl:g}")
     parsed = _parse_value(sys.stdin.buffer.read() if value is None else os.fsencode(value), value_type)
-    with _connected_handle(name, address, timeout, fence) as handle:
+    with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
         _require_key_value_store(handle)
         _invoke_method(handle, "put", key, parsed, **({} if ttl is None else {"ttl": ttl}))
     typer.echo(format_json({"key": key}) if as_json else "OK")
@@ -149,13 +158,15 @@ def _parse_value(data: bytes, value_type: ValueType) -> Any:
 
 @command(HELP_PANEL_DATA)
 def delete(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     key: KeyArgument,
     prefix: Annotated[bool, flag("--prefix", help="Delete every key that starts with KEY. Not atomic.")] = False,
     fence: FencingTokenOption = None,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Delete a key from a KeyValue.
 
@@ -163,7 +174,7 @@ def delete(
     """
     if prefix and not key:  # usually an unset shell variable
         raise BadConfiguration("--prefix with an empty KEY would delete every key: give at least one character")
-    with _connected_handle(name, address, timeout, fence) as handle:
+    with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
         _require_key_value_store(handle)
         deleted = _delete_prefix(handle, key) if prefix else int(_invoke_method(handle, "delete", key))
     typer.echo(format_json({"deleted": deleted}) if as_json else deleted)
@@ -179,7 +190,7 @@ def _delete_prefix(handle: Handle, prefix: str) -> int:
 
 @command(HELP_PANEL_DATA)
 def scan(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     prefix: Annotated[
         str, typer.Argument(metavar="PREFIX", help="Only list keys with this prefix. Default: all keys.")
     ] = "",
@@ -192,13 +203,15 @@ def scan(
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """List the keys and values of a KeyValue in key order.
 
     Each line holds a tab-separated key and value, or one object with --json. Keys are read page by page, so the output
     is not a consistent snapshot. If --limit truncates the output, a hint on standard error shows how to continue.
     """
-    with _connected_handle(name, address, timeout) as handle:
+    with _connected_handle(name, address, token_file, ca_file, timeout) as handle:
         _require_key_value_store(handle)
         printed = 0
         for page in _scan_pages(handle, prefix, start, page_size, limit):
@@ -226,7 +239,7 @@ def _format_item(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str
 
 @command(HELP_PANEL_DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
 def call(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     method: Annotated[str, typer.Argument(metavar="METHOD", help="A command or query of the object.")],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="Positional arguments.")] = None,
     keywords: Annotated[
@@ -244,6 +257,8 @@ def call(
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Call a method on any object and print the result.
 
@@ -251,9 +266,11 @@ def call(
     strings. Put -- before an argument that starts with a dash. A result of None prints nothing, or null with --json.
     """
     args, kwargs = map(parse_argument, arguments or ()), _parse_keyword_arguments(keywords or [])
-    with _connected_handle(name, address, timeout, fence) as handle:
+    with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
         if method not in _method_names(handle):
-            raise BadConfiguration(f"{name!r} has no method {method!r}: use one of {', '.join(_method_names(handle))}")
+            raise BadConfiguration(
+                f"{handle.name!r} has no method {method!r}: use one of {', '.join(_method_names(handle))}"
+            )
         if in_parts and isinstance(handle, ShardedHandle):
             handle = handle.options(in_parts=True)
         result = _invoke_method(handle, method, *args, **kwargs)

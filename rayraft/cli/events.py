@@ -16,13 +16,20 @@ from rayraft.cli.common import (
     command,
     format_time,
     print_json,
+    printable,
     stderr_console,
 )
-from rayraft.cli.flows import failed_run_events
+from rayraft.cli.run_report import RunRow
+from rayraft.connecting import connect
+from rayraft.coordination.flows import Flows
+from rayraft.errors import RayraftError
+from rayraft.machine.coordination.runs import FAILED
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.operate.events import MergedEvent, fetch_events
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
+
+CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
 
 
 @command(HELP_PANEL_OPERATIONS, exit_codes="0 if at least one node responded, 1 if none did, 2 on a usage error.")
@@ -63,3 +70,17 @@ def events(
         stderr_console.print(f"[yellow]{escape(source)} is unreachable: its events are missing[/]")
     if len(unreachable) == sum(len(cluster.nodes) for cluster in clusters.values()):
         raise typer.Exit(1)
+
+
+def failed_run_events(name: str) -> list[MergedEvent]:
+    """Return an event for each failed workflow run, or an empty list if there are none or the group is down."""
+    try:
+        with connect(name, timeout_s=CONNECT_TIMEOUT_SECONDS) as handle:
+            failed_runs = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
+    except RayraftError:
+        return []
+    failed = [RunRow.from_summary(run, facts) for run, facts in failed_runs.items()]
+    return [
+        MergedEvent(row.since, [], f"run {printable(row.run)} failed {row.at}".strip() + f": {row.who}", True)
+        for row in failed
+    ]

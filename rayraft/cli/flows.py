@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import time
 from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
-    GroupNameArgument,
     JsonFlag,
     RayAddressOption,
     command,
@@ -22,16 +24,14 @@ from rayraft.cli.common import (
     printable,
     subcommands,
 )
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.run_report import RunReport, RunRow, Wait, history_warning
 from rayraft.client.handle import Handle
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.flows import FINISHED_STATES, STATES, Flows
-from rayraft.errors import BadConfiguration, RayraftError
+from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import DONE, FAILED
 from rayraft.machine.paused_runs import describe_pause
-from rayraft.ray.connecting import connect
-from rayraft.ray.operate.events import MergedEvent
-from rayraft.ray.session import ray_session
 
 flows_app = subcommands(
     "flows",
@@ -43,34 +43,20 @@ DEFAULT_LIST_LIMIT = 1000  # default number of runs shown by `flows list`
 RunPrefixArgument = Annotated[
     str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")
 ]
-CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
 RunNameArgument = Annotated[
     str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")
 ]
 
 
-def failed_run_events(name: str) -> list[MergedEvent]:
-    """Return an event for each failed workflow run, or an empty list if there are none or the group is down."""
-    try:
-        with connect(name, timeout_s=CONNECT_TIMEOUT_SECONDS) as handle:
-            failed_runs = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
-    except RayraftError:
-        return []
-    failed = [RunRow.from_summary(run, facts) for run, facts in failed_runs.items()]
-    return [
-        MergedEvent(row.since, [], f"run {printable(row.run)} failed {row.at}".strip() + f": {row.who}", True)
-        for row in failed
-    ]
-
-
-def _connect(name: str) -> Handle:
-    handle = connect(name)
-    if "runs" not in handle._group.queries:
-        raise BadConfiguration(
-            f"{name!r} does not support workflows: its object is not a rayraft.Coordinator, or is an older version "
-            f"of it. Upgrade an older one with `rayraft upgrade {name} rayraft:Coordinator`"
-        )
-    return handle
+@contextlib.contextmanager
+def _coordinator(name: str, address: str | None, token_file: Path | None, ca_file: Path | None) -> Iterator[Handle]:
+    with connected(name, address, token_file, ca_file) as handle:
+        if "runs" not in handle._group.queries:
+            raise BadConfiguration(
+                f"{handle.name!r} does not support workflows: its object is not a rayraft.Coordinator, or is an "
+                f"older version of it. Upgrade an older one with `rayraft upgrade {handle.name} rayraft:Coordinator`"
+            )
+        yield handle
 
 
 def _require_existing_run(handle: Handle, run: str) -> Flow:
@@ -98,7 +84,7 @@ def describe_omitted_runs(counts: dict[str, int], shown: dict[str, dict[str, Any
 
 @command(None, group=flows_app, name="list")
 def list_runs(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     prefix: RunPrefixArgument = "",
     state: Annotated[
         list[str] | None,
@@ -111,6 +97,8 @@ def list_runs(
         int, typer.Option(metavar="N", min=0, help="Maximum number of runs to list; 0 lists all.")
     ] = DEFAULT_LIST_LIMIT,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List runs with their state, current step, waits, and worker or error.
@@ -120,8 +108,8 @@ def list_runs(
     result.
     """
     state = state and ["cancelled" if each == "canceled" else each for each in state]
-    with ray_session(address, local=False):
-        runs = Flows(handle := _connect(name))
+    with _coordinator(name, address, token_file, ca_file) as handle:
+        runs = Flows(handle)
         if state or after is not None or not limit:
             listing = dict(runs.list(prefix, state=state, after=after or "", limit=limit + 1 if limit else None))
             has_more = bool(limit) and len(listing) > limit and listing.popitem()
@@ -134,7 +122,7 @@ def list_runs(
         print_json(listing)
     elif not listing:
         filters = (f" that start with {prefix}" if prefix else "") + (" that match" if state or after else "")
-        typer.echo(f"{name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
+        typer.echo(f"{handle.name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
     else:
         print_table(RUN_TABLE_COLUMNS, [RunRow.from_summary(run, facts).cells() for run, facts in listing.items()])
     for run, status in listing.items():
@@ -150,9 +138,11 @@ def _warn_about_history(run: str, status: dict[str, Any]) -> None:
 
 @command(None, group=flows_app)
 def steps(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     run: RunNameArgument,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
     as_json: JsonFlag = False,
     in_flight: Annotated[
         bool, flag("--in-flight", help="With --json, also list the steps that are running or backing off.")
@@ -162,8 +152,8 @@ def steps(
 
     Pass a step's number to `rayraft flows retry --step`. A run's history is discarded once the run succeeds.
     """
-    with ray_session(address, local=False):
-        report = RunReport(_connect(name), run)
+    with _coordinator(name, address, token_file, ca_file) as handle:
+        report = RunReport(handle, run)
         rows = [*report.all_completed_steps()]
     if as_json:
         print_json(rows + report.steps_in_flight() if in_flight else rows)
@@ -200,20 +190,21 @@ def _format_status(run: str, report: RunReport) -> list[str]:
 
 @command(None, group=flows_app)
 def retry(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     run: RunNameArgument,
     step: Annotated[
         int | None,
         typer.Option(metavar="NUMBER", min=1, help="Rerun this step and all later ones; see `rayraft flows steps`."),
     ] = None,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Resume a failed, cancelled or paused run.
 
     Failed steps are rerun. Completed steps are not.
     """
-    with ray_session(address, local=False):
-        handle = _connect(name)
+    with _coordinator(name, address, token_file, ca_file) as handle:
         if not _require_existing_run(handle, run).retry(step):
             raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
         resumes_automatically = handle.runs(run, exact=True)[run]["kept"]
@@ -222,34 +213,37 @@ def retry(
 
 @command(None, group=flows_app)
 def resume(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     prefix: Annotated[
         str, typer.Argument(metavar="PREFIX", help='Resume runs whose names have this prefix; "" matches all.')
     ],
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Resume the paused runs and schedules of a copy.
 
     `rayraft restore` pauses those that it copies from an archive. They repeat whatever the original has done since.
     """
-    with ray_session(address, local=False):
-        count = Flows(_connect(name)).resume(prefix)
+    with _coordinator(name, address, token_file, ca_file) as handle:
+        count = Flows(handle).resume(prefix)
     typer.echo(f"{count:,} resumed")
 
 
 @command(None, group=flows_app)
 def cancel(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Names of the runs to cancel.")],
     terminate: Annotated[bool, typer.Option("--terminate", help="Skip or interrupt the runs' cleanup.")] = False,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Cancel runs and their children.
 
     Each run gets a CancelledError at its next step or wait, and can then clean up.
     """
-    with ray_session(address, local=False):
-        handle = _connect(name)
+    with _coordinator(name, address, token_file, ca_file) as handle:
         known = [_require_existing_run(handle, run) for run in runs]
         finished = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
     typer.echo(f"{len(runs) - len(finished)} cancelled")
@@ -259,22 +253,24 @@ def cancel(
 
 @command(None, group=flows_app)
 def send(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     run: RunNameArgument,
     message: Annotated[str, typer.Argument(metavar="MESSAGE", help="The message, sent as a string.")],
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Send a message to a run.
 
     The workflow function receives the message from `rayraft.receive`.
     """
-    with ray_session(address, local=False):
-        _require_existing_run(_connect(name), run).send(message)
+    with _coordinator(name, address, token_file, ca_file) as handle:
+        _require_existing_run(handle, run).send(message)
 
 
 @command(None, group=flows_app)
 def forget(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     prefix: Annotated[
         str, typer.Argument(metavar="PREFIX", help='Delete runs whose names have this prefix; "" matches all.')
     ],
@@ -286,13 +282,15 @@ def forget(
         float, typer.Option(metavar="DAYS", min=0, help="Only delete runs that finished at least DAYS days ago.")
     ] = 0.0,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Delete finished runs and their results.
 
     Starting a run with a deleted name executes it again.
     """
-    with ray_session(address, local=False):
-        runs, age = Flows(_connect(name)), older_than * 86400
+    with _coordinator(name, address, token_file, ca_file) as handle:
+        runs, age = Flows(handle), older_than * 86400
         before = time.time() - age
         count = runs.forget(prefix, state=state or DONE, older_than=age)
         left = runs.list(prefix, state=state or DONE)

@@ -18,10 +18,10 @@ from rayraft.console import format_duration, format_size
 from rayraft.errors import StateDiverged
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import Configuration
-from rayraft.ray.operate.group import status_with_newest_log
-from rayraft.ray.operate.locations import node_locations
 from rayraft.ray.placement import UNKNOWN_LOCATION, Place
+from rayraft.ray.reports import node_locations, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
+from rayraft.ray.supervision import Supervision
 from rayraft.replica.durations import quantile
 from rayraft.replica.status import ReplicaStatus
 
@@ -213,6 +213,16 @@ class GroupStatus:
         style = "red" if self.leader is None or archive_state == "fenced" else "yellow" if is_degraded else ""
         cells = group, f"{len(self.running_nodes)} of {len(self.rows_by_node)}", self.leader or "none", *cells
         table.add_row(*(escape(str(cell)) for cell in cells), style=style)
+
+
+class ObjectStatus(NamedTuple):
+    """What `rayraft status` shows about an object."""
+
+    name: str
+    groups: dict[str, GroupStatus]  # by name; several if the object is sharded
+    shards: int  # the target number of shards
+    supervision: Supervision | Exception | str | None  # a string says why it was not asked; None if it is not running
+    warnings: list[str]
 
 
 def column_headers(columns: Sequence[str]) -> list[str]:

@@ -3,6 +3,9 @@
 The lock is held on behalf of the guard process (`job_guard`), over this process's connections. A group releases a lock
 only after its connections have closed and the owning process has exited. If either process is killed, the other
 therefore keeps the lock and stops the job.
+
+Through a gateway, the group cannot check the process, so the lock lasts only as long as this process renews its lease.
+The guard is told when the lease expires, and stops the job in time even if this process is suspended.
 """
 
 from __future__ import annotations
@@ -25,11 +28,14 @@ from rayraft.cli.job_guard import (
     JOB_FINISHED_REPLY,
     KILL_GRACE_PERIOD_SECONDS,
     KILL_REQUEST,
+    LEASE_EXPIRY,
+    LEASE_REQUEST,
     POLL_INTERVAL_SECONDS,
     TERMINATE_REQUEST,
     Descendants,
 )
 from rayraft.client.identity import use_process_name
+from rayraft.client.uptime import uptime
 from rayraft.coordination.locks import Held
 
 GUARD_COMMAND = [sys.executable, "-I", "-S", job_guard.__file__]
@@ -68,14 +74,16 @@ class GuardedJob:
         self._guard_process, self._guard_socket = guard, channel
         self._last_signal_received = 0  # the last termination signal received
 
-    def run(self, held: Held) -> int:
+    def run(self, held: Held, *, is_leased: bool = False) -> int:
         """Run the job and return its exit code once all its processes have exited, even if a signal arrives."""
         unrelated = Descendants().refresh()
         job_guard.adopt_orphans()
         try:
             with self._forwarding_signals():
-                self._send_request(held.fence.encode().hex().encode() + b"\n")
-                threading.Thread(target=self._stop_if_lock_lost, args=(held,), daemon=True).start()
+                self._send_request(
+                    held.fence.encode().hex().encode() + b"\n" + (_lease_request(held) if is_leased else b"")
+                )
+                threading.Thread(target=self._stop_if_lock_lost, args=(held, is_leased), daemon=True).start()
                 code = self._guard_process.wait()
                 if not self._has_finished():
                     _stop_orphans(Descendants(unrelated))
@@ -110,11 +118,19 @@ class GuardedJob:
             return self._guard_socket.recv(1, socket.MSG_DONTWAIT) == JOB_FINISHED_REPLY
         return False
 
-    def _stop_if_lock_lost(self, held: Held) -> None:
+    def _stop_if_lock_lost(self, held: Held, is_leased: bool) -> None:
+        announced = None
+        while is_leased and not held.lost.wait(POLL_INTERVAL_SECONDS):
+            if announced != (announced := held.sure_until):
+                self._send_request(_lease_request(held))
         held.lost.wait()
         if self._guard_process.returncode is None:
             self._send_request(KILL_REQUEST)
             stderr_console.print("[bold red]error:[/] the lock was lost: stopping the command")
+
+
+def _lease_request(held: Held) -> bytes:
+    return LEASE_REQUEST + LEASE_EXPIRY.pack(time.monotonic() + held.sure_until - uptime())
 
 
 def _stop_orphans(orphans: Descendants) -> None:

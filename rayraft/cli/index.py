@@ -10,7 +10,7 @@ COMMANDS_BY_PANEL: Final = {
         "demo": ("lab.demo", "Kill a group's leader under load and check for data loss."),
     },
     common.HELP_PANEL_OPERATIONS: {
-        "list": ("status", "List the running groups and their nodes."),
+        "list": ("ray_status", "List the running groups and their nodes."),
         "status": ("status", "Show the state of each node in a group, and any problems."),
         "top": ("top", "Show a group's live throughput, latency and node states until Ctrl-C."),
         "ui": ("ui", "Serve a live web UI for all groups until Ctrl-C."),

@@ -12,6 +12,7 @@ import os
 import select
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import time
@@ -29,6 +30,8 @@ NO_DEADLINE: Final = float("inf")
 INTERRUPT_REQUEST: Final = b"i"
 TERMINATE_REQUEST: Final = b"t"  # send SIGTERM
 KILL_REQUEST: Final = b"k"  # send SIGTERM, then SIGKILL after the grace period
+LEASE_REQUEST: Final = b"l"  # KILL at the `LEASE_EXPIRY` that follows, unless another one replaces it
+LEASE_EXPIRY: Final = struct.Struct("d")  # on the monotonic clock
 JOB_FINISHED_REPLY: Final = b"f"  # the guard's only reply: all descendants have exited
 _SET_PARENT_DEATH_SIGNAL, _SET_CHILD_SUBREAPER = 1, 36
 
@@ -123,6 +126,7 @@ class JobGuard:
         self._descendants = Descendants()
         self._exit_code: int | None = None  # the command's exit code, once it has exited
         self._terminate_at = self._kill_at = self._report_leftover_processes_at = NO_DEADLINE
+        self._lease_expires_at = NO_DEADLINE
         self._terminated = False
 
     def run(self, command_line: list[str], fence: str) -> int:
@@ -148,7 +152,8 @@ class JobGuard:
             not self._is_subreaper and (self._descendants.refresh() or liveness_pipe in watched)
         ):
             self._run_due_actions(command_line[0])
-            is_idle = self._is_subreaper and min(self._terminate_at, self._report_leftover_processes_at) == NO_DEADLINE
+            next_action_at = min(self._terminate_at, self._report_leftover_processes_at, self._lease_expires_at)
+            is_idle = self._is_subreaper and next_action_at == NO_DEADLINE
             for ready in select.select(watched, [], [], None if is_idle else POLL_INTERVAL_SECONDS)[0]:
                 data = b""
                 with contextlib.suppress(ConnectionError):
@@ -161,6 +166,9 @@ class JobGuard:
         return 128 - self._exit_code if self._exit_code < 0 else self._exit_code
 
     def _handle_request(self, request: bytes) -> None:
+        if request == LEASE_REQUEST:
+            [self._lease_expires_at] = LEASE_EXPIRY.unpack(os.read(self._control_socket.fileno(), LEASE_EXPIRY.size))
+            return
         now = time.monotonic()
         self._terminate_at = min(
             self._terminate_at, now + KILL_GRACE_PERIOD_SECONDS if request == INTERRUPT_REQUEST else now
@@ -183,6 +191,13 @@ class JobGuard:
 
     def _run_due_actions(self, program: str) -> None:
         now = time.monotonic()
+        # A renewal may be waiting, if this process was stopped.
+        if now >= self._lease_expires_at and not select.select([self._control_socket], [], [], 0)[0]:
+            self._lease_expires_at = NO_DEADLINE
+            if self._kill_at == NO_DEADLINE:
+                _print_notice("the lock's lease has expired: stopping the command")
+            self._handle_request(KILL_REQUEST)
+            now = time.monotonic()
         if now >= self._kill_at:
             self._descendants.kill()
         elif self._exit_code is not None and self._terminate_at != NO_DEADLINE:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import contextlib
+from collections.abc import Hashable, Iterator
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
 
 from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
-    GroupNameArgument,
     JsonFlag,
     RayAddressOption,
     command,
@@ -17,13 +18,12 @@ from rayraft.cli.common import (
     print_table,
     subcommands,
 )
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration
 from rayraft.coordination.features import features_of
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import BadConfiguration
-from rayraft.ray.connecting import connect
-from rayraft.ray.session import ray_session
 
 JOB_SOURCE_KINDS = ("queue", "progress", "flow")
 NO_LIMIT = 1 << 60  # effectively no limit: the listing must include every failure
@@ -36,14 +36,15 @@ JobSourceArgument = Annotated[
 ]
 
 
-def _connect(name: str) -> Handle:
-    handle = connect(name)
-    if "failed" not in handle._group.queries:
-        raise BadConfiguration(
-            f"{name!r} does not track failed jobs: its object is not a rayraft.Coordinator, or is an older version "
-            f"of it. Upgrade an older one with `rayraft upgrade {name} rayraft:Coordinator`"
-        )
-    return handle
+@contextlib.contextmanager
+def _coordinator(name: str, address: str | None, token_file: Path | None, ca_file: Path | None) -> Iterator[Handle]:
+    with connected(name, address, token_file, ca_file) as handle:
+        if "failed" not in handle._group.queries:
+            raise BadConfiguration(
+                f"{handle.name!r} does not track failed jobs: its object is not a rayraft.Coordinator, or is an "
+                f"older version of it. Upgrade an older one with `rayraft upgrade {handle.name} rayraft:Coordinator`"
+            )
+        yield handle
 
 
 def _check_job_source(place: str) -> str:
@@ -59,11 +60,13 @@ def format_job_id(id: Hashable) -> str:
 
 @command(None, group=jobs_app)
 def failed(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     place: Annotated[
         str, typer.Argument(metavar="PLACE", help="Only list this queue or batch job, such as queue/jobs.")
     ] = "",
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List failed jobs and parts.
@@ -71,13 +74,13 @@ def failed(
     Jobs that are backing off are retried automatically; the rest are dead-lettered. Use `rayraft jobs retry` to retry
     them now or `rayraft jobs cancel` to drop them. With --json, errors are shown in full.
     """
-    with ray_session(address, local=False):
-        listing: dict[str, list[list[Any]]] = _connect(name).failed(_check_job_source(place) if place else "", NO_LIMIT)
+    with _coordinator(name, address, token_file, ca_file) as handle:
+        listing: dict[str, list[list[Any]]] = handle.failed(_check_job_source(place) if place else "", NO_LIMIT)
     failures = {path: [Failure(*each) for each in all_of] for path, all_of in listing.items() if place in ("", path)}
     if as_json:
         print_json({path: [each._asdict() for each in all_of] for path, all_of in failures.items()})
     elif not failures:
-        typer.echo(f"{place or name} has no failed jobs")
+        typer.echo(f"{place or handle.name} has no failed jobs")
     else:
         print_table(
             FAILED_JOB_COLUMNS, [_failure_row(path, each) for path, all_of in failures.items() for each in all_of]
@@ -92,18 +95,19 @@ def _failure_row(place: str, failure: Failure) -> tuple[object, ...]:
 
 @command(None, group=jobs_app)
 def retry(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     place: JobSourceArgument,
     ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="IDs to retry. Default: all.")] = None,
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Retry failed jobs or parts.
 
     They become available immediately, with their failure counts reset. A completed part of a batch job is processed
     again.
     """
-    with ray_session(address, local=False):
-        handle = _connect(name)
+    with _coordinator(name, address, token_file, ca_file) as handle:
         if ids:
             _call_for_each_job_id(handle, _check_job_source(place), ids, "retry")
         typer.echo(f"{place}: {len(ids) if ids else handle.retry(_check_job_source(place))} requeued")
@@ -111,17 +115,19 @@ def retry(
 
 @command(None, group=jobs_app)
 def cancel(
-    name: GroupNameArgument,
+    name: NameOrUrlArgument,
     place: JobSourceArgument,
     ids: Annotated[list[str], typer.Argument(metavar="ID", help="IDs to drop.")],
     address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
 ) -> None:
     """Drop jobs or parts, whether or not they have failed.
 
     Dropped jobs are never processed. A worker holding one is notified that it has lost the job.
     """
-    with ray_session(address, local=False):
-        _call_for_each_job_id(_connect(name), _check_job_source(place), ids, "drop")
+    with _coordinator(name, address, token_file, ca_file) as handle:
+        _call_for_each_job_id(handle, _check_job_source(place), ids, "drop")
         typer.echo(f"{place}: {len(ids)} dropped")
 
 

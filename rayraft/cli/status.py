@@ -1,8 +1,9 @@
-"""The `list` and `status` commands."""
+"""The `status` command."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
 import msgspec
 import typer
@@ -10,44 +11,42 @@ from rich.markup import escape
 
 from rayraft.cli.common import (
     HELP_PANEL_OPERATIONS,
-    GroupNameArgument,
     JsonFlag,
     RayAddressOption,
     command,
     print_json,
-    print_table,
     stdout_console,
 )
-from rayraft.cli.groups import LOG_COLUMNS, MEMBER_COLUMNS, PROCESS_COLUMNS, GroupStatus, add_node_row, column_headers
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, uses_gateway
+from rayraft.cli.groups import (
+    LOG_COLUMNS,
+    MEMBER_COLUMNS,
+    PROCESS_COLUMNS,
+    GroupStatus,
+    ObjectStatus,
+    add_node_row,
+    column_headers,
+)
+from rayraft.client.handle import Handle
 from rayraft.console import make_console, make_table
-from rayraft.errors import BadConfiguration
-from rayraft.ray.cluster import find_cluster
-from rayraft.ray.names import list_groups, shard_number_of
-from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
-from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import ShardedCluster, groups_of
+from rayraft.gateway.url import parse_url
 from rayraft.ray.supervision import Supervision
-from rayraft.ray.survey import alive_machines
+from rayraft.spread.handle import ShardedHandle
 
-
-@command(HELP_PANEL_OPERATIONS, "list")
-def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
-    """List the running groups and their nodes."""
-    with ray_session(address, local=False):
-        groups = list_groups()
-    if as_json:
-        print_json(groups)
-    elif not groups:
-        typer.echo("no groups are running in this Ray cluster")
-    else:
-        print_table(("group", "nodes"), [(name, ", ".join(map(str, nodes))) for name, nodes in groups.items()])
+NO_SUPERVISION_BY_URL = "its state is not available through a gateway"
 
 
 @command(
     HELP_PANEL_OPERATIONS,
     exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error.",
 )
-def status(name: GroupNameArgument, address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
+def status(
+    name: NameOrUrlArgument,
+    address: RayAddressOption = None,
+    token_file: TokenFileOption = None,
+    ca_file: CaFileOption = None,
+    as_json: JsonFlag = False,
+) -> None:
     """Show the state of each node in a group, and any problems.
 
     Prints tables for membership, the log and the processes, then the state of the archive, if any, and one line per
@@ -61,43 +60,36 @@ def status(name: GroupNameArgument, address: RayAddressOption = None, as_json: J
       first   first and last index of the log entries on disk
       nice    process priority, from -20 (highest) to 19 (lowest)
     """
-    with ray_session(address, local=False):
-        groups = groups_of(name)
-        if len(groups) > 1:
-            shards = ShardedCluster(name).table().groups
-            statuses = {group: GroupStatus(find_cluster(group).status()) for group in groups}
-            warnings = [warning for part, group in statuses.items() for warning in group.memory_warnings(f"{part}: ")]
-            _show_sharded_object(name, statuses, shards, _zone_failure_warnings(statuses) + warnings, as_json)
-        else:
-            cluster = find_cluster(groups[0])
-            group_status = GroupStatus(cluster.status())
-            warnings = _zone_failure_warnings({name: group_status}) + group_status.memory_warnings()
-            _show_group(name, group_status, cluster.supervision(), warnings, as_json)
+    locate: Callable[[str], str]
+    if uses_gateway(name, address, token_file, ca_file):
+        with connected(name, address, token_file, ca_file) as handle:
+            found, locate = _fetch_through_gateway(handle), parse_url(name)[0].url
+    else:
+        from rayraft.cli.ray_status import fetch_status  # imports Ray
+
+        found, locate = fetch_status(name, address), str
+    if len(found.groups) > 1:
+        warnings = [warning for part, group in found.groups.items() for warning in group.memory_warnings(f"{part}: ")]
+        _show_sharded_object(found.name, found.groups, found.shards, found.warnings + warnings, as_json, locate)
+    else:
+        [group] = found.groups.values()
+        _show_group(found.name, group, found.supervision, found.warnings + group.memory_warnings(), as_json)
 
 
-def _zone_failure_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
-    """Return a warning for each group that would lose its quorum if a single zone failed."""
-    try:
-        machines = alive_machines(MACHINE_LABEL)
-    except BadConfiguration as error:  # two machines have the same name
-        return [str(error)]
-    warnings = []
-    for name, group in groups.items():
-        zones = zones_of(group.voter_machines, machines)
-        if zone := majority_zone(group.voter_machines, zones):
-            count = sum(each == zone for each in zones.values())
-            warnings.append(
-                f"zone {zone} holds {count} of the {len(group.voter_machines)} voters of {name}, so losing it "
-                "stops the group: move nodes to other zones with replace_node(node, machine=...)"
-            )
-    return warnings
+def _fetch_through_gateway(handle: Handle) -> ObjectStatus:
+    reports: Mapping[int, Any] = handle.cluster.status()
+    if not isinstance(handle, ShardedHandle):
+        return ObjectStatus(handle.name, {handle.name: GroupStatus(reports)}, 1, NO_SUPERVISION_BY_URL, [])
+    groups = {f"{handle.name}#{number}": GroupStatus(shard) for number, shard in sorted(reports.items())}
+    return ObjectStatus(handle.name, groups, handle._router.table.groups, NO_SUPERVISION_BY_URL, [])
 
 
 def _show_group(
-    name: str, group: GroupStatus, supervision: Supervision | Exception | None, warnings: list[str], as_json: bool
+    name: str, group: GroupStatus, supervision: Supervision | Exception | str | None, warnings: list[str], as_json: bool
 ) -> None:
     if as_json:
-        supervisor = {"error": f"unreachable: {supervision}"} if isinstance(supervision, Exception) else supervision
+        is_unknown = isinstance(supervision, (Exception, str))
+        supervisor = {"error": _supervisor_activity_lines(supervision, ())[0]} if is_unknown else supervision
         print_json(
             {
                 "group": name,
@@ -121,9 +113,17 @@ def _show_group(
 
 
 def _show_sharded_object(
-    name: str, groups: Mapping[str, GroupStatus], shards: int, warnings: list[str], as_json: bool
+    name: str,
+    groups: Mapping[str, GroupStatus],
+    shards: int,
+    warnings: list[str],
+    as_json: bool,
+    locate: Callable[[str], str],
 ) -> None:
-    """Show one line per shard of a sharded object. ``shards`` is the target number of shards."""
+    """Show one line per shard of a sharded object.
+
+    ``shards`` is the target number of shards, and ``locate`` turns a shard's name into an argument of this command.
+    """
     if as_json:
         print_json(
             {
@@ -145,9 +145,9 @@ def _show_sharded_object(
             stdout_console.print(line)
     _print_warnings(warnings)
     for part in groups:
-        if shard_number_of(part) >= shards:
+        if int(part.rpartition("#")[2]) >= shards:
             typer.echo(f"{part} will shut down once it has no keys and no connected clients")
-    stdout_console.print(f"[dim]for details on a shard, run: rayraft status '{escape(next(iter(groups)))}'[/]")
+    stdout_console.print(f"[dim]for details on a shard, run: rayraft status '{escape(locate(next(iter(groups))))}'[/]")
 
 
 def _print_warnings(warnings: list[str]) -> None:
@@ -155,7 +155,9 @@ def _print_warnings(warnings: list[str]) -> None:
         stdout_console.print(f"[yellow]warning:[/] {escape(warning)}")
 
 
-def _supervisor_activity_lines(supervision: Supervision | Exception | None, healthy: Collection[int]) -> list[str]:
+def _supervisor_activity_lines(
+    supervision: Supervision | Exception | str | None, healthy: Collection[int]
+) -> list[str]:
     """Return the latest actions of the supervisor, which replaces lost nodes, and its reasons for waiting.
 
     Its status can be a few seconds old, so messages about nodes that are now ``healthy`` are omitted.
@@ -164,6 +166,8 @@ def _supervisor_activity_lines(supervision: Supervision | Exception | None, heal
         return ["not running, so lost nodes are not replaced; rayraft.start starts one"]
     if isinstance(supervision, Exception):
         return [f"unreachable: {supervision}"]
+    if isinstance(supervision, str):
+        return [supervision]
     about = [*supervision.about, *[0] * len(supervision.notes)]
     notes = [note for note, node in zip(supervision.notes, about, strict=False) if node not in healthy]
     return [*supervision.steps[-3:], *notes, *([supervision.error] if supervision.error else [])]

@@ -16,7 +16,7 @@ The layers, from top to bottom:
 | `client/` | client connections to the nodes |
 | `binding` | the check that the actors under a name belong to a handle's group |
 | `node`, `founding`, `leases`, `process/` | the node process |
-| `spec`, `offers`, `placement`, `settings`, `names`, `wire` | inter-process records and user settings |
+| `spec`, `reports`, `offers`, `placement`, `settings`, `names`, `wire` | inter-process records and user settings |
 | `session`, `context`, `pending` | this process's connection to Ray, and its in-flight calls |
 
 Stored pickles and other versions of rayraft refer to modules in this package by name. `tests/releases/test_names.py`

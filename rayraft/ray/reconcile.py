@@ -15,18 +15,13 @@ from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import NameTaken, create_actor, gather, restart_process, spec_from_template
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import (
-    cluster_id_in,
-    received_reports,
-    running_replicas,
-    serving_leader,
-    status_with_newest_log,
-)
-from rayraft.ray.operate.locations import current_group_record, node_locations, publish_locations
+from rayraft.ray.operate.group import cluster_id_in, serving_leader
+from rayraft.ray.operate.locations import current_group_record, publish_locations
 from rayraft.ray.operate.provisioning import MachineShortfall
 from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines
 from rayraft.ray.registry import GroupRecord, make_record, save_record
+from rayraft.ray.reports import node_locations, received_reports, running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.supervision import (
     Action,

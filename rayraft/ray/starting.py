@@ -24,9 +24,9 @@ from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
-from rayraft.ray.operate.group import received_reports
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.placement import PlacementLike, placement_of
+from rayraft.ray.reports import received_reports
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
 from rayraft.ray.spread.alignment import check_shards_line_up

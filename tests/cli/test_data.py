@@ -26,8 +26,8 @@ Use = Callable[[Any], Any]
 @pytest.fixture
 def use(monkeypatch: pytest.MonkeyPatch) -> Use:
     def use(handle: Any) -> Any:
-        monkeypatch.setattr("rayraft.cli.data.ray_session", lambda *_, **__: nullcontext())
-        monkeypatch.setattr("rayraft.cli.data.connect", lambda *_, **__: handle)
+        monkeypatch.setattr("rayraft.ray.session.ray_session", lambda *_, **__: nullcontext())
+        monkeypatch.setattr("rayraft.cli.connection.connect", lambda *_, **__: handle)
         return handle
 
     return use

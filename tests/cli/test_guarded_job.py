@@ -149,6 +149,25 @@ def test_the_guard_passes_on_the_exit_code(command: list[str], code: int, output
         assert (done.returncode, done.stdout, near.recv(1)) == (code, output, job_guard.JOB_FINISHED_REPLY)
 
 
+def test_the_guard_stops_the_job_when_the_last_lease_expires() -> None:
+    def lease(expiry: float) -> bytes:
+        return job_guard.LEASE_REQUEST + job_guard.LEASE_EXPIRY.pack(expiry)
+
+    near, far = socket.socketpair()
+    near.sendall(b"\n" + lease(0) + lease(float("inf")))  # a pending renewal counts
+    with near, far, subprocess.Popen(
+        [*GUARD_COMMAND, str(far.fileno()), "cat"],
+        pass_fds=[far.fileno()], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0,
+    ) as guard:  # fmt: skip
+        assert guard.stdin is not None
+        assert guard.stdout is not None
+        guard.stdin.write(b"running\n")
+        assert guard.stdout.readline() == b"running\n"
+        near.sendall(lease(0))
+        assert b"lease has expired" in guard.stdout.readline()
+        assert guard.wait() == 128 + signal.SIGTERM
+
+
 def test_no_job_starts_without_the_lock(tmp_path: Path) -> None:
     before = rayraft.this_process()
     with guarded_job(["touch", str(tmp_path / "ran")]):

@@ -50,8 +50,8 @@ def approved() -> Any:
 @pytest.fixture
 def coord(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> rayraft.Handle:
     _, handle = processes.new()
-    monkeypatch.setattr("rayraft.cli.flows.ray_session", lambda *_, **__: nullcontext())
-    monkeypatch.setattr("rayraft.cli.flows.connect", lambda _: handle)
+    monkeypatch.setattr("rayraft.ray.session.ray_session", lambda *_, **__: nullcontext())
+    monkeypatch.setattr("rayraft.cli.connection.connect", lambda *_, **__: handle)
     monkeypatch.setattr(runtime.workflow_runtime.backend, "ensure_workers", lambda *_: "")
     monkeypatch.setattr(runtime, "LONG_STEP_SECONDS", 0.1)
     failing[:] = [True]

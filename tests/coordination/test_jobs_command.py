@@ -18,8 +18,8 @@ from tests.coordination.support import Processes, Solo
 @pytest.fixture
 def queue(group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch) -> rayraft.Queue:
     _, handle = processes.new()
-    monkeypatch.setattr("rayraft.cli.jobs.ray_session", lambda *_, **__: nullcontext())
-    monkeypatch.setattr("rayraft.cli.jobs.connect", lambda _: handle)
+    monkeypatch.setattr("rayraft.ray.session.ray_session", lambda *_, **__: nullcontext())
+    monkeypatch.setattr("rayraft.cli.connection.connect", lambda *_, **__: handle)
     return rayraft.Queue(handle, "mail", attempts=1)
 
 

@@ -25,7 +25,8 @@ from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard
 from rayraft.ray.operate.actors import error_message, result_of
 from rayraft.ray.operate.deadlines import poll, seconds_left
-from rayraft.ray.operate.group import GroupActors, received_reports, running_replicas, serving_leader
+from rayraft.ray.operate.group import GroupActors, serving_leader
+from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.wire import ARCHIVE_PROTOCOL
 from rayraft.replica.archiving import RECOVERED_MESSAGE

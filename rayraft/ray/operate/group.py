@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from ray.exceptions import ActorDiedError
 
@@ -19,6 +19,7 @@ from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.names import find_nodes, find_supervisor, is_shard
 from rayraft.ray.operate.actors import call_all, error_message, errors_by_node, gather, result_of
 from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, poll, seconds_left
+from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
@@ -32,7 +33,6 @@ UNKNOWN_DIVERGENCE_CAUSE_HINT = (
     "depend only on the state and its arguments"
 )
 STATE_COMPARISON_TIMEOUT_SECONDS = 10.0  # for the nodes to compare their snapshots, however small
-Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 
 
 class GroupActors:
@@ -334,19 +334,10 @@ def _actors_are_dead(answers: Mapping[NodeId, Any]) -> bool:
     return len(errors) == len(answers) and any(isinstance(error, ActorDiedError) for error in errors)
 
 
-def received_reports(reports: Reports) -> dict[NodeId, NodeReport]:
-    return {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
-
-
 def cluster_id_in(reports: Reports) -> str:
     """Return the cluster ID that most nodes report, or "". A node of an older version may run on a foreign disk."""
     counts = Counter(report.identity.cluster_id for report in received_reports(reports).values() if report.identity)
     return max(counts, key=counts.__getitem__, default="")
-
-
-def running_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
-    """Return the replica status of each running node."""
-    return {node: report.replica for node, report in received_reports(reports).items() if report.replica is not None}
 
 
 def initial_voters(reports: Reports) -> set[NodeId]:
@@ -360,11 +351,6 @@ def newest_leader(reports: Reports) -> ReplicaStatus | None:
     """Return the status of the leader with the highest term."""
     leaders = [status for status in running_replicas(reports).values() if status.role == "leader"]
     return max(leaders, key=lambda status: status.term, default=None)
-
-
-def status_with_newest_log(reports: Reports) -> ReplicaStatus | None:
-    """Return the status of the node with the most recent log, which has the latest membership."""
-    return max(running_replicas(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
 
 
 def serving_leader(reports: Reports) -> ReplicaStatus | None:

@@ -3,30 +3,19 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
-from rayraft.errors import WrongDirectory
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import gather, result_of
-from rayraft.ray.operate.group import GroupActors, Reports, cluster_id_in, received_reports, status_with_newest_log
+from rayraft.ray.operate.group import GroupActors, cluster_id_in
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
-from rayraft.ray.spec import NodeReport, NodeSpec
+from rayraft.ray.reports import Reports, node_locations, received_reports, status_with_newest_log
+from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import alive_machines
 
 log = logging.getLogger("rayraft")
 PUBLISH_LOCATIONS_TIMEOUT_SECONDS = 2.0  # timeout for a node to store its peers' locations
-
-
-def node_locations(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
-    """Return the machine that each node runs on.
-
-    The node's own report takes precedence, then the Ray head's ``record``, then the locations stored by its peers.
-    """
-    reports = list(reports)
-    on_own_disk = [report for report in reports if not isinstance(report.error, WrongDirectory)]
-    remembered = {node: place for report in on_own_disk for node, place in report.places.items()}
-    return {**remembered, **(record.places if record else {}), **{report.node_id: report.home for report in reports}}
 
 
 def current_group_record(group: str, reports: Reports) -> GroupRecord | None:

@@ -22,10 +22,11 @@ from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.operate.actors import NameTaken, create_actor, result_of, spec_from_template, terminate_actor
 from rayraft.ray.operate.deadlines import FOREVER, deadline, deadline_expired, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors, received_reports
+from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors
 from rayraft.ray.operate.locations import known_locations, publish_locations, record_members
 from rayraft.ray.operate.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines, plan
+from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.survey import alive_machines
 from rayraft.ray.survey_tasks import retire_disk_remotely, survey

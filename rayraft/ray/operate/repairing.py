@@ -25,17 +25,9 @@ from rayraft.ray.operate.deadlines import (
     poll,
     seconds_left,
 )
-from rayraft.ray.operate.group import (
-    GroupActors,
-    Reports,
-    newest_class_report,
-    newest_leader,
-    received_reports,
-    running_replicas,
-    serving_leader,
-    status_with_newest_log,
-)
+from rayraft.ray.operate.group import GroupActors, newest_class_report, newest_leader, serving_leader
 from rayraft.ray.operate.upgrades import non_witness_members, upgrade_error, with_new_attributes
+from rayraft.ray.reports import Reports, received_reports, running_replicas, status_with_newest_log
 from rayraft.replica.administration import AdminRequest, CommitRepair, ReleaseHold, encode_admin_request
 from rayraft.replica.repair_decision import Goal, RepairStep, RepairVerdict, decide, furthest_stuck
 from rayraft.replica.status import Stuck, repair_key

@@ -21,9 +21,10 @@ from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import actor_running_node, gather, map_concurrently, replace_actor, result_of
 from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment, in_group_environment
-from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors, Reports, received_reports, running_replicas
+from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors
 from rayraft.ray.placement import MACHINE_LABEL, zones_of
 from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.supervision import Rules, Supervision

@@ -23,8 +23,9 @@ from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.operate.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
 from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, received_reports
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.operate.notices import warn_once
+from rayraft.ray.reports import received_reports
 
 log = logging.getLogger("rayraft")
 Group = TypeVar("Group", bound=GroupActors)

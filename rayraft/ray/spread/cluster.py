@@ -29,13 +29,13 @@ from rayraft.ray.names import Groups, find_nodes, list_groups, shard_name, shard
 from rayraft.ray.operate.actors import gather, map_concurrently
 from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, new_client, received_reports, running_replicas
-from rayraft.ray.operate.locations import node_locations
+from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
 from rayraft.ray.operate.repairing import is_stuck
 from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
 from rayraft.ray.operate.upgrades import dry_run_migration, groups_to_upgrade
 from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
+from rayraft.ray.reports import node_locations, received_reports, running_replicas
 from rayraft.ray.session import is_connected
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.spread.backups import replacing_backup

@@ -26,8 +26,9 @@ from rayraft.ray.operate.actors import create_nodes, gather, map_concurrently
 from rayraft.ray.operate.archive import archive_of_shard, attach_archive, settings_of
 from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, received_reports
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.operate.upgrades import upgrade_to
+from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions

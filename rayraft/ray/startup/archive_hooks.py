@@ -27,8 +27,9 @@ from rayraft.ray.operate.archive import (
     settings_of,
 )
 from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
-from rayraft.ray.operate.group import GroupActors, received_reports, running_replicas
+from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.operate.repairing import is_stuck
+from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.session import is_connected, owns_ray_cluster
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.resumed import check_right_to_archive

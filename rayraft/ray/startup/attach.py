@@ -15,19 +15,13 @@ from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
-from rayraft.ray.operate.group import (
-    Reports,
-    initial_voters,
-    newest_class_report,
-    received_reports,
-    running_replicas,
-    serving_leader,
-)
-from rayraft.ray.operate.locations import current_group_record, node_locations
+from rayraft.ray.operate.group import initial_voters, newest_class_report, serving_leader
+from rayraft.ray.operate.locations import current_group_record
 from rayraft.ray.operate.provisioning import MachineShortfall
 from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.upgrades import code_differences, stored_class_differences
+from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.survey import alive_machines, machine_name_in

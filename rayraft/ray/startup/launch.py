@@ -32,13 +32,14 @@ from rayraft.ray.operate.actors import (
     terminate_actor,
 )
 from rayraft.ray.operate.deadlines import deadline_expired, deadline_extended, independent_deadline, seconds_left
-from rayraft.ray.operate.group import initial_voters, running_replicas, status_with_newest_log
+from rayraft.ray.operate.group import initial_voters
 from rayraft.ray.operate.installed import check_installed
 from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.notices import announce
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import find_record, forget_latest_record, make_record, save_record
+from rayraft.ray.reports import running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.archived import plan_with_archive
 from rayraft.ray.startup.object_id import object_id_of_shards

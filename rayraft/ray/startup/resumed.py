@@ -14,9 +14,10 @@ from rayraft.archive.records import RecordHeader
 from rayraft.errors import ArchiveFenced, ArchiveInUse, ArchiveUnavailable, WrongArchive
 from rayraft.ray.operate.archive import open_chain
 from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
-from rayraft.ray.operate.group import GroupActors, received_reports
+from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.operate.notices import announce
 from rayraft.ray.registry import find_record
+from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup.archived import WRITER_POLL_SECONDS
 from rayraft.ray.startup.options import StartOptions

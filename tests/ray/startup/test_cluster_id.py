@@ -13,8 +13,8 @@ from msgspec import structs
 from rayraft.errors import WrongDirectory
 from rayraft.ray import registry
 from rayraft.ray.operate.actors import spec_from_template
-from rayraft.ray.operate.locations import node_locations
 from rayraft.ray.registry import GroupRecord, with_group_record
+from rayraft.ray.reports import node_locations
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup import plan

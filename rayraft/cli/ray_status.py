@@ -1,0 +1,60 @@
+"""The `list` command, and the part of `status` that needs Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import typer
+
+from rayraft.cli.common import HELP_PANEL_OPERATIONS, JsonFlag, RayAddressOption, command, print_json, print_table
+from rayraft.cli.groups import GroupStatus, ObjectStatus
+from rayraft.errors import BadConfiguration
+from rayraft.ray.cluster import find_cluster
+from rayraft.ray.names import list_groups
+from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
+from rayraft.ray.session import ray_session
+from rayraft.ray.spread.cluster import ShardedCluster, groups_of
+from rayraft.ray.survey import alive_machines
+
+
+@command(HELP_PANEL_OPERATIONS, "list")
+def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
+    """List the running groups and their nodes."""
+    with ray_session(address, local=False):
+        groups = list_groups()
+    if as_json:
+        print_json(groups)
+    elif not groups:
+        typer.echo("no groups are running in this Ray cluster")
+    else:
+        print_table(("group", "nodes"), [(name, ", ".join(map(str, nodes))) for name, nodes in groups.items()])
+
+
+def fetch_status(name: str, address: str | None) -> ObjectStatus:
+    with ray_session(address, local=False):
+        groups = groups_of(name)
+        if len(groups) > 1:
+            shards = ShardedCluster(name).table().groups
+            statuses = {group: GroupStatus(find_cluster(group).status()) for group in groups}
+            return ObjectStatus(name, statuses, shards, None, _zone_failure_warnings(statuses))
+        cluster = find_cluster(groups[0])
+        statuses = {name: GroupStatus(cluster.status())}
+        return ObjectStatus(name, statuses, 1, cluster.supervision(), _zone_failure_warnings(statuses))
+
+
+def _zone_failure_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
+    """Return a warning for each group that would lose its quorum if a single zone failed."""
+    try:
+        machines = alive_machines(MACHINE_LABEL)
+    except BadConfiguration as error:  # two machines have the same name
+        return [str(error)]
+    warnings = []
+    for name, group in groups.items():
+        zones = zones_of(group.voter_machines, machines)
+        if zone := majority_zone(group.voter_machines, zones):
+            count = sum(each == zone for each in zones.values())
+            warnings.append(
+                f"zone {zone} holds {count} of the {len(group.voter_machines)} voters of {name}, so losing it "
+                "stops the group: move nodes to other zones with replace_node(node, machine=...)"
+            )
+    return warnings

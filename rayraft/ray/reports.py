@@ -1,0 +1,42 @@
+"""Summarize the reports of a group's nodes. This module needs no Ray, so it also serves clients of a gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, TypeAlias
+
+from rayraft.errors import WrongDirectory
+from rayraft.raft.types import NodeId
+from rayraft.ray.placement import Place
+from rayraft.ray.spec import NodeReport
+from rayraft.replica import ReplicaStatus
+
+if TYPE_CHECKING:
+    from rayraft.ray.registry import GroupRecord
+
+Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
+
+
+def received_reports(reports: Reports) -> dict[NodeId, NodeReport]:
+    return {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
+
+
+def running_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
+    """Return the replica status of each running node."""
+    return {node: report.replica for node, report in received_reports(reports).items() if report.replica is not None}
+
+
+def status_with_newest_log(reports: Reports) -> ReplicaStatus | None:
+    """Return the status of the node with the most recent log, which has the latest membership."""
+    return max(running_replicas(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
+
+
+def node_locations(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
+    """Return the machine that each node runs on.
+
+    The node's own report takes precedence, then the Ray head's ``record``, then the locations stored by its peers.
+    """
+    reports = list(reports)
+    on_own_disk = [report for report in reports if not isinstance(report.error, WrongDirectory)]
+    remembered = {node: place for report in on_own_disk for node, place in report.places.items()}
+    return {**remembered, **(record.places if record else {}), **{report.node_id: report.home for report in reports}}
