@@ -26,6 +26,7 @@ NOT_HERE = (
     *("make", "pip", "git", "cd", "mkdir", "python -m tests", "ray get-auth-token", "ray start --address", "ray stop"),
     *("rayraft demo", "rayraft bench", "rayraft chaos", "rayraft simulate", "rayraft ui"),
     *("kubectl", "sbatch", "ray up", "ray exec", "ray job", "serve run", "KUBERAY_CRDS="),  # see `test_deploy.py`
+    *("rayraft gateway", 'rayraft get "rayraft://', "export RAYRAFT_TOKEN", "openssl", "ssh"),  # see tests/gateway/
 )
 TOKEN = Path.home() / ".ray" / "auth_token"  # of the cluster of the tests: a page has another home
 _PRINT = re.compile(r"^(?P<indent> *)print\((?P<what>.*)\)  # (?P<shown>.+)$")
