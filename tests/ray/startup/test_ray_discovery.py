@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray import cluster, connecting, session
+from rayraft.ray import cluster, session
 from rayraft.ray.operate import notices
+from rayraft.ray.spread import cluster as sharded
 
 
 class StandIn:
@@ -52,7 +53,7 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> StandIn:
 @pytest.mark.parametrize("find", [rayraft.connect, cluster.shut_down])
 def test_no_ray_is_started_to_look_for_a_group_in_it(ray: StandIn, find: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Starting one would take seconds, and no group could run in it."""
-    monkeypatch.setattr(connecting, "list_groups", lambda: pytest.fail("Ray starts a cluster if it is asked"))
+    monkeypatch.setattr(sharded, "list_groups", lambda: pytest.fail("Ray starts a cluster if it is asked"))
     with pytest.raises(rayraft.NoSuchGroup, match=r"not connected to a Ray cluster.*'bank'.*call ray\.init\(address="):
         find("bank")
     assert ray.asked == ["auto"]
