@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
 
 _ticket_numbers = itertools.count(1)
-# Commands that a closed client could not send, by group.
-_unsent_commands: dict[str, list[tuple[str, tuple[Any, ...]]]] = {}
+# Commands that a closed client could not send, by group and gateway.
+_unsent_commands: dict[tuple[str, object], list[tuple[str, tuple[Any, ...]]]] = {}
 _creation_lock = threading.Lock()
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
 _deferred_callbacks: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # pairs of due time and callback
@@ -136,6 +136,7 @@ class Mailbox:
         if "acquire" not in coordinator._group.commands:
             raise BadCall(not_a_coordinator_message(coordinator))
         self.coordinator = coordinator
+        self._group_key = coordinator.name, getattr(coordinator._group, "address", None)
         self._timeout_s = coordinator._timeout_s
         self._is_archived = coordinator._access.durability == ARCHIVE
         self._client: Client
@@ -383,7 +384,7 @@ class Mailbox:
             if self._is_archived and method in _RELEASE_COMMANDS:
                 self._release_during_outage(method, ticket, timeout_s)
         except ClientClosed:
-            _unsent_commands.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
+            _unsent_commands.setdefault(self._group_key, []).append((method, (ticket, *args)))
         with contextlib.suppress(IndexError):  # another thread may be draining the queue too
             if self._posted_commands[0][2].done():
                 self._resend_failed()
@@ -412,7 +413,7 @@ class Mailbox:
 
     def _resend_failed(self) -> None:
         """Drop the commands that were acknowledged, and resend those whose outcome is unknown."""
-        to_resend = _unsent_commands.pop(self.coordinator.name, []) if self._is_polling else []
+        to_resend = _unsent_commands.pop(self._group_key, []) if self._is_polling else []
         with self.lock:
             while self._posted_commands and self._posted_commands[0][2].done():
                 method, args, result = self._posted_commands.popleft()
