@@ -89,8 +89,11 @@ def test_handles_continue_on_a_new_ray_cluster(site: Site, source: str) -> None:
             directory = site.data / (name if is_first or source == "disks" else f"new-{name}")
             if source == "archive":
                 options = options | {"archive": str(site.shared / name), "takeover": not is_first}
-            origin = str(site.shared / name) if source == "backup" and not is_first else cls
-            operator.start(name, origin, str(directory), **options)
+            if source == "backup" and not is_first:  # the client must discover other members
+                options = options | {"nodes": 3 if name == "coord" else 1}
+                operator.start(name, str(site.shared / name), str(directory), **options)
+            else:
+                operator.start(name, cls, str(directory), **options)
         return operator
 
     def save(name: str) -> None:
