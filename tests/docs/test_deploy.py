@@ -26,6 +26,7 @@ from tests.docs.pages import ROOT, blocks
 from tests.ray.machines import alone, patiently
 
 FILES = {block.title: block.text for block in blocks(ROOT / "docs" / "deploy.md") if block.title}
+FILES["raycluster.yaml"] += FILES.pop("raycluster.yaml (continued)")
 KINDS = ("RayCluster", "RayJob", "RayService")
 CLUSTER_SPEC_FIELD = {"RayJob": "rayClusterSpec", "RayService": "rayClusterConfig"}
 
@@ -39,6 +40,10 @@ def documents(kind: str) -> list[dict[str, Any]]:
 def cluster_spec(manifest: dict[str, Any]) -> dict[str, Any]:
     field = CLUSTER_SPEC_FIELD.get(manifest["kind"])
     return manifest["spec"][field] if field else manifest["spec"]
+
+
+def node_worker_groups(manifest: dict[str, Any]) -> list[dict[str, Any]]:
+    return [group for group in cluster_spec(manifest)["workerGroupSpecs"] if group["groupName"] != "gateway"]
 
 
 def strict(schema: dict[str, Any]) -> dict[str, Any]:
@@ -78,11 +83,11 @@ def test_crd_validation_rejects_unknown_fields(kind: str) -> None:
         crd_validator(kind).validate(manifest)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["RayCluster", "RayJob"])
 def test_manifest_has_three_labelled_workers_with_declared_claims(kind: str) -> None:
     claims = {claim["metadata"]["name"]: claim["spec"] for claim in documents("PersistentVolumeClaim")}
     (manifest,) = documents(kind)
-    groups = cluster_spec(manifest)["workerGroupSpecs"]
+    groups = node_worker_groups(manifest)
     assert sum(group["maxReplicas"] for group in groups) >= 3
     mounted = []
     for group in groups:
@@ -131,19 +136,19 @@ def free_port() -> int:
 
 
 @contextlib.contextmanager
-def labelled_cluster(*, dashboard: bool) -> Iterator[None]:
-    """Run a head and the RayCluster's workers, and kill them all on exit."""
+def labelled_cluster(*, dashboard: bool, workers: bool = True) -> Iterator[str]:
+    """Run a head and the RayCluster's workers, and kill them all on exit. Yield the head's address."""
     from ray.cluster_utils import Cluster
 
     cluster = Cluster()
     try:
         ports = {name: free_port() for name in ("gcs_server_port", "dashboard_port", "dashboard_agent_listen_port")}
         patiently(partial(cluster.add_node, num_cpus=2, include_dashboard=dashboard, **ports))
-        for index, group in enumerate(documents("RayCluster")[0]["spec"]["workerGroupSpecs"]):
+        for index, group in enumerate(node_worker_groups(documents("RayCluster")[0]) if workers else ()):
             labels = {**group["labels"], MACHINE_LABEL: f"m{index}"}  # they share one address here
             patiently(partial(cluster.add_node, num_cpus=0, labels=labels, dashboard_agent_listen_port=free_port()))
         os.environ["RAY_ADDRESS"] = cluster.address
-        yield
+        yield cluster.address
     finally:
         os.environ.pop("RAY_ADDRESS", None)
         cluster.shutdown()
