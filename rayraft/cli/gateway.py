@@ -62,7 +62,7 @@ def gateway(
 
     from rayraft.gateway.server import Gateway
     from rayraft.ray.context import is_ray_client
-    from rayraft.ray.gateway import RayDirectory, start_detached, stop_detached
+    from rayraft.ray.gateway import RayDirectory, raylet_address, start_detached, stop_detached, wait_while_ray_runs
     from rayraft.ray.session import ray_session
 
     with ray_session(address, local=False):
@@ -77,10 +77,11 @@ def gateway(
             start_detached(config)
             _print_instructions(config, port, cert, f"Stop it with `rayraft gateway --stop --port {port}`")
         else:
+            raylet = raylet_address()
             with contextlib.closing(Gateway(config, RayDirectory())) as server, contextlib.suppress(KeyboardInterrupt):
                 signal.signal(signal.SIGTERM, signal.default_int_handler)
                 _print_instructions(config, server.port, cert, "Press Ctrl-C to stop it")
-                server.closed.wait()
+                wait_while_ray_runs(raylet, server.closed)
 
 
 def _state_directory() -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import pickle
+import socket
 import threading
 import time
 from collections.abc import Mapping
@@ -50,6 +51,7 @@ LOOKUP_TIMEOUT_SECONDS = 20.0
 COORDINATOR_CACHE_SECONDS = 10.0  # a handle knows the methods from when it was made, and the class may be upgraded
 ACTOR_TIMEOUT_SECONDS = 120.0
 LISTEN_RETRY_SECONDS = 1.0
+RAYLET_CHECK_SECONDS = 2.0
 
 
 class RayDirectory:
@@ -127,6 +129,29 @@ def _without_ray_errors(status: Any) -> Any:
     if isinstance(status, dict):
         return {key: _without_ray_errors(value) for key, value in status.items()}
     return RayraftError(explain_no_reply(status)) if isinstance(status, RayError) else status
+
+
+def raylet_address() -> tuple[str, int]:
+    """Return the address of this process's Ray node."""
+    own_id = ray.get_runtime_context().get_node_id()
+    (node,) = [node for node in ray.nodes() if node["NodeID"] == own_id]
+    return node["NodeManagerAddress"], node["NodeManagerPort"]
+
+
+def wait_while_ray_runs(raylet: tuple[str, int], closed: threading.Event) -> None:
+    """Wait for ``closed``, or raise RayraftError once the raylet has exited.
+
+    Ray does not end an idle driver with its cluster, so the gateway would pass health checks and reach no group.
+    """
+    while not closed.wait(RAYLET_CHECK_SECONDS):
+        try:
+            socket.create_connection(raylet, RAYLET_CHECK_SECONDS).close()
+        except ConnectionRefusedError:
+            raise RayraftError(
+                "Ray has stopped on this machine. Run `ray start`, then start the gateway again"
+            ) from None
+        except OSError:  # a timeout or a lack of descriptors says nothing about the raylet
+            continue
 
 
 # --- gateway handles inside a Ray cluster -----------------------------------------------------------------------------
