@@ -291,6 +291,29 @@ def test_bulk_deletion_removes_a_failed_parent_with_its_children(coord: Handle) 
     assert Flows(coord).forget(state=["done", "failed"]) == 2
 
 
+def add_message(number: int) -> int:
+    return number + receive()
+
+
+def test_an_edit_cannot_change_the_arguments_of_a_suspended_inline_child(
+    coord: Handle, kept: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
+
+    def launch(number: int) -> Flow:
+        run = Flow(coord, "main", lambda: flow("child", add_message, number).result()).start()
+        drain(coord)
+        return run
+
+    launch(1)
+    run = launch(2)
+    Flow(coord, "child").send(10)
+    drain(coord)
+    with pytest.raises(BadCall, match="'child' already exists with different arguments"):
+        run.result()
+    assert launch(1).result() == 11
+
+
 @pytest.mark.parametrize("is_started", [False, True])
 def test_a_name_reused_with_other_arguments_raises(coord: Handle, is_started: bool) -> None:
     Flow(coord, "child", do, 1).result()

@@ -102,9 +102,13 @@ class Inbox:
                 if not self._receiver_counts[key]:
                     self._unread.append(_message_number(key))
 
+    @property
+    def holds_unread(self) -> bool:
+        return bool(self._unread)
+
     def has_unread(self) -> WaitGenerator[bool]:
         """Return whether a message is unread, including one that was fetched for a cancelled `receive` call."""
-        return bool(self._unread) or (yield from self._fetch(0.0))
+        return self.holds_unread or (yield from self._fetch(0.0))
 
     @property
     def read_message_keys(self) -> list[str]:

@@ -55,6 +55,7 @@ class Suspender:
             self._run.executor_branches
             or any(thread.is_alive() for thread in [*self._run.threads])
             or not self._run.history.is_settled
+            or (pause.awaits_message and self._run.inbox.holds_unread)  # it would be resumed at once
         )
         if (
             is_busy

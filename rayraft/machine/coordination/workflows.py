@@ -55,7 +55,7 @@ class Submission(NamedTuple):
 class Workflows(Parenting, kw_only=True):
     """Extends `Parenting` with argument checks, cancellation, timeouts and retention.
 
-    1. The arguments of a run served by a worker pool never change, except by continue-as-new.
+    1. Only continue-as-new changes the arguments of a run served by a worker pool, or of an unfinished child.
     2. A canceled run stays schedulable until its cleanup ends, and ends as canceled unless its function returns.
     3. With a retention period, ``finished`` holds exactly the runs that have an outcome, oldest first.
     4. Waiting for a run changes neither its code nor its state.
@@ -75,7 +75,10 @@ class Workflows(Parenting, kw_only=True):
         if submission.submitter and submission.submitter not in self.taken:
             return STALE
         run = self.runs.get(name)
-        if run is not None and code and submission.signature and (keep or run.kept or run.ticket or not run.code):
+        parent = self.runs.get(self.taken.get(submission.submitter, ""))
+        is_live_child = run is not None and run.outcome is None and parent is not None and name in parent.children
+        is_fixed = keep or is_live_child  # otherwise a caller may resume an idle run with other arguments
+        if run is not None and code and submission.signature and (is_fixed or run.kept or run.ticket or not run.code):
             if run.signature and run.signature != submission.signature:
                 return CONFLICT
             if not run.signature and run.code and not submission.compared:

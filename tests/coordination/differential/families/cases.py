@@ -361,15 +361,19 @@ class Case:
             assert not (kind == "insert" and later), f"a new step ran before {later} were replayed"
             self.family = new
             return
-        with suppress(rayraft.FlowStopped):
-            raise AssertionError(f"the edited run returns {(self._handle or self._flow()).result(timeout=0)}")
+        with pytest.raises(
+            (rayraft.FlowStopped, rayraft.BadCall), match=f"of the run '{ROOT}'|already exists"
+        ) as raised:
+            (self._handle or self._flow()).result(timeout=0)
+        is_conflict = raised.type is rayraft.BadCall  # an inline child in flight has no history entry to mismatch
+        assert kind == "change" or not is_conflict
         new_work = [label for label, _ in ledger.effects[effects:] if ledger.run_of(label) == ROOT]
         new_work += {name for name in self._cluster.runs() if parent_of(name) == ROOT} - children
         assert not new_work, f"{new_work} ran before the mismatch stopped the run"
         earlier = [each for each in old.steps if old.places[each].precedes(place)]
         assert {*earlier} <= completed, "an edit after the end of the history does not stop the run"
         self._note("restore the code")
-        if self._random.random() < 0.5:
+        if self._random.random() < 0.5 or is_conflict:
             self._launch(old)
         else:
             with suppress(TimeoutError):
