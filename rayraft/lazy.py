@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping
 from importlib import import_module
@@ -24,6 +25,7 @@ IMPORT_TIME = time.time()  # when this process first imported rayraft
 
 _is_fully_loaded = False
 _was_forked_from_ray = False
+_ray_import_lock = threading.RLock()
 
 
 def lazy_attributes(
@@ -34,6 +36,8 @@ def lazy_attributes(
 
     def get(name: str) -> Any:
         if name in table:
+            if table[name].startswith("rayraft.ray."):
+                import_ray()
             value = scope[name] = getattr(import_module(table[name]), name)
             if package == "rayraft":
                 load_if_ray_is_imported()
@@ -48,6 +52,19 @@ def lazy_attributes(
         raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name, obj=sys.modules[package])
 
     return get, lambda: sorted({*scope, *table})
+
+
+def import_ray() -> None:
+    """Import Ray, but keep the exception hook and the log level that the application has set by now."""
+    import logging  # slow to import, and Ray needs it anyway
+
+    with _ray_import_lock:
+        if "ray" not in sys.modules:
+            hook, level = sys.excepthook, logging.getLogger("ray").level
+            import_module("ray")
+            sys.excepthook = hook
+            if level != logging.NOTSET:
+                logging.getLogger("ray").setLevel(level)
 
 
 def load_if_ray_is_imported() -> None:
@@ -85,7 +102,8 @@ def was_forked_from_ray() -> bool:
 
 
 def _after_fork() -> None:
-    global _was_forked_from_ray
+    global _was_forked_from_ray, _ray_import_lock
+    _ray_import_lock = threading.RLock()
     _was_forked_from_ray = getattr(sys.modules.get("ray"), "is_initialized", bool)()
 
 

@@ -70,6 +70,8 @@ def gateway(
             raise BadConfiguration(
                 "a gateway cannot use Ray Client (ray://). Run it on a machine of the cluster, with --address HOST:PORT"
             )
+        for name in sorted(config.groups - RayDirectory().names() if config and config.groups else ()):
+            typer.echo(f"warning: --groups names {name!r}, which is not running yet", err=True)
         if config is None:
             stop_detached(port)
             typer.echo(f"Stopped the gateway on port {port}")

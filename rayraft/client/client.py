@@ -28,6 +28,10 @@ FORKED_MESSAGE = (
     "'spawn' or 'forkserver' method instead, or connect only after the fork. Under gunicorn --preload, call "
     "rayraft.connect in the application's lifespan or in the post_fork hook, not at import time"
 )
+FORKED_HANDLE_MESSAGE = (
+    "this handle was inherited through fork, and its connection belongs to the parent process. Call rayraft.connect "
+    "again in this process, or pass the handle by pickling it, as multiprocessing.Pool does"
+)
 CLOSED_MESSAGE = "the handle was closed before the call received a reply"
 WRONG_SHARD_MESSAGE = (
     "this group is one shard of a sharded object, and another shard owns the keys of this call, so the call had no "
@@ -359,7 +363,9 @@ class Client(Pipeline):
     def abandon(self) -> None:
         """Fail all calls in a forked child. The client keeps working in the parent."""
         self._lock = threading.RLock()
-        self._close_reason = self._new_call_error = ClientClosed(FORKED_MESSAGE)
+        self._close_reason = self._new_call_error = ClientClosed(
+            FORKED_HANDLE_MESSAGE if getattr(self._endpoints, "is_outside", False) else FORKED_MESSAGE
+        )
         for packet in self._packets():
             packet.abandon(self._close_reason)
 

@@ -91,6 +91,8 @@ class NodeErrors:
         """Return the reasons as one sentence, or an empty string if there are none."""
         if self.shutdown_error is not None:
             return str(self.shutdown_error)
+        if self.reasons and all(isinstance(reason.cause, GatewayError) for reason in self.reasons.values()):
+            return str(self.cause)
         nodes_by_text = defaultdict[str, list[str]](list)
         for node, reason in sorted(self.reasons.items()):
             nodes_by_text[reason.text[:MAX_REASON_LENGTH]].append(str(node))

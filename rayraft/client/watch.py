@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from rayraft.client.handle import Handle
+from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
@@ -156,6 +157,10 @@ class Watch:
                     if future is self._response:
                         self._resume_on_new_shard()
                 continue
+            except TimeoutError as error:
+                if (outage := getattr(self._client._endpoints, "outage", None)) is None:
+                    raise
+                raise TimeoutError(f"{error}: {outage}") from copy_error(outage)
             except BadConfiguration:
                 self._refused_response = future
                 raise

@@ -8,6 +8,7 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.url import is_url
+from rayraft.lazy import import_ray
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.versions import pickled_as
 
@@ -78,6 +79,7 @@ def connect(
             f"token and ca_file apply to a gateway's URL, but {name!r} is a name. Use rayraft://HOST:PORT/NAME, or "
             "omit them inside the Ray cluster"
         )
+    import_ray()
     from rayraft.ray.spread.cluster import connect_by_name
 
     return check_handle_class(cls, connect_by_name(name, config, timeout_s))

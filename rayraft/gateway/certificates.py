@@ -21,6 +21,7 @@ _OPENSSL_COMMAND: Final = (
     "openssl req -x509 -nodes -days 3650 -subj /CN=rayraft-gateway -newkey ec "
     "-pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt ec_param_enc:named_curve"
 )
+_NOT_YET_VALID, _EXPIRED = 9, 10  # OpenSSL's verification errors
 _PEM_CERTIFICATE: Final = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
 
 
@@ -90,11 +91,28 @@ class ServerCertificate:
             context.load_cert_chain(certificate, key, _reject_encrypted_key)
             first = _PEM_CERTIFICATE.findall(certificate.read_text(errors="replace"))[0]
         except OSError as error:
+            with_key = "without --key" if key == certificate else f"with the key {str(key)!r}"
             raise BadConfiguration(
-                f"cannot load the certificate {str(certificate)!r} with the key {str(key)!r} "
+                f"cannot load the certificate {str(certificate)!r} {with_key} "
                 f"({describe_tls_error(error)}). Pass a PEM certificate with --cert and its unencrypted key with --key"
             ) from None
+        _warn_if_not_valid_now(context, certificate)
         return context, fingerprint_of(ssl.PEM_cert_to_DER_cert(first))
+
+
+def _warn_if_not_valid_now(context: ssl.SSLContext, path: Path) -> None:
+    """Perform a handshake in memory, because `ssl` offers no other way to read a certificate's dates."""
+    trusting = client_context(str(path), is_pinned=False)
+    trusting.check_hostname = False
+    trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = trusting.wrap_bio(to_client, to_server), context.wrap_bio(to_server, to_client, True)
+    for side in (client, server, client):
+        try:
+            side.do_handshake()
+        except ssl.SSLError as error:
+            if getattr(error, "verify_code", 0) in (_NOT_YET_VALID, _EXPIRED):
+                log.warning("clients will reject %r (%s). Replace it", str(path), describe_tls_error(error))
 
 
 def _reject_encrypted_key() -> NoReturn:

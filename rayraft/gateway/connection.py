@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import random
 import threading
@@ -24,6 +25,7 @@ from rayraft.gateway.url import GatewayAddress
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.link import Link, LinkLost
 
+log = logging.getLogger("rayraft")
 T = TypeVar("T")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 2.0  # seconds between attempts to connect
 MAX_SILENT_CHECKS = 3  # heartbeat intervals without a byte from the gateway, after which the connection is replaced
@@ -143,6 +145,8 @@ class GatewayConnection:
         try:
             sock, self.python = dial(self.address, self.credentials)
         except RayraftError as error:
+            if self.python != (0, 0) and isinstance(error, _REFUSALS) and str(error) != str(self.error):
+                log.warning("%s", error)  # a watch without a timeout would wait in silence
             self.error = copy_error(error)
             self.error.__context__ = None
         else:

@@ -45,11 +45,17 @@ class GatewayEndpoints:
         self._refreshed_at = self._measured_at = -inf
         self._uploads: dict[bytes, LinkCall] = {}  # large requests in flight
 
+    is_outside = True  # it needs no Ray
     python = property(attrgetter("connection.python"))  # the cluster's version; every call reads it
 
     @property
     def shutdown_error(self) -> RayraftError | None:
         return self._gone if self._gone is not None and self.connection.is_up else None
+
+    @property
+    def outage(self) -> BaseException | None:
+        """Why there is no connection to the gateway, if there is none."""
+        return None if self.connection.is_up else self.connection.error
 
     def _call(self, kind: Kind, node: NodeId, data: bytes, done: ReplyCallback) -> PendingReply | None:
         return self.connection.call(kind, self._prefix(node) + data, partial(self._on_reply, done))

@@ -181,7 +181,7 @@ def _listen(host: str, port: int) -> socket.socket:
         number = getattr(error, "errno", None) or 0
         raise BadConfiguration(
             f"cannot listen on {GatewayAddress(host, port)} ({os.strerror(number) if number > 0 else error}). "
-            "Choose another --host or --port"
+            "Pass an address of this machine as --host, and a free port as --port"
         ) from None
     listener.setblocking(False)
     return listener

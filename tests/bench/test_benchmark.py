@@ -40,7 +40,7 @@ def test_a_program_that_does_not_measure_does_not_load_the_bench() -> None:
     loaded = "(name for name in sys.modules if name.startswith(('rayraft.lab.bench.', 'rich')))"
     code = f"import sys, rayraft; print(*{loaded})"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["rayraft.lab.bench.benchmark"]
+    assert done.stdout.split() == []
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,10 @@ def test_shutting_ray_down_releases_no_lock_behind_a_gateway(served: Served) -> 
 def test_a_forked_child_connects_anew(served: Served) -> None:
     program = (
         "import os\nkv.increment('n')\n"
-        f"if not os.fork(): rayraft.connect({served.url()!r}).increment('n'); os._exit(0)\n"
+        "if not os.fork():\n"
+        "    try: kv.increment('n')\n"
+        "    except rayraft.ClientClosed as error: assert 'inherited through fork' in str(error)\n"
+        f"    rayraft.connect({served.url()!r}).increment('n'); os._exit(0)\n"
         "os.wait(); print(kv.increment('n'))"
     )
     assert run_client(served, program) == "3\n"
@@ -146,6 +149,9 @@ def test_a_watch_misses_nothing_during_an_outage(served: Served) -> None:
         served.kv.put("key", 0)
         assert changes.next(PATIENCE).value == 0
         served.gateway.close()
+        until(lambda: not changes._client._endpoints.connection.is_up)
+        with pytest.raises(TimeoutError, match="the gateway at"):
+            changes.next(0)
         for number in (1, 2):
             served.kv.put("key", number)
         served.restart()

@@ -18,7 +18,7 @@ from rayraft.gateway import handshake, protocol, server
 from rayraft.gateway.certificates import ServerCertificate, self_signed_certificate
 from rayraft.gateway.protocol import Target, call_prefix, encode_request
 from rayraft.gateway.server import Gateway, GatewayConfig
-from rayraft.gateway.tokens import Credentials, key_of, read_tokens
+from rayraft.gateway.tokens import Credentials, TokenSet, key_of, read_tokens
 from rayraft.gateway.url import GatewayAddress, parse_url
 from rayraft.links.frames import Kind
 from rayraft.links.handshake import HELLO_BYTES, LinkParty, new_hello
@@ -174,6 +174,16 @@ def test_a_renewed_certificate_is_loaded_and_a_broken_one_ignored(served: Served
         ServerCertificate(served.files.cert, served.files.key)
     renewed.key.replace(served.files.key)
     assert served.connect(ca_file=renewed.ca).increment("n") == 2
+
+
+def test_weak_credentials_get_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    ServerCertificate(*Authority().issue(tmp_path)[:2])
+    TokenSet([TOKEN])
+    assert not caplog.text
+    ServerCertificate(*Authority().issue(tmp_path, days=-1)[:2])
+    TokenSet(["abc"])
+    assert "certificate has expired" in caplog.text
+    assert "shorter than 16 characters" in caplog.text
 
 
 # --- limits -----------------------------------------------------------------------------------------------------------

@@ -194,7 +194,8 @@ class Case:
         runs = self._cluster.runs()
         states = {name: state_of(run) for name, run in runs.items()}
         owned = [name for name in runs if states.get(parent_of(name), DONE) != DONE]
-        if states.get(ROOT) != "unfinished" or any(states[name] in (FAILED, CANCELLED) for name in {*runs} - {*owned}):
+        needs_retry = [name for name in {*runs} - {*owned} if states[name] in (FAILED, CANCELLED) or runs[name].cancel]
+        if states.get(ROOT) != "unfinished" or needs_retry:
             return  # the scenario still needs these runs
         self._note(how := self._random.choice(["expire", "forget each", "forget all"]))
         if how == "expire":
