@@ -27,6 +27,7 @@ class Cancellation:
         # True if the function returned first, and False if the cancellation was raised first.
         self.is_too_late = WaitableFuture()
         self._has_returned = False
+        self._latest_seq = 0  # of the recorded cancellations that this execution has raised
 
     @property
     def has_returned(self) -> bool:
@@ -79,7 +80,15 @@ class Cancellation:
             entry = self._run.recorder.record(
                 HistoryEntry(CANCELLATION + branch.path, "cancel", data=position.encode())
             )
-        return entry is not None and entry.data == position.encode()
+        if entry is None or entry.data != position.encode():
+            return False
+        if entry.seq < self._latest_seq and branch.is_task and not self.is_undelivered(branch):
+            # After a crash, a later cancellation of another task has reached this one first. This call is its cleanup.
+            branch.is_cancelled = True
+            self._run.history.unreplayed_keys.pop(entry.key, None)
+            return False
+        self._latest_seq = max(self._latest_seq, entry.seq)
+        return True
 
     def deliver(self, branch: Branch) -> RunCancelled:
         """Return the exception that cancels a workflow thread or task.

@@ -48,6 +48,20 @@ def test_generated_families() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1580, id="an edit changes the arguments of a suspended child"),
+        pytest.param(5579, id="a run is suspended with an unread message"),
+        pytest.param(5830, id="a replay cancels two tasks in the opposite order"),
+    ],
+)
+def test_seeds_that_found_a_bug(seed: int) -> None:
+    for _ in range(10):  # the threads interleave differently each time
+        Case(seed).check()
+
+
+@pytest.mark.long
 def test_more_generated_families() -> None:
     check(range(44, 176))
 
