@@ -23,6 +23,7 @@ from typing import Any
 
 IMPORT_TIME = time.time()  # when this process first imported rayraft
 
+_MODULES_THAT_IMPORT_RAY = "rayraft.ray.cluster", "rayraft.ray.restore", "rayraft.ray.starting"
 _is_fully_loaded = False
 _was_forked_from_ray = False
 _ray_import_lock = threading.RLock()
@@ -36,7 +37,7 @@ def lazy_attributes(
 
     def get(name: str) -> Any:
         if name in table:
-            if table[name].startswith("rayraft.ray."):
+            if table[name] in _MODULES_THAT_IMPORT_RAY:
                 import_ray()
             value = scope[name] = getattr(import_module(table[name]), name)
             if package == "rayraft":
