@@ -93,7 +93,8 @@ def test_no_run_keeps_others_from_their_end(start_group: Start, tmp_path: Path) 
 
     child = rayraft.Flow(coord, "child", lambda: rayraft.receive()).start()
     parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * MAX_CONCURRENT_RUNS + 1)]
-    wait_until(lambda: parents[-1].status()["state"] == "working", timeout_s=PATIENCE, what="more runs than slots")
+    # A parent with no steps is suspended as soon as it waits, so a poll may never see it working.
+    wait_until(lambda: parents[-1].status()["state"] == "resting", timeout_s=PATIENCE, what="more runs than slots")
     for name in workflow_actors():
         ray.kill(ray.get_actor(name, namespace=NAMESPACE))  # for good: the supervisor makes new ones
     child.send("hello")
