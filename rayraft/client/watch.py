@@ -158,7 +158,7 @@ class Watch:
                         self._resume_on_new_shard()
                 continue
             except TimeoutError as error:
-                if (outage := getattr(self._client._endpoints, "outage", None)) is None:
+                if (outage := getattr(self._client._cluster, "outage", None)) is None:
                     raise
                 raise TimeoutError(f"{error}: {outage}") from copy_error(outage)
             except BadConfiguration:

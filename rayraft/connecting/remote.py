@@ -117,7 +117,7 @@ def _drain_at_exit() -> None:
 
 def _gateway_endpoints(handle: Handle) -> GatewayEndpoints | None:
     """Return None if the handle was passed into its group's own Ray cluster, where it needs no gateway."""
-    endpoints = handle._access.client(handle._timeout_s)[0]._endpoints
+    endpoints = handle._access.client(handle._timeout_s)[0]._cluster  # an archived client wraps its ``_endpoints``
     return endpoints if isinstance(endpoints, GatewayEndpoints) else None
 
 

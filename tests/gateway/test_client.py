@@ -81,6 +81,16 @@ def test_locks_queues_and_workflows(served: Served) -> None:
     assert run.result(PATIENCE) == 9
 
 
+def test_a_workflow_starts_with_archive_durability(served: Served) -> None:
+    plain = served.connect("coord")
+    coord = plain.options(durability="archive")
+    assert is_same_group(plain, coord)
+    assert not is_same_group(coord, served.coord)
+    run = rayraft.Flow(coord, "run", add_message, 4).start()
+    run.send(1)
+    assert run.result(PATIENCE) == 9
+
+
 def test_the_client_imports_neither_ray_nor_rocksdb(served: Served) -> None:
     program = "kv.put('a', 1)\nwith rayraft.Lock(coord, 'lock'): print({'ray', 'rocksdict'} & {*sys.modules})"
     assert run_client(served, program) == "set()\n"

@@ -135,7 +135,7 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
 
 def _uses_ray(handle: Handle) -> bool:
     client = handle._access.current_client
-    return client is None or not isinstance(client._endpoints, GatewayEndpoints)
+    return client is None or not isinstance(client._cluster, GatewayEndpoints)
 
 
 def _at_exit() -> None:
