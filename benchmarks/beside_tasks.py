@@ -15,7 +15,7 @@ import typer
 from rayraft import Settings
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
 from rayraft.console import make_table
-from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.session import DataDirSettings, bench_session
 from rayraft.lab.bench.suite import run_sections
 from rayraft.ray.process.priority import NICENESS

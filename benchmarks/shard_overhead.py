@@ -13,10 +13,10 @@ import typer
 
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
 from rayraft.console import make_table
-from rayraft.lab.bench.load import ClientStyle
+from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.session import bench_session
 
 LOADS: Final = {

@@ -20,8 +20,9 @@ import rayraft
 from rayraft import cli
 from rayraft.cli import all_commands
 from rayraft.errors import DamagedLog, NoQuorum, NoSuchGroup
-from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections import SECTIONS, Plan
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.report.report import Report
+from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.raft.types import Configuration
 from rayraft.ray.placement import Place
 from rayraft.ray.spec import NodeReport, NodeState
@@ -417,7 +418,7 @@ def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, m
     result = invoke("bench", "--only", "callers", "--records", "10")
     assert result.exit_code == 2
     assert "section callers: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
-    monkeypatch.setattr("rayraft.lab.bench.outputs.find_spec", lambda name: None)
+    monkeypatch.setattr("rayraft.lab.bench.report.outputs.find_spec", lambda name: None)
     result = invoke("bench", "--html", str(tmp_path / "out"))
     assert result.exit_code == 2
     assert "'rayraft[plot]'" in " ".join(result.output.split())

@@ -8,10 +8,10 @@ import pytest
 
 from rayraft.archive.bundles import parse_bundle_name
 from rayraft.archive.tuning import WriterTuning
-from rayraft.lab.bench.archive_cost import MONTH, monthly_bill
-from rayraft.lab.bench.archive_history import newest_header, newest_point
-from rayraft.lab.bench.archive_model import SteadyLeader, SteadyLoad
-from rayraft.lab.bench.archive_replay import archive_until_next_snapshot, time_restore
+from rayraft.lab.bench.sections.archive.cost import MONTH, monthly_bill
+from rayraft.lab.bench.sections.archive.history import newest_header, newest_point
+from rayraft.lab.bench.sections.archive.model import SteadyLeader, SteadyLoad
+from rayraft.lab.bench.sections.archive.replay import archive_until_next_snapshot, time_restore
 from rayraft.machine.calls import decode_results
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine

@@ -14,9 +14,10 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import SECTION_ALIASES
-from rayraft.lab.bench.html_report import render_page
-from rayraft.lab.bench.report import Report, plan_settings_as_json
-from rayraft.lab.bench.sections import SECTIONS, Plan
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.report.html_report import render_page
+from rayraft.lab.bench.report.report import Report, plan_settings_as_json
+from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.suite import check_sections
 from tests.bench.test_report import SURROUNDINGS, everything
 from tests.bench.test_sections import named, text

@@ -14,20 +14,25 @@ from rayraft.archive.ownership import create_archive
 from rayraft.archive.records import RecordKind, encode_record
 from rayraft.archive.restoring import archived_entries
 from rayraft.errors import ArchiveUnavailable, BadConfiguration
-from rayraft.lab.bench.archive_history import count_restore_requests, lengthen_history, newest_header, newest_point
-from rayraft.lab.bench.archive_restore import RestoreTimes
-from rayraft.lab.bench.archive_store import scratch_archive, with_archive_store
-from rayraft.lab.bench.metrics import Latency
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections.archive import (
+from rayraft.lab.bench.report.metrics import Latency
+from rayraft.lab.bench.report.results import Results
+from rayraft.lab.bench.report.targets import QUICK_SECTIONS
+from rayraft.lab.bench.sections.archive.history import (
+    count_restore_requests,
+    lengthen_history,
+    newest_header,
+    newest_point,
+)
+from rayraft.lab.bench.sections.archive.restore import RestoreTimes
+from rayraft.lab.bench.sections.archive.section import (
     HistoryCost,
     RoundSamples,
     WriteCost,
     archive_results,
     idle_requests_per_minute,
 )
-from rayraft.lab.bench.targets import QUICK_SECTIONS
+from rayraft.lab.bench.sections.archive.store import scratch_archive, with_archive_store
 from rayraft.raft.types import Entry, EntryKind
 
 

@@ -15,10 +15,10 @@ import pytest
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench import notebook
-from rayraft.lab.bench.loops import measure_in_coroutines, measure_open_loop
+from rayraft.lab.bench.load.loops import measure_in_coroutines, measure_open_loop
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase
-from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.report.results import Results
 
 
 class Bank:
@@ -99,9 +99,9 @@ def test_an_object_of_a_program_is_measured(ray_cluster: None, tmp_path: Path) -
 def test_time_counts_from_when_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -> None:
     """All answers are late. Whoever waited for one before the next call would have seen a single slow call."""
     now = [0.0]
-    monkeypatch.setattr("rayraft.lab.bench.loops.clock", lambda: now[0])
+    monkeypatch.setattr("rayraft.lab.bench.load.loops.clock", lambda: now[0])
     monkeypatch.setattr(
-        "rayraft.lab.bench.loops.time", SimpleNamespace(sleep=lambda took: now.append(now.pop() + took))
+        "rayraft.lab.bench.load.loops.time", SimpleNamespace(sleep=lambda took: now.append(now.pop() + took))
     )
 
     def collector(target: Callable[[], None], daemon: bool) -> SimpleNamespace:
@@ -111,7 +111,7 @@ def test_time_counts_from_when_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -
 
         return SimpleNamespace(start=lambda: None, join=join)
 
-    monkeypatch.setattr("rayraft.lab.bench.loops.threading", SimpleNamespace(Thread=collector))
+    monkeypatch.setattr("rayraft.lab.bench.load.loops.threading", SimpleNamespace(Thread=collector))
     answers: list[None] = []
     calls = measure_open_loop(lambda dice: lambda: answers.append(None), 100.0, 1.0, 1, Phase(lambda *_: None, 1.0))
     assert not calls.errors

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.bottleneck import check_cpu, check_late_sends, collect_warnings
-from rayraft.lab.bench.loops import measure_open_loop
+from rayraft.lab.bench.load.bottleneck import check_cpu, check_late_sends, collect_warnings
+from rayraft.lab.bench.load.loops import measure_open_loop
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
-from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.sections.user_methods import method_section
 
 
@@ -26,9 +26,9 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in ("loops", "sections.user_methods"):
+    for module in ("load.loops", "sections.user_methods"):
         monkeypatch.setattr(f"rayraft.lab.bench.{module}.clock", lambda: clock.now)
-    monkeypatch.setattr("rayraft.lab.bench.loops.time", clock)
+    monkeypatch.setattr("rayraft.lab.bench.load.loops.time", clock)
     return clock
 
 

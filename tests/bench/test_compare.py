@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.cli.lab import bench
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.compare import SIGNIFICANCE_LEVEL, compare, min_repeats, p_value
-from rayraft.lab.bench.report import Report, plan_settings_as_json
-from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.report.compare import SIGNIFICANCE_LEVEL, compare, min_repeats, p_value
+from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.ray.session import NoRayCluster
 from tests.bench.test_report import kills, plain
 

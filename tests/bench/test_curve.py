@@ -13,12 +13,13 @@ from rich.console import Console
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.curve_plot import points_until_saturation
-from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.open_loop import OfferedLoadResult
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.open_loop import OfferedLoadResult
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.sections import SECTIONS, Plan
+from rayraft.lab.bench.report.curve_plot import points_until_saturation
 from rayraft.lab.bench.sections.curve import OpenLoop, measure_curves
+from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.suite import default_sections, expand_sizes
 
 STAGE = ProgressDisplay(Console(quiet=True))

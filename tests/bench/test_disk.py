@@ -10,13 +10,13 @@ import pytest
 from rich.console import Console
 
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.disk_group import FILL_BATCH_KEYS, batch_items
-from rayraft.lab.bench.disk_table import DISK_ROWS, DiskColumn, allocated_bytes, disk_results
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections.disk import GB, check_disk_space, disk, run_steps
-from rayraft.lab.bench.targets import QUICK_SECTIONS
+from rayraft.lab.bench.report.results import Results
+from rayraft.lab.bench.report.targets import QUICK_SECTIONS
+from rayraft.lab.bench.sections.disk.group import FILL_BATCH_KEYS, batch_items
+from rayraft.lab.bench.sections.disk.section import GB, check_disk_space, disk, run_steps
+from rayraft.lab.bench.sections.disk.table import DISK_ROWS, DiskColumn, allocated_bytes, disk_results
 
 
 def quiet_stage() -> ProgressDisplay:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from rocksdict import Rdict
 
-from rayraft.lab.bench.baselines import DurableWriteActor, replicated_write_baseline
+from rayraft.lab.bench.load.baselines import DurableWriteActor, replicated_write_baseline
 from rayraft.storage.rocks_open import options
 
 

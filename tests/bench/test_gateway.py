@@ -10,19 +10,19 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench import outside
-from rayraft.lab.bench.loads.outside_load import run_puts
-from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.peers import LoadShape
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.peers import outside
+from rayraft.lab.bench.peers.clients.outside_load import run_puts
+from rayraft.lab.bench.peers.systems import LoadShape
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report import Report, plan_settings_as_json
-from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.report.report import Report, plan_settings_as_json
+from rayraft.lab.bench.report.results import Results
+from rayraft.lab.bench.report.targets import TARGETS
 from rayraft.lab.bench.sections.gateway import gateway, gateway_results
 from rayraft.lab.bench.sections.peer_comparison import SystemResult
 from rayraft.lab.bench.session import DataDirSettings
 from rayraft.lab.bench.suite import run_sections
-from rayraft.lab.bench.targets import TARGETS
 from tests.bench.test_sections import named, text
 
 RAY_CLIENT_TARGET, ETCD_TARGET = (target for target in TARGETS if target.metric.startswith("gateway."))
@@ -95,7 +95,7 @@ def run_section(tmp_path: Path) -> tuple[dict[str, float], dict[str, str]]:
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
 def test_the_section_runs_without_peers(ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.lab.bench.peers.shutil", SimpleNamespace(which=lambda program: None))
+    monkeypatch.setattr("rayraft.lab.bench.peers.systems.shutil", SimpleNamespace(which=lambda program: None))
     monkeypatch.setattr(outside, "find_spec", lambda module: None)
     figures, left_out = run_section(tmp_path)
     assert figures["sequential.gateway.p50"] > 0 < figures["batched.gateway.rate"]

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from rayraft.errors import BadConfiguration, ClientClosed, CommandTimeout, Overloaded
-from rayraft.lab.bench.load import ClientStyle, Load, LoadResult
-from rayraft.lab.bench.run import CLOSED_LOOP_KEY_SET_SIZE, LoadRun, Writer, run_load, run_with_action
-from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.verifier import ABSENT_KEY_VERSION, VERSION_STRUCT, WriteVerifier, version_in_value
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Operation, key_name
+from rayraft.lab.bench.load.definition import ClientStyle, Load, LoadResult
+from rayraft.lab.bench.load.run import CLOSED_LOOP_KEY_SET_SIZE, LoadRun, Writer, run_load, run_with_action
+from rayraft.lab.bench.load.verifier import ABSENT_KEY_VERSION, VERSION_STRUCT, WriteVerifier, version_in_value
+from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Operation, key_name
+from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.history import Verdict
 
 RECORDS = 50

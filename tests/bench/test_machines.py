@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from rayraft.cli import app
 from rayraft.lab.bench import emulated
-from rayraft.lab.bench.report import without_options
+from rayraft.lab.bench.report.report import without_options
 
 
 @pytest.mark.parametrize("option", [["--machines", "3"], ["--machines=3"]])

@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 from rayraft.errors import Overloaded
-from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.peers import LoadShape
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.verifier import WriteVerifier
+from rayraft.lab.bench.peers.systems import LoadShape
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.results import Results
+from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.network import (
     Layout,
     batch_scenarios,
@@ -25,7 +26,6 @@ from rayraft.lab.bench.sections.network import (
     network_results,
     run_on_rayraft,
 )
-from rayraft.lab.bench.verifier import WriteVerifier
 from tests.machines.support import need_machines
 
 LAYOUT = Layout({"m2": 0.005, "m3": 0.005, "m4": 0.02}, "m2", client_is_separate=True)

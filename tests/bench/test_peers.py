@@ -15,14 +15,14 @@ import ray
 from rich.console import Console
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.metrics import Latency
-from rayraft.lab.bench.peer_processes import NotInstalled, PeerCluster
-from rayraft.lab.bench.peers import LoadShape, build_etcd_client, etcd_leader, run_etcd_load
+from rayraft.lab.bench.peers.processes import NotInstalled, PeerCluster
+from rayraft.lab.bench.peers.systems import LoadShape, build_etcd_client, etcd_leader, run_etcd_load
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.report.metrics import Latency
+from rayraft.lab.bench.report.report import Report
+from rayraft.lab.bench.report.targets import TARGETS, quick_plan
 from rayraft.lab.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
-from rayraft.lab.bench.targets import TARGETS, quick_plan
 from rayraft.ray.settings import Settings
 from tests.bench.test_sections import text
 
@@ -39,7 +39,7 @@ def client() -> Path:
 @pytest.mark.timeout(900)
 def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction puts each key only once, so looking for enough keys would never end."""
-    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_leader", lambda endpoints, _: endpoints[0])
+    monkeypatch.setattr("rayraft.lab.bench.peers.systems.etcd_leader", lambda endpoints, _: endpoints[0])
     with pytest.raises(RayraftError, match="120 puts in a transaction need as many keys, not 64"):
         run_etcd_load(["http://127.0.0.1:9"], [], LoadShape(8, 120), 256, 64, 0.01)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.properties import parse_properties, read_properties
+from rayraft.lab.bench.load.properties import parse_properties, read_properties
 
 
 @pytest.mark.parametrize(

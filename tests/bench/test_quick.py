@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections import SECTIONS, Plan
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.report.report import Report
+from rayraft.lab.bench.report.targets import QUICK_SECTIONS, TARGETS, quick_plan, targets_table
+from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.session import DataDirSettings
 from rayraft.lab.bench.suite import run_sections
-from rayraft.lab.bench.targets import QUICK_SECTIONS, TARGETS, quick_plan, targets_table
 
 
 def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> Report:

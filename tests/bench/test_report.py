@@ -13,22 +13,26 @@ from pathlib import Path
 import pytest
 
 from rayraft.client.trace import STEPS, Trace
-from rayraft.lab.bench import baselines
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.html_report import comparison_results, highlights, render_page, write_report
-from rayraft.lab.bench.metrics import Latency, Metric, Unit
+from rayraft.lab.bench.load import baselines
+from rayraft.lab.bench.load.open_loop import OfferedLoadResult
+from rayraft.lab.bench.load.verifier import Verification
+from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.notebook import NotebookReport
-from rayraft.lab.bench.open_loop import OfferedLoadResult
-from rayraft.lab.bench.peers import LoadShape
-from rayraft.lab.bench.report import Report, plan_settings_as_json
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.sections import SECTIONS, Plan
+from rayraft.lab.bench.peers.systems import LoadShape
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.report.html_report import comparison_results, highlights, render_page, write_report
+from rayraft.lab.bench.report.metrics import Latency, Metric, Unit
+from rayraft.lab.bench.report.report import Report, plan_settings_as_json
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
 from rayraft.lab.bench.sections.breakdown import SpanBreakdown, breakdown_results, span_breakdowns
 from rayraft.lab.bench.sections.coordination import coordination_results
 from rayraft.lab.bench.sections.curve import Curve, curve_results
 from rayraft.lab.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
 from rayraft.lab.bench.sections.flows import workflow_rows
 from rayraft.lab.bench.sections.imports import import_results
+from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.sections.latency import (
     ReadModeResult,
     open_loop_results,
@@ -51,9 +55,6 @@ from rayraft.lab.bench.sections.tls import tls_results
 from rayraft.lab.bench.sections.workflow_scaling import scaling_rows
 from rayraft.lab.bench.sections.workflows import workflow_results
 from rayraft.lab.bench.sections.workloads import workload_results
-from rayraft.lab.bench.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
-from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import initial_shard_for_key
 from rayraft.machine.steps import FOLLOWER_SPANS
 from rayraft.ray.settings import Settings

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayraft.errors import CommandTimeout
-from rayraft.lab.bench.load import LatencyRecorder
-from rayraft.lab.bench.prepared_puts import PreparedPuts, PutGenerator
-from rayraft.lab.bench.verifier import ABSENT_KEY_VERSION, WriteVerifier, version_in_value
-from rayraft.lab.bench.ycsb import key_name
+from rayraft.lab.bench.load.definition import LatencyRecorder
+from rayraft.lab.bench.load.prepared_puts import PreparedPuts, PutGenerator
+from rayraft.lab.bench.load.verifier import ABSENT_KEY_VERSION, WriteVerifier, version_in_value
+from rayraft.lab.bench.load.ycsb import key_name
 
 KEYS = range(3, 60, 3)
 

@@ -16,19 +16,20 @@ from rich.console import Console
 
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench import progress, suite
-from rayraft.lab.bench.metrics import Latency
-from rayraft.lab.bench.plan import GroupUnderTest
+from rayraft.lab.bench.load.verifier import Verification
+from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
+from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report import Report, plan_settings_as_json
-from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections import SECTIONS, Plan, failures
+from rayraft.lab.bench.report.metrics import Latency
+from rayraft.lab.bench.report.report import Report, plan_settings_as_json
+from rayraft.lab.bench.report.results import Results
+from rayraft.lab.bench.sections import failures
 from rayraft.lab.bench.sections.failures import FailoverTimes, longest_pauses, recovery, snapshot_results
+from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.sections.latency import OfferedLoadResult, open_loop_results
 from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
 from rayraft.lab.bench.sections.processes import ClientProcessResult, CombinedResult
 from rayraft.lab.bench.suite import run_sections
-from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 
 GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
 FAILOVER = GAPS.results(Verification(keys=10))
@@ -151,7 +152,7 @@ def test_a_run_says_if_its_processors_were_taken_away(
 
 def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     report = Report.of(Plan())
-    monkeypatch.setattr("rayraft.lab.bench.metrics.Path", lambda _: tmp_path / "hidden")
+    monkeypatch.setattr("rayraft.lab.bench.report.metrics.Path", lambda _: tmp_path / "hidden")
     run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
     assert report.sections == {"kills": FAILOVER}
     assert not report.steal_warning

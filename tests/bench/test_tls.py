@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.metrics import Latency
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.metrics import Latency
 from rayraft.lab.bench.sections.tls import tls, tls_results
 from rayraft.lab.bench.session import DataDirSettings
 

@@ -13,17 +13,17 @@ import pytest
 from rich.console import Console
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench import dbos_peer
-from rayraft.lab.bench.dbos_peer import (
+from rayraft.lab.bench.peers import dbos_peer
+from rayraft.lab.bench.peers.dbos_peer import (
     POSTGRES_BINARY_NAMES,
     postgres_binaries,
     start_dbos,
     start_postgres,
 )
-from rayraft.lab.bench.peer_processes import NotInstalled
+from rayraft.lab.bench.peers.processes import NotInstalled
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.workflows import throughput, workflow_results, workflows
 from rayraft.lab.bench.session import DataDirSettings
 from tests.bench.test_sections import named, text

@@ -11,10 +11,10 @@ import pytest
 from rich.console import Console
 
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.load import ClientStyle
+from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results
+from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.workloads import check_workloads, prepare_runs, workload
 from tests.bench.test_load import Call, Store
 

@@ -21,7 +21,7 @@ import importlib, pkgutil, rayraft
 for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):
     if not module.name.endswith("__main__"):
         importlib.import_module(module.name)
-from rayraft.lab.bench.metrics import describe_environment
+from rayraft.lab.bench.report.metrics import describe_environment
 assert describe_environment()["cores"]
 """
 

@@ -24,16 +24,16 @@ from rayraft.cli.common import (
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.console import make_console
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.archive_store import with_archive_store
-from rayraft.lab.bench.compare import compare, min_repeats
 from rayraft.lab.bench.emulated import check_placement, emulated_machines, run_on_first_machine
-from rayraft.lab.bench.outputs import Outputs
-from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION
-from rayraft.lab.bench.report import Report, without_options
-from rayraft.lab.bench.sections import SECTIONS, Plan
+from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION, Plan
+from rayraft.lab.bench.report.compare import compare, min_repeats
+from rayraft.lab.bench.report.outputs import Outputs
+from rayraft.lab.bench.report.report import Report, without_options
+from rayraft.lab.bench.report.targets import QUICK_SECTIONS, quick_plan, targets_table
+from rayraft.lab.bench.sections.archive.store import with_archive_store
+from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_plan, check_sections, default_sections, run_sections
-from rayraft.lab.bench.targets import QUICK_SECTIONS, quick_plan, targets_table
 
 # Help panel titles.
 HELP_PANEL_GROUP_AND_LOAD: Final = "Group and load"

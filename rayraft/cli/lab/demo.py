@@ -10,9 +10,9 @@ import typer
 
 from rayraft.cli.common import HELP_PANEL_GETTING_STARTED, NodeCountOption, command, flag
 from rayraft.lab.bench.demo import run_demo
+from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.session import DataDirSettings, bench_session
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS
 
 # Options shared by the commands that start their own groups.
 DataDirOption = Annotated[

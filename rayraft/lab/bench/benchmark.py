@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from rayraft.lab.bench.report import Report
+    from rayraft.lab.bench.report.report import Report
 
 
 def benchmark(

@@ -17,15 +17,15 @@ from rich.table import Table
 from rayraft.console import format_duration, format_rate, make_table
 from rayraft.errors import CommandTimeout, StateDiverged
 from rayraft.lab.bench.faults import LeaderKill, kill_leader, wait_until_caught_up
-from rayraft.lab.bench.load import WRITE_OPERATIONS, ClientStyle, Load, LoadResult
-from rayraft.lab.bench.metrics import Latency, describe_environment
+from rayraft.lab.bench.load.definition import WRITE_OPERATIONS, ClientStyle, Load, LoadResult
+from rayraft.lab.bench.load.run import PROGRESS_INTERVAL_SECONDS, run_with_action
+from rayraft.lab.bench.load.verifier import Verification
+from rayraft.lab.bench.load.ycsb import WORKLOADS, Operation, Workload
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
-from rayraft.lab.bench.plots import draw_timeline
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.run import PROGRESS_INTERVAL_SECONDS, run_with_action
-from rayraft.lab.bench.stats import longest_gap, rates_per_bucket
-from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import WORKLOADS, Operation, Workload
+from rayraft.lab.bench.report.metrics import Latency, describe_environment
+from rayraft.lab.bench.report.plots import draw_timeline
+from rayraft.lab.bench.report.stats import longest_gap, rates_per_bucket
 from rayraft.lab.history import Report, Verdict
 
 SUMMARY_CAPTION: Final = (

@@ -12,8 +12,8 @@ from typing import Final
 import ray
 
 from rayraft.errors import NoQuorum
+from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.session import call_on_node_host
-from rayraft.lab.bench.stats import clock
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport, NodeState
 

@@ -16,13 +16,14 @@ from rich.console import Console
 from rich.text import Text
 
 from rayraft.errors import BadConfiguration, RayraftError
-from rayraft.lab.bench.archive_store import with_archive_store
 from rayraft.lab.bench.emulated import check_placement, emulated_machines, run_on_first_machine
-from rayraft.lab.bench.html_report import render_fragment
-from rayraft.lab.bench.outputs import Outputs
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
-from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
+from rayraft.lab.bench.report.html_report import render_fragment
+from rayraft.lab.bench.report.outputs import Outputs
+from rayraft.lab.bench.report.report import Report
+from rayraft.lab.bench.sections.archive.store import with_archive_store
+from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.lab.bench.sections.user_methods import method_section
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import check_plan, check_sections, default_sections, run_sections

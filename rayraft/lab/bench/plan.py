@@ -15,13 +15,13 @@ from rayraft.archive.urls import normalize_url
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.bottleneck import collect_warnings
-from rayraft.lab.bench.load import ClientStyle, Load, LoadResult
+from rayraft.lab.bench.load.bottleneck import collect_warnings
+from rayraft.lab.bench.load.definition import ClientStyle, Load, LoadResult
+from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
+from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.session import DataDirSettings, temporary_group
-from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
 

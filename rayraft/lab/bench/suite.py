@@ -14,13 +14,14 @@ from rich.markup import escape
 from rayraft.console import format_duration, make_table
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_key, section_label, with_size
-from rayraft.lab.bench.bottleneck import collect_warnings
 from rayraft.lab.bench.emulated import measured_round_trips
-from rayraft.lab.bench.metrics import Unit, cpu_ticks, describe_machines
+from rayraft.lab.bench.load.bottleneck import collect_warnings
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections import SECTIONS, Plan, SectionFunction
+from rayraft.lab.bench.report.metrics import Unit, cpu_ticks, describe_machines
+from rayraft.lab.bench.report.report import Report
+from rayraft.lab.bench.report.results import Results
+from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.lab.bench.sections.workloads import check_workloads
 from rayraft.lab.bench.session import reserve_machines
 

@@ -12,8 +12,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from rayraft.console import format_duration, make_table
-from rayraft.lab.bench.metrics import describe_environment
-from rayraft.lab.bench.plots import (
+from rayraft.lab.bench.report.metrics import describe_environment
+from rayraft.lab.bench.report.plots import (
     EVENT_COLORS,
     GRID_COLOR,
     LATENCY_COLOR,
@@ -23,7 +23,7 @@ from rayraft.lab.bench.plots import (
     new_figure,
     style_axes,
 )
-from rayraft.lab.bench.stats import percentile
+from rayraft.lab.bench.report.stats import percentile
 from rayraft.lab.chaos.run import Outcome, describe_round_trips
 from rayraft.lab.chaos.schedule import FaultKind
 

@@ -19,7 +19,7 @@ from rich.markup import escape
 
 from rayraft.console import format_duration
 from rayraft.errors import RayraftError
-from rayraft.lab.bench import stats
+from rayraft.lab.bench.report import stats
 from rayraft.lab.chaos import disks, sync_errors
 from rayraft.lab.chaos.admin import digests, find_damaged_blocks, load_bulk_data
 from rayraft.lab.chaos.delay import NO_DELAY, Delay

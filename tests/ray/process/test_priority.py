@@ -16,7 +16,7 @@ import ray
 
 import rayraft
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.metrics import node_niceness
+from rayraft.lab.bench.report.metrics import node_niceness
 from rayraft.ray.process.priority import CPU_TIME_SLICE_NS, NICENESS, request_short_time_slices, set_niceness
 
 THREADS = """

@@ -9,15 +9,15 @@ from statistics import fmean
 from typing import Final
 
 from rayraft.client.trace import STEPS, Trace
-from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.loops import measure_interleaved
-from rayraft.lab.bench.metrics import Latency, Metric, duration_metric, fraction_metric
-from rayraft.lab.bench.peers import LoadShape, start_peers
+from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.loops import measure_interleaved
+from rayraft.lab.bench.load.run import run_with_action
+from rayraft.lab.bench.peers.systems import LoadShape, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_with_action
-from rayraft.lab.bench.stats import clock, min_samples
+from rayraft.lab.bench.report.metrics import Latency, Metric, duration_metric, fraction_metric
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock, min_samples
 from rayraft.machine.steps import FOLLOWER_SPANS
 
 # The quantile range of traces that is averaged for each percentile, since a single trace is too noisy.

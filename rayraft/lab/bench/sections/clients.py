@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from typing import Final
 
 import rayraft
-from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.verifier import WriteVerifier
-from rayraft.lab.bench.ycsb import key_name
+from rayraft.lab.bench.load.verifier import WriteVerifier
+from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.report.stats import clock
 from rayraft.links.descriptors import raise_open_files_limit
 
 MAX_CONCURRENT_CLIENTS: Final = 2_000

@@ -20,8 +20,12 @@ from rayraft.client.handle import Handle
 from rayraft.client.watch import watch
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.queues import Queue
-from rayraft.lab.bench.loops import measure_in_coroutines, measure_interleaved
-from rayraft.lab.bench.metrics import (
+from rayraft.lab.bench.load.loops import measure_in_coroutines, measure_interleaved
+from rayraft.lab.bench.peers.processes import NotInstalled
+from rayraft.lab.bench.peers.systems import kazoo_lock
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.metrics import (
     Latency,
     duration_metric,
     latency_ratio,
@@ -29,13 +33,9 @@ from rayraft.lab.bench.metrics import (
     rate_metric,
     throughput_ratio,
 )
-from rayraft.lab.bench.peer_processes import NotInstalled
-from rayraft.lab.bench.peers import kazoo_lock
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.sections import flows
-from rayraft.lab.bench.stats import clock
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.keyvalue import KeyValue

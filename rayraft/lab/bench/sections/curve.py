@@ -8,14 +8,14 @@ from itertools import count
 from typing import Final, TypeAlias
 
 from rayraft.console import format_rate
-from rayraft.lab.bench.bottleneck import collect_warnings
-from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.metrics import rate_metric
-from rayraft.lab.bench.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
-from rayraft.lab.bench.peers import LoadShape, PeerSystem, start_peers
+from rayraft.lab.bench.load.bottleneck import collect_warnings
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
+from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.metrics import rate_metric
+from rayraft.lab.bench.report.results import Results, Row
 
 RATES_PER_DECADE: Final = (1, 1.5, 2, 3, 5, 7)
 LOW_RATES: Final = (200.0, 500.0)  # latency changes little here, so the steps are wider

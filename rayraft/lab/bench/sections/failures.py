@@ -12,14 +12,14 @@ import ray
 
 from rayraft.errors import NoQuorum
 from rayraft.lab.bench.faults import kill_leader, wait_until_caught_up
-from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.metrics import duration_metric, latency_ratio, median_metric, rate_metric
+from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.run import run_with_action
+from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_with_action
-from rayraft.lab.bench.stats import clock, longest_gap, rates_per_bucket
-from rayraft.lab.bench.verifier import Verification
+from rayraft.lab.bench.report.metrics import duration_metric, latency_ratio, median_metric, rate_metric
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock, longest_gap, rates_per_bucket
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
 

@@ -18,11 +18,17 @@ from rayraft.client.identity import this_process
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.pauses import sleep
 from rayraft.coordination.steps import step
-from rayraft.lab.bench.metrics import count_metric, duration_metric, latency_ratio, median_metric, percentile_metric
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Row
+from rayraft.lab.bench.report.metrics import (
+    count_metric,
+    duration_metric,
+    latency_ratio,
+    median_metric,
+    percentile_metric,
+)
+from rayraft.lab.bench.report.results import Row
+from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.session import node_reports
-from rayraft.lab.bench.stats import clock
 from rayraft.ray.names import NAMESPACE
 from rayraft.ray.workflows.actors import live_workers
 

@@ -11,15 +11,15 @@ from typing import Final
 
 from rich.markup import escape
 
-from rayraft.lab.bench import outside
-from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.metrics import Metric, count_metric, rate_metric
-from rayraft.lab.bench.outside import GATEWAY, IN_CLUSTER, RAY_CLIENT
-from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled
-from rayraft.lab.bench.peers import LoadShape, PeerSystem, start_etcd
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.peers import outside
+from rayraft.lab.bench.peers.outside import GATEWAY, IN_CLUSTER, RAY_CLIENT
+from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
+from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_etcd
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.metrics import Metric, count_metric, rate_metric
+from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.peer_comparison import (
     CONCURRENT_ROUND_SECONDS,
     SEQUENTIAL_ROUND_SECONDS,

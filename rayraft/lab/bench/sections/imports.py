@@ -9,10 +9,10 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from rayraft.lab.bench.metrics import Metric, duration_metric, latency_ratio
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.metrics import Metric, duration_metric, latency_ratio
+from rayraft.lab.bench.report.results import Results, Row
 
 ROUNDS: Final = 7
 BASELINE: Final = "ray"

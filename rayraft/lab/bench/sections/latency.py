@@ -10,19 +10,19 @@ from itertools import cycle
 from typing import Any, Final
 
 from rayraft.console import format_rate
-from rayraft.lab.bench import baselines
-from rayraft.lab.bench.load import ClientStyle, Load
-from rayraft.lab.bench.loops import (
+from rayraft.lab.bench.load import baselines
+from rayraft.lab.bench.load.definition import ClientStyle, Load
+from rayraft.lab.bench.load.loops import (
     measure_interleaved,
     pipelined_throughput,
 )
-from rayraft.lab.bench.metrics import Latency, Metric, latency_ratio, rate_metric, throughput_ratio
-from rayraft.lab.bench.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
+from rayraft.lab.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
+from rayraft.lab.bench.load.verifier import Verification, version_in_value
+from rayraft.lab.bench.load.ycsb import WORKLOADS, Distribution, key_name
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.verifier import Verification, version_in_value
-from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
+from rayraft.lab.bench.report.metrics import Latency, Metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.report.results import Results, Row
 
 INTERLEAVED_BLOCKS: Final = 20
 RELAY_BASELINE_SAMPLES: Final = 100

@@ -15,14 +15,14 @@ import ray
 
 from rayraft.client.handle import Handle
 from rayraft.lab.bench.faults import wait_until_caught_up
-from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.metrics import count_metric, fraction_metric, latency_ratio, rate_metric, size_metric
+from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.metrics import count_metric, fraction_metric, latency_ratio, rate_metric, size_metric
+from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.sharding import SHARDED_TIMEOUTS
 from rayraft.lab.bench.session import call_on_node_host, node_reports, submit_task_on_machine
-from rayraft.lab.bench.ycsb import key_name
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 from rayraft.ray.spec import NodeReport

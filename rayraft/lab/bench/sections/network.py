@@ -26,20 +26,20 @@ import ray
 
 from rayraft.console import format_duration
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.bottleneck import watch_cpu
-from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
-from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, wait_until_up
-from rayraft.lab.bench.peers import LoadShape, PeerSystem, etcd_leader, start_peers
+from rayraft.lab.bench.load.bottleneck import watch_cpu
+from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, wait_until_up
+from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, etcd_leader, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.round_trip import measure_round_trip
-from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.session import node_reports
-from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.ycsb import key_name
 from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT
 from rayraft.ray.survey import alive_machines
 

@@ -8,17 +8,17 @@ from functools import partial
 from statistics import median
 from typing import Final
 
-from rayraft.lab.bench.load import ClientStyle, Load
-from rayraft.lab.bench.loops import CallStats
-from rayraft.lab.bench.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
-from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE
-from rayraft.lab.bench.peers import LoadShape, PeerSystem, start_peers
+from rayraft.lab.bench.load.definition import ClientStyle, Load
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
+from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE
+from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_load
+from rayraft.lab.bench.report.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.session import node_reports
-from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 
 RAYRAFT_SYSTEM_KEY: Final = "rayraft"
 # Unlike in a transaction, each put is a separate command with its own result.

@@ -11,17 +11,17 @@ from typing import Any
 import ray
 
 import rayraft
-from rayraft.lab.bench.bottleneck import check_cpu
-from rayraft.lab.bench.load import ClientStyle, Load
-from rayraft.lab.bench.metrics import Latency, count_metric, rate_metric
+from rayraft.lab.bench.load.bottleneck import check_cpu
+from rayraft.lab.bench.load.definition import ClientStyle, Load
+from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
+from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_load
+from rayraft.lab.bench.report.metrics import Latency, count_metric, rate_metric
+from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.clients import MAX_CONCURRENT_CLIENTS, Clients
 from rayraft.lab.bench.session import node_reports
-from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
-from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD
 
 
 @dataclass(frozen=True, slots=True)

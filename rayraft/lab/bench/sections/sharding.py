@@ -10,16 +10,23 @@ from typing import Any, Final
 
 import ray
 
-from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.loops import measure_in_threads
-from rayraft.lab.bench.metrics import Latency, Metric, count_metric, duration_metric, rate_metric, throughput_ratio
+from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.loops import measure_in_threads
+from rayraft.lab.bench.load.run import run_with_action
+from rayraft.lab.bench.load.verifier import Verification
+from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_with_action
-from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import key_name
+from rayraft.lab.bench.report.metrics import (
+    Latency,
+    Metric,
+    count_metric,
+    duration_metric,
+    rate_metric,
+    throughput_ratio,
+)
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock
 from rayraft.machine.routes import initial_shard_for_key
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 

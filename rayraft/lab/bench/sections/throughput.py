@@ -9,15 +9,15 @@ from itertools import product
 from typing import Final
 
 from rayraft.console import format_rate, format_size
-from rayraft.lab.bench import baselines
-from rayraft.lab.bench.load import BATCHED_STYLES, ClientStyle, Load, LoadResult
-from rayraft.lab.bench.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
+from rayraft.lab.bench.load import baselines
+from rayraft.lab.bench.load.definition import BATCHED_STYLES, ClientStyle, Load, LoadResult
+from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.load.verifier import Verification
+from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.verifier import Verification
-from rayraft.lab.bench.ycsb import PUT_ONLY_WORKLOAD, key_name
+from rayraft.lab.bench.report.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
+from rayraft.lab.bench.report.results import Results, Row
 from rayraft.machine.calls import encode_call
 
 MAX_CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches

@@ -25,13 +25,13 @@ import ray
 from rich.console import Console
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.load import ClientStyle
-from rayraft.lab.bench.loops import measure_interleaved
-from rayraft.lab.bench.metrics import Latency, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.loops import measure_interleaved
+from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_load
+from rayraft.lab.bench.report.metrics import Latency, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.session import bench_session, node_reports
 from rayraft.ray.offers import TLS_FILE_VARIABLES
 

@@ -12,13 +12,13 @@ import cloudpickle
 
 from rayraft.client.handle import Method
 from rayraft.console import format_duration, format_rate
-from rayraft.lab.bench.bottleneck import collect_warnings, warn
-from rayraft.lab.bench.loops import CallStats, measure_in_coroutines, measure_open_loop
-from rayraft.lab.bench.metrics import Latency, count_metric, rate_metric
+from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
+from rayraft.lab.bench.load.loops import CallStats, measure_in_coroutines, measure_open_loop
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.stats import clock
+from rayraft.lab.bench.report.metrics import Latency, count_metric, rate_metric
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock
 
 LOAD_FRACTIONS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
 TABLE_FOOTNOTES: Final = (

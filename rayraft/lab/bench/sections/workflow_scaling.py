@@ -13,11 +13,11 @@ from typing import Final
 
 from rayraft import Flow, Flows, receive, step, wait
 from rayraft.client.handle import Handle
-from rayraft.lab.bench.metrics import count_metric, duration_metric, latency_ratio
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Row
+from rayraft.lab.bench.report.metrics import count_metric, duration_metric, latency_ratio
+from rayraft.lab.bench.report.results import Row
+from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.session import call_on_node_host, node_reports
-from rayraft.lab.bench.stats import clock
 
 GROWTH: Final = 10  # the ratio between the two sizes of each measurement
 AGENT_ROUNDS: Final = 3

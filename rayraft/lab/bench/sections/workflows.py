@@ -16,21 +16,21 @@ from typing import Final
 from rayraft import Coordinator, Flow, step, wait
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.dbos_peer import WorkflowEngine, start_dbos
-from rayraft.lab.bench.loops import WARM_UP_CALLS
-from rayraft.lab.bench.metrics import (
+from rayraft.lab.bench.load.loops import WARM_UP_CALLS
+from rayraft.lab.bench.peers.dbos_peer import WorkflowEngine, start_dbos
+from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.metrics import (
     Metric,
     latency_ratio,
     percentile_metric,
     rate_metric,
     throughput_ratio,
 )
-from rayraft.lab.bench.peer_processes import PEER_CLUSTER_SIZE, NotInstalled
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.sections.workflow_scaling import measure_scaling
-from rayraft.lab.bench.stats import clock
 
 RAYRAFT, PEER = "rayraft", "DBOS"
 STEP_LATENCY_ROUNDS: Final = 10

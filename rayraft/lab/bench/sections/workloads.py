@@ -12,15 +12,15 @@ from typing import Final
 
 from rayraft.console import format_size
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.load import ClientStyle, Load
-from rayraft.lab.bench.metrics import rate_metric
+from rayraft.lab.bench.load.definition import ClientStyle, Load
+from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE, key_popularity
+from rayraft.lab.bench.load.ycsb_config import WorkloadConfig, configure_workloads
+from rayraft.lab.bench.load.ycsb_records import MIN_RECORD_BYTES, record_verifier, sample_record_sizes
 from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, GroupUnderTest, Plan, SharedGroup
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.report.metrics import rate_metric
+from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.throughput import ThroughputResult, measure_throughput
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE, key_popularity
-from rayraft.lab.bench.ycsb_config import WorkloadConfig, configure_workloads
-from rayraft.lab.bench.ycsb_records import MIN_RECORD_BYTES, record_verifier, sample_record_sizes
 
 MAX_SCAN_BYTES_IN_FLIGHT: Final = 16 << 20
 MAX_RECORD_BYTES: Final = 16 << 20

@@ -1,0 +1,192 @@
+"""Load generators for arbitrary calls: sequential, closed loop, pipelined and open loop."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from queue import SimpleQueue
+from typing import Any, Final, TypeAlias, TypeVar
+
+from rayraft.console import format_rate
+from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends, watch_cpu
+from rayraft.lab.bench.progress import Phase
+from rayraft.lab.bench.report.metrics import Latency
+from rayraft.lab.bench.report.stats import clock
+
+T = TypeVar("T")
+MeasuredCall: TypeAlias = Callable[[], Any]
+WARM_UP_CALLS: Final = 20  # unmeasured calls of each kind
+MAX_OVERRUN_FACTOR: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
+
+
+@dataclass(frozen=True, slots=True)
+class CallStats:
+    """Throughput, latency and errors for a set of calls."""
+
+    rate: float  # replies per second
+    latency: Latency
+    errors: dict[str, int]  # not a Counter, which `asdict` turns into something that JSON cannot encode
+    late: int = 0  # open loop: calls sent behind schedule, or never
+
+    @classmethod
+    def from_latencies(
+        cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int], late: int = 0
+    ) -> CallStats:
+        return cls(len(latencies) / seconds, Latency.from_samples(latencies), dict(errors), late)
+
+    @property
+    def error_count(self) -> int:
+        return sum(self.errors.values())
+
+
+def measure_interleaved(
+    calls: Sequence[MeasuredCall], count: int, blocks: int, phase: Phase | None = None, warmup: float = 0.0
+) -> list[Latency]:
+    """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally."""
+    measured: list[list[float]] = [[] for _ in calls]
+    for call in calls:  # actors that are still starting would skew the first samples
+        for _ in range(WARM_UP_CALLS):
+            call()
+    warm = clock() + warmup
+    while clock() < warm:
+        for call in calls:
+            call()
+    for _ in range(blocks):
+        for call, latencies in zip(calls, measured, strict=True):
+            call()  # not measured: the first call of a block hits cold caches
+            for _ in range(max(1, count // blocks)):
+                begin = clock()
+                call()
+                latencies.append(clock() - begin)
+        if phase is not None:
+            phase.advance(len(measured[0]), sum(map(len, measured)))
+    return [Latency.from_samples(latencies) for latencies in measured]
+
+
+def measure_in_threads(calls: Sequence[MeasuredCall], seconds: float) -> CallStats:
+    """Repeat each call in its own thread for ``seconds``. Errors propagate."""
+    begin, latencies = clock(), list[float]()
+
+    def repeat(call: MeasuredCall) -> None:
+        while (sent := clock()) - begin < seconds:
+            call()
+            latencies.append(clock() - sent)
+
+    with watch_cpu(f"{len(calls)} threads"), ThreadPoolExecutor(len(calls)) as pool:
+        list(pool.map(repeat, calls))
+    return CallStats.from_latencies(latencies, clock() - begin, {})
+
+
+def measure_in_coroutines(
+    send: Callable[[int], Awaitable[Any]], callers: int, seconds: float, more: Callable[[], object] = lambda: True
+) -> CallStats:
+    """Run closed-loop coroutines for ``seconds``, or until ``more()`` is false. ``send`` receives the caller's index.
+
+    The event loop runs in its own thread, because a notebook already has a running loop.
+    """
+    latencies, errors = list[float](), Counter[str]()
+
+    async def repeat(number: int, end: float) -> None:
+        while more() and (begin := clock()) < end:
+            try:
+                await send(number)
+            except Exception as error:
+                errors[type(error).__name__] += 1
+            else:
+                latencies.append(clock() - begin)
+
+    async def together() -> CallStats:
+        begin = clock()
+        await asyncio.gather(*(repeat(number, begin + seconds) for number in range(callers)))
+        return CallStats.from_latencies(latencies, clock() - begin, errors)
+
+    with watch_cpu(f"{callers} coroutines"), ThreadPoolExecutor(1) as pool:
+        return pool.submit(asyncio.run, together()).result()
+
+
+def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
+    """Keep ``width`` calls in flight, yielding the oldest for the caller to wait on.
+
+    ``calls`` is a lazy iterator: taking its next item sends a call.
+    """
+    in_flight = deque[T]()
+    for call in calls:
+        in_flight.append(call)
+        if len(in_flight) >= width:
+            yield in_flight.popleft()
+    while in_flight:
+        yield in_flight.popleft()
+
+
+def pipelined_throughput(send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: float) -> float:
+    """Keep ``width`` calls in flight for ``seconds`` and return the replies per second."""
+    count, begin = 0, clock()
+
+    def calls() -> Iterator[T]:
+        while clock() - begin < seconds:
+            yield send()
+
+    with watch_cpu(f"{width:,} calls in flight"):
+        for call in pipelined(calls(), width):
+            wait(call)
+            count += 1
+    return count / (clock() - begin)
+
+
+def measure_open_loop(
+    send: Callable[[random.Random], MeasuredCall],
+    rate: float,
+    seconds: float,
+    seed: int,
+    phase: Phase,
+    more: Callable[[], object] = lambda: True,
+) -> CallStats:
+    """Send calls in an open loop with Poisson arrivals, without waiting for earlier replies.
+
+    ``send`` returns a function that waits for the reply, which another thread calls. Latency is measured from the
+    scheduled send time, so it includes queueing delay and any lag in the client. The load ends early if ``more()``
+    is false.
+    """
+    latencies, errors, rng = list[float](), Counter[str](), random.Random(seed)
+    sent: SimpleQueue[tuple[float, MeasuredCall] | None] = SimpleQueue()
+
+    def collect() -> None:
+        for due, wait in iter(sent.get, None):
+            try:
+                wait()
+            except Exception as error:
+                errors[type(error).__name__] += 1
+            else:
+                latencies.append(clock() - due)
+
+    collector = threading.Thread(target=collect, daemon=True)
+    collector.start()
+    due = begin = clock()
+    end, deadline = begin + seconds, begin + MAX_OVERRUN_FACTOR * seconds
+    late, refused = 0, Counter[str]()  # `errors` belongs to the collector thread
+    with watch_cpu(f"open loop at {format_rate(rate)}"):
+        while more() and (due := due + rng.expovariate(rate)) < end:
+            now = clock()
+            if due > now:
+                phase.advance(now - begin, len(latencies))
+                time.sleep(max(0.0, due - clock()))
+                now = clock()
+            elif now > deadline:
+                late += round((end - due) * rate)
+                break
+            late += now - due > LATE_SEND_SECONDS
+            try:
+                sent.put((due, send(rng)))
+            except Exception as error:
+                refused[type(error).__name__] += 1
+        sent.put(None)
+        collector.join()
+    errors += refused
+    check_late_sends(late, len(latencies) + errors.total(), rate)
+    return CallStats.from_latencies(latencies, clock() - begin, errors, late)

@@ -1,0 +1,420 @@
+"""Run a load against a replicated key-value store, with one or more writers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import math
+import random
+import threading
+import time
+from array import array
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import islice
+from typing import Any, Final, TypeAlias, TypeVar
+
+from rayraft.errors import ClientClosed
+from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_cpu, check_late_sends
+from rayraft.lab.bench.load.definition import (
+    BATCHED_STYLES,
+    READ_OPERATIONS,
+    WRITE_OPERATIONS,
+    ClientStyle,
+    LatencyRecorder,
+    Load,
+    LoadResult,
+)
+from rayraft.lab.bench.load.loops import pipelined
+from rayraft.lab.bench.load.prepared_puts import PreparedPuts, PutGenerator
+from rayraft.lab.bench.load.verifier import WriteVerifier
+from rayraft.lab.bench.load.ycsb import Operation, generate_operations, generate_scan_lengths
+from rayraft.lab.bench.report.stats import clock
+
+T = TypeVar("T")
+PROGRESS_INTERVAL_SECONDS: Final = 0.1
+CLOSED_LOOP_KEY_SET_SIZE: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
+KEY_SETS_IN_FLIGHT: Final = 16  # number of sets that a pipeline's in-flight puts are split into
+
+Reply: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
+# A sequential caller that does no I/O itself: it yields a handle method with its arguments and receives the `Reply`.
+# This lets threads, coroutines and pipelines share the bookkeeping.
+CallGenerator: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
+
+
+def run_load(
+    handle: Any,
+    load: Load,
+    verifier: WriteVerifier,
+    on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
+    until: Callable[[], bool] = lambda: False,
+) -> LoadResult:
+    """Run a load until it ends or ``until()`` returns True.
+
+    ``on_tick(elapsed seconds, completed operations)`` is called ten times per second. A command that times out counts
+    as an error: it is unacknowledged and its outcome is unknown.
+    """
+    run = LoadRun(handle, load, verifier)
+    writers = [Writer(run, index) for index in range(load.writer_count)]
+    works = (
+        [lambda: asyncio.run(_run_async_writers(writers))]
+        if load.style is ClientStyle.AWAITED
+        else [one.write for one in writers]
+    )
+    threads = [threading.Thread(target=run.run_and_record_error, args=(work,), daemon=True) for work in works]
+    gc.freeze()  # Otherwise a collection scans the verifier's million records and stalls every thread for 0.4 s.
+    cpu_seconds = time.process_time()
+    run.start()
+    for thread in threads:
+        thread.start()
+    try:
+        while alive := [thread for thread in threads if thread.is_alive()]:
+            alive[0].join(PROGRESS_INTERVAL_SECONDS)
+            on_tick(clock() - run.started_at, sum(writer.completed_count for writer in writers))
+            run.stopped = run.stopped or until()
+    finally:
+        run.stopped = True
+        for thread in threads:
+            thread.join()
+        gc.unfreeze()
+    if run.error is not None:
+        raise run.error
+    seconds, total = clock() - run.started_at, LatencyRecorder()
+    cpu_seconds = time.process_time() - cpu_seconds
+    check_cpu(cpu_seconds, seconds, f"workload {load.workload.name}, {load.style.value}")
+    for writer in writers:
+        total.merge(writer.collect_results())
+    check_late_sends(total.late, len(total.completion_times) + total.errors.total(), load.rate or 0.0)
+    return LoadResult(load, run.started_at, seconds, total, cpu_seconds)
+
+
+def run_with_action(
+    handle: Any,
+    load: Load,
+    verifier: WriteVerifier,
+    act: Callable[[], T],
+    *,
+    after: float = 0.0,
+    on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
+    to_the_end: bool = False,
+) -> tuple[LoadResult, T]:
+    """Run a load, and start ``act`` concurrently after ``after`` seconds. Return both results.
+
+    The load stops when ``act`` returns, unless ``to_the_end`` is set. The delay counts from the first call, because
+    preparing a million puts takes seconds.
+    """
+    acting: list[Future[T]] = []
+    with ThreadPoolExecutor(1) as pool:
+
+        def tick(elapsed: float, done: int) -> None:
+            if not acting and elapsed >= after:
+                acting.append(pool.submit(act))
+            on_tick(elapsed, done)
+
+        result = run_load(handle, load, verifier, tick, lambda: not to_the_end and any(one.done() for one in acting))
+        return result, acting[0].result()
+
+
+class LoadRun:
+    """State shared by all writers of a load."""
+
+    def __init__(self, handle: Any, load: Load, verifier: WriteVerifier) -> None:
+        self.handle, self.load, self.verifier = handle, load, verifier
+        self.started_at, self.deadline, self.stopped = 0.0, float("inf"), False
+        self.error: BaseException | None = None
+
+    def start(self) -> None:
+        """Start the clock once all writers are ready."""
+        self.started_at = clock()
+        self.deadline = self.started_at + (self.load.seconds or float("inf"))
+
+    def is_over(self) -> bool:
+        return self.stopped or clock() >= self.deadline
+
+    def run_and_record_error(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except BaseException as error:
+            self.error, self.stopped = error, True
+
+
+async def _run_async_writers(writers: list[Writer]) -> None:
+    await asyncio.gather(*(writer.run_closed_loop_async() for writer in writers))
+
+
+class Writer:
+    """One client of a benchmark load, which writes only the keys that it owns.
+
+    For a put-only load, its requests are prepared before timing starts.
+    """
+
+    def __init__(self, run: LoadRun, index: int) -> None:
+        load = run.load
+        self.recorder = LatencyRecorder()
+        self._finished_puts: list[PreparedPuts] = []
+        self._successful_put_count = 0  # successful puts so far
+        self._load_run, self._load, self._verifier = run, load, run.verifier
+        self._get, self._put = run.handle.get, run.handle.put
+        self._writer_index, self._total_writer_count = load.first + index, load.total_writer_count
+        self._scan_lengths = generate_scan_lengths(load.workload, load.seed, self._writer_index)
+        total = load.operations
+        self._operation_limit = (
+            None if total is None else total // load.writer_count + (index < total % load.writer_count)
+        )
+        if load.is_uniform_put_only:
+            size = load.batch if load.style in BATCHED_STYLES else CLOSED_LOOP_KEY_SET_SIZE
+            if load.style is ClientStyle.PIPELINED:
+                size = max(1, load.width // KEY_SETS_IN_FLIGHT)
+            own = range(self._writer_index, load.records, self._total_writer_count)
+            self._prepared_put_sets = PutGenerator(run.verifier, own, size, load.seed).puts(
+                self._operation_limit, run.is_over
+            )
+            self._key_set_size = size
+
+    def write(self) -> None:
+        load = self._load
+        if load.rate:
+            asyncio.run(self._run_open_loop(load.rate))
+        elif load.style in BATCHED_STYLES:
+            self._put_batches()
+        elif load.style is ClientStyle.CLOSED:
+            self._run_closed_loop()
+        else:
+            (self._pipeline_puts if load.is_uniform_put_only else self._run_pipelined)()
+
+    @property
+    def completed_count(self) -> int:
+        """The number of operations that have succeeded so far."""
+        return self._successful_put_count or len(self.recorder.completion_times)
+
+    def collect_results(self) -> LatencyRecorder:
+        """Return the measurements after the load ends, first reporting any prepared puts to the verifier."""
+        for puts in self._finished_puts:
+            puts.record(self.recorder)
+        return self.recorder
+
+    def _finish_puts(self, puts: PreparedPuts, begins: Sequence[float], ends: Sequence[float]) -> None:
+        puts.set_timestamps(begins, ends)
+        self._finished_puts.append(puts)
+        self._successful_put_count += len(ends) - len(puts.errors_by_index)
+
+    # --- closed loop --------------------------------------------------------------------------------------------------
+
+    def _run_closed_loop(self) -> None:
+        caller = (
+            self._put_call_generator()
+            if self._load.is_uniform_put_only
+            else self._mixed_call_generator(self._operations())
+        )
+        answer: Reply = None
+        with contextlib.suppress(StopIteration):
+            while True:
+                method, arguments = caller.send(answer)
+                try:
+                    answer = method(*arguments), None
+                except Exception as error:
+                    answer = None, error
+
+    async def run_closed_loop_async(self) -> None:
+        caller = (
+            self._put_call_generator()
+            if self._load.is_uniform_put_only
+            else self._mixed_call_generator(self._operations())
+        )
+        await self._drive_async(caller)
+
+    @staticmethod
+    async def _drive_async(caller: CallGenerator) -> None:
+        answer: Reply = None
+        with contextlib.suppress(StopIteration):
+            while True:
+                method, arguments = caller.send(answer)
+                try:
+                    answer = await method.remote(*arguments), None
+                except Exception as error:
+                    answer = None, error
+
+    def _put_call_generator(self) -> CallGenerator:
+        run, put, error = self._load_run, self._put, None
+        for puts in self._prepared_put_sets:
+            begins, ends = list[float](), list[float]()
+            for call in zip(puts.key_names, puts.values, strict=True):
+                begins.append(clock())
+                _, error = yield put, call
+                ends.append(clock())
+                if error is not None:
+                    puts.errors_by_index[len(ends) - 1] = error
+                    run.stopped |= isinstance(error, ClientClosed)  # no more calls are possible
+                if run.stopped or ends[-1] >= run.deadline:
+                    break
+            self._finish_puts(puts, begins, ends)
+
+    def _mixed_call_generator(self, drawn: Iterator[tuple[Operation, int]], due: float | None = None) -> CallGenerator:
+        verifier, key_name, error = self._verifier, self._verifier.key_name, None
+        for operation, key in drawn:
+            begin = sent = clock()
+            if operation in READ_OPERATIONS:
+                newest = verifier.last_acknowledged_version(key)
+                name = key_name(key)
+                if operation is Operation.SCAN:  # its first record is verified like a read
+                    rows, error = yield self._load_run.handle.scan_range, (name, None, next(self._scan_lengths))
+                    read = rows[0][1] if rows and rows[0][0] == name else None
+                else:
+                    read, error = yield self._get, (name,)
+                if error is None:
+                    self.recorder.stale_reads += verifier.record_read(key, read, begin) < newest
+                    sent = clock()
+            if operation in WRITE_OPERATIONS and error is None:
+                version, value = verifier.next_value(key)
+                _, error = yield self._put, (key_name(key), value)
+                if error is None:
+                    verifier.record_write(key, version, sent)
+                else:
+                    verifier.record_failed_write(key, version, sent, error)
+            if error is None:
+                self.recorder.record_successes(operation, (due or begin,), (clock(),))
+            else:
+                self.recorder.errors[type(error).__name__] += 1
+                self._load_run.stopped |= isinstance(error, ClientClosed)
+                error = None
+
+    def _operations(self) -> Iterator[tuple[Operation, int]]:
+        """Yield operations until the run ends, mapping each written key to a nearby key that this writer owns."""
+        load = self._load
+        drawn = generate_operations(
+            load.workload, load.records, load.seed, client=self._writer_index, clients=self._total_writer_count
+        )
+        for operation, key in islice(drawn, self._operation_limit):
+            if self._load_run.is_over():
+                return
+            yield operation, self._nearest_owned_key(key) if operation in WRITE_OPERATIONS else key
+
+    def _nearest_owned_key(self, key: int) -> int:
+        """Return the nearest key that this writer owns, so each key has one writer and hot keys stay hot."""
+        if self._total_writer_count == 1 or key >= self._load.records:  # an inserted key already belongs to its writer
+            return key
+        own = key - key % self._total_writer_count + self._writer_index
+        return own if own < self._load.records else self._writer_index
+
+    # --- pipelined ----------------------------------------------------------------------------------------------------
+
+    def _failed_future(self, error: Exception) -> Future[Any]:
+        """Return a failed future for a call that could not be sent."""
+        self._load_run.stopped |= isinstance(error, ClientClosed)
+        refused = Future[Any]()
+        refused.set_exception(error)
+        return refused
+
+    def _pipeline_puts(self) -> None:
+        """Send prepared puts one key set at a time, waiting for the oldest set when too many are in flight."""
+        width = math.ceil(self._load.width / self._key_set_size)
+        for puts, begins, results in pipelined(map(self._send_prepared_puts, self._prepared_put_sets), width):
+            ends = []
+            for at, result in enumerate(results):
+                try:
+                    result.result()
+                except Exception as error:
+                    puts.errors_by_index[at] = error
+                ends.append(clock())
+            results.clear()  # otherwise freeing them would count toward the next set's latency
+            self._finish_puts(puts, begins, ends)
+
+    def _send_prepared_puts(self, puts: PreparedPuts) -> tuple[PreparedPuts, list[float], list[Any]]:
+        begins, results, put = [], [], self._put.remote
+        for name, value in zip(puts.key_names, puts.values, strict=True):
+            begins.append(clock())
+            try:
+                results.append(put(name, value))
+            except Exception as error:
+                results.append(self._failed_future(error))
+            if self._load_run.stopped:
+                break
+        return puts, begins, results
+
+    def _run_pipelined(self) -> None:
+        """Drive one caller per in-flight call from this thread, all drawing from one stream of operations.
+
+        Reads and writes can overtake each other, but replies of the same kind arrive in order.
+        """
+        # Send time, future, caller.
+        reads, writes = deque[tuple[float, Any, CallGenerator]](), deque[tuple[float, Any, CallGenerator]]()
+
+        def resume(caller: CallGenerator, answer: Reply) -> None:
+            try:
+                method, arguments = caller.send(answer)
+            except StopIteration:
+                return
+            try:
+                result = method.remote(*arguments)
+            except Exception as error:
+                result = self._failed_future(error)
+            (writes if method is self._put else reads).append((clock(), result, caller))
+
+        drawn = self._operations()
+        for _ in range(self._load.width):
+            resume(self._mixed_call_generator(drawn), None)
+        while in_flight := [calls for calls in (reads, writes) if calls]:
+            answered = [calls for calls in in_flight if calls[0][1].done()]
+            _, result, caller = min(answered or in_flight, key=lambda calls: calls[0][0]).popleft()
+            try:
+                answer: Reply = result.result(), None
+            except Exception as error:
+                answer = None, error
+            resume(caller, answer)
+
+    # --- open loop ----------------------------------------------------------------------------------------------------
+
+    async def _run_open_loop(self, rate: float) -> None:
+        """Start operations as a Poisson process, and measure latency from their scheduled times."""
+        loop, run, tasks = asyncio.get_running_loop(), self._load_run, set[asyncio.Task[None]]()
+        backlog = threading.Semaphore(self._load.width)  # bounds the memory that an overloaded run takes
+
+        async def perform(operation: tuple[Operation, int], due: float) -> None:
+            self.recorder.late += clock() - due > LATE_SEND_SECONDS
+            try:
+                await self._drive_async(self._mixed_call_generator(iter([operation]), due))
+            except Exception as error:
+                run.error, run.stopped = error, True
+            finally:
+                backlog.release()
+
+        def start(operation: tuple[Operation, int], due: float) -> None:
+            tasks.add(task := loop.create_task(perform(operation, due)))
+            task.add_done_callback(tasks.discard)
+
+        def schedule() -> int:
+            """Return the number of operations that were due but never started."""
+            rng, due = random.Random(self._load.seed), run.started_at
+            for operation in self._operations():
+                if (due := due + rng.expovariate(rate)) >= run.deadline:
+                    break
+                backlog.acquire()
+                time.sleep(max(0.0, due - clock()))
+                loop.call_soon_threadsafe(start, operation, due)
+            return round(max(0.0, run.deadline - due) * rate) if clock() >= run.deadline else 0
+
+        unsent = await asyncio.to_thread(schedule)  # in a thread, because asyncio rounds timers up to a millisecond
+        await asyncio.gather(*tasks)
+        self.recorder.late += unsent
+
+    # --- batches ------------------------------------------------------------------------------------------------------
+
+    def _put_batches(self) -> None:
+        handle, is_one_command = self._load_run.handle, self._load.style is ClientStyle.MANY
+        for puts in self._prepared_put_sets:
+            count, begin = len(puts.key_names), clock()
+            try:
+                if is_one_command:
+                    handle.put_many(dict(zip(puts.key_names, puts.values, strict=True)))
+                else:
+                    with handle.batch() as batch:
+                        put = batch.put
+                        for name, value in zip(puts.key_names, puts.values, strict=True):
+                            put(name, value)
+                    _ = batch.results  # raises if any put failed
+            except Exception as error:
+                puts.errors_by_index = dict.fromkeys(range(count), error)
+                self._load_run.stopped |= isinstance(error, ClientClosed)
+            self._finish_puts(puts, array("d", [begin]) * count, array("d", [clock()]) * count)

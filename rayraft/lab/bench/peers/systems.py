@@ -1,0 +1,318 @@
+"""The systems that rayraft is compared with: etcd, PySyncObj and, for locks, ZooKeeper.
+
+Each runs with default settings and its own ports and directory, on the same machines and at the same
+niceness as rayraft's nodes. A peer that is not installed is skipped, and the report says why.
+
+The load generators are in `clients/`. etcd uses a compiled Go client, which runs at this process's niceness like
+rayraft's client. PySyncObj generates load inside its leader process, which is its fastest mode.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import logging
+import os
+import shlex
+import shutil
+import ssl
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from hashlib import sha256
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.request import Request, urlopen
+
+import ray
+from rich.markup import escape
+
+from rayraft.client.handle import Handle
+from rayraft.errors import RayraftError
+from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled, PeerCluster, wait_until_up
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.session import DataDirSettings, node_reports
+
+LOAD_GENERATOR_DIR: Final = Path(__file__).parent / "clients"
+DEBIAN_GO_SOURCE_DIR: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
+GO_BUILD_TIMEOUT_SECONDS: Final = 900.0
+ETCD_QUOTA_BYTES: Final = 8 << 30  # the default of 2 GiB is too small for the key history
+
+
+@dataclass(frozen=True, slots=True)
+class LoadShape:
+    """The concurrency of a load: ``clients`` calls in flight, each with ``batch`` puts or one read."""
+
+    clients: int
+    puts_per_call: int = 1
+    use_coroutines: bool = False  # use coroutines; only affects rayraft
+    reads: bool = False  # linearizable reads instead of puts
+    pause_seconds: float = 0.0  # each caller pauses for a random time of up to this long before a call
+    rate: float = 0.0  # puts per second in an open loop over ``clients`` connections; 0 means a closed loop
+
+    def __str__(self) -> str:
+        return f"{self.clients:,} x {self.puts_per_call:,}"
+
+
+class PeerSystem(NamedTuple):
+    """A running system that rayraft is compared with, such as etcd."""
+
+    name: str
+    version: str
+    command_lines: list[str]  # command lines of all started processes
+    run_load: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
+
+
+def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
+    """Parse a load generator's output. Every put in a transaction is counted, with the transaction's latency."""
+    return CallStats.from_latencies(
+        printed["latencies"] * shape.puts_per_call,
+        printed["seconds"],
+        {"failed": printed["errors"]},
+        printed.get("late", 0),
+    )
+
+
+@contextlib.contextmanager
+def start_peers(
+    handle: Handle, disks: DataDirSettings, stage: ProgressDisplay, *names: str, size: int = PEER_CLUSTER_SIZE
+) -> Iterator[tuple[list[PeerSystem], dict[str, str]]]:
+    """Start the systems to compare with on the same machines as rayraft's nodes. ``size`` applies to etcd.
+
+    Yield the systems that started, and the reason why each of the others was skipped.
+    """
+    hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
+    with disks.directory() as directory, contextlib.ExitStack() as stack:
+        for name in names:
+            start = partial(start_etcd, size=size) if name == "etcd" else start_pysyncobj
+            try:
+                peers.append(
+                    stack.enter_context(stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts)))
+                )
+            except NotInstalled as why:
+                left_out[name] = str(why)
+                stage.print_line(escape(f"Skipping {name}: {why}"))
+        yield peers, left_out
+
+
+# --- etcd -------------------------------------------------------------------------------------------------------------
+
+
+def etcd_leader(endpoints: list[str], ca_file: Path | None = None) -> str:
+    """Return the endpoint of the leader. Raises OSError, or ValueError while there is no leader."""
+    context = ssl.create_default_context(cafile=ca_file) if ca_file else None
+    for endpoint in endpoints:
+        request = Request(f"{endpoint}/v3/maintenance/status", b"{}", {"Content-Type": "application/json"})
+        with urlopen(request, timeout=5, context=context) as response:
+            status = json.load(response)
+        if status.get("leader") == status["header"]["member_id"]:
+            return endpoint
+    raise ValueError("etcd has no leader")
+
+
+def run_etcd_load(
+    endpoints: list[str],
+    commands: list[str],
+    shape: LoadShape,
+    value_size: int,
+    records: int,
+    seconds: float,
+    *flags: str,
+    ca_file: Path | None = None,
+) -> CallStats:
+    """Run the etcd load generator, and append its command line to ``commands``."""
+    options = {
+        "endpoints": etcd_leader(endpoints, ca_file),  # going through a follower is up to a third slower
+        "clients": shape.clients,
+        "batch": shape.puts_per_call,
+        "value-size": value_size,
+        "records": records,
+        "seconds": seconds,
+    }
+    if ca_file:
+        options["ca-file"] = str(ca_file)
+    if shape.pause_seconds:
+        options["pause"] = shape.pause_seconds
+    if shape.rate:
+        options |= {"rate": shape.rate, "late": LATE_SEND_SECONDS}
+    command = [
+        str(build_etcd_client()),
+        *(f"-{name}={value}" for name, value in options.items()),
+        *["-reads"] * shape.reads,
+        *flags,
+    ]
+    if (line := shlex.join(command)) not in commands:
+        commands.append(line)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
+    if ended.returncode:
+        raise RayraftError(f"the etcd client failed: {ended.stderr.strip()}")
+    calls = parse_stats(json.loads(ended.stdout), shape)
+    check_late_sends(calls.late, calls.latency.count + calls.error_count, shape.rate, "etcd's load generator")
+    return calls
+
+
+@contextlib.contextmanager
+def start_etcd(
+    directory: Path, hosts: Sequence[str], size: int = PEER_CLUSTER_SIZE, certificate: Path | None = None
+) -> Iterator[PeerSystem]:
+    """Start an etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled.
+
+    With ``certificate``, a file that holds a self-signed certificate and its key, clients connect with TLS.
+    """
+    if not shutil.which("etcd"):
+        raise NotInstalled("etcd is not installed (Debian: etcd-server)")
+    build_etcd_client()
+    with contextlib.closing(PeerCluster(hosts, directory, size)) as members:
+        scheme = "https" if certificate else "http"
+        urls = [(f"http://{peer}", f"{scheme}://{client}") for peer, client in members.addresses(2)]
+        peers, clients = [list(each) for each in zip(*urls, strict=True)]
+        tls = [f"--cert-file={certificate}", f"--key-file={certificate}"] if certificate else []
+        commands = members.start([command + tls for command in etcd_commands(directory, peers, clients)])
+        run_load = partial(run_etcd_load, clients, ca_file=certificate)
+        wait_until_up("etcd", lambda: run_load([], LoadShape(1), 16, 1, 0.01).rate)
+        about = subprocess.run(["etcd", "--version"], capture_output=True, text=True, timeout=30).stdout
+        yield PeerSystem("etcd", about.partition("\n")[0], commands, partial(run_load, commands))
+
+
+def etcd_commands(
+    directory: Path, peers: list[str], clients: list[str], quota: int = ETCD_QUOTA_BYTES
+) -> list[list[str]]:
+    together = ",".join(f"m{number}={url}" for number, url in enumerate(peers))
+    return [
+        [
+            "etcd",
+            *("--name", f"m{number}", "--data-dir", str(directory / f"etcd-{number}"), "--log-level", "error"),
+            *("--listen-peer-urls", peers[number], "--initial-advertise-peer-urls", peers[number]),
+            *("--listen-client-urls", clients[number], "--advertise-client-urls", clients[number]),
+            *("--initial-cluster", together, "--initial-cluster-state", "new"),
+            *("--quota-backend-bytes", str(quota)),
+        ]
+        for number in range(len(peers))
+    ]
+
+
+def build_etcd_client() -> Path:
+    """Return the path of the compiled client, rebuilding it offline if its source changed.
+
+    Raises NotInstalled.
+    """
+    source = LOAD_GENERATOR_DIR / "etcd_load.go"
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rayraft"
+    binary = cache / f"etcd_load-{sha256(source.read_bytes()).hexdigest()[:16]}"
+    if binary.exists():
+        return binary
+    if not shutil.which("go") or not (DEBIAN_GO_SOURCE_DIR / "src/go.etcd.io/etcd/clientv3").is_dir():
+        raise NotInstalled("etcd's Go client cannot be built (Debian: golang-go and golang-etcd-server-dev)")
+    cache.mkdir(parents=True, exist_ok=True)
+    environment = {
+        **os.environ,
+        "GO111MODULE": "off",
+        "GOPATH": str(DEBIAN_GO_SOURCE_DIR),
+        "GOCACHE": str(cache / "go"),
+    }
+    command = ["go", "build", "-o", str(binary), str(source)]
+    built = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=GO_BUILD_TIMEOUT_SECONDS)
+    if built.returncode:
+        raise NotInstalled(f"etcd's Go client cannot be built: {built.stderr.strip()[-500:]}")
+    return binary
+
+
+# --- PySyncObj --------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def start_pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[PeerSystem]:
+    """Start a three-member PySyncObj cluster on ``hosts``, or locally if there are too few. Raises NotInstalled."""
+    if importlib.util.find_spec("pysyncobj") is None:
+        raise NotInstalled("PySyncObj is not installed (pip install rayraft[peers])")
+
+    def leader() -> Any:
+        for member in members.actors:
+            if ray.get(member.ask.remote({})):
+                return member
+        raise RayraftError("PySyncObj has no leader")
+
+    def put(shape: LoadShape, value_size: int, records: int, seconds: float) -> CallStats:
+        load = {"outstanding": shape.clients, "seconds": seconds, "value_size": value_size, "records": records}
+        return parse_stats(ray.get(leader().ask.remote(load)), shape)
+
+    with contextlib.closing(PeerCluster(hosts, directory)) as members:
+        program = [sys.executable, str(LOAD_GENERATOR_DIR / "pysyncobj_load.py")]
+        addresses = [address for (address,) in members.addresses(1)]
+        journals = [str(directory / f"pysyncobj-{number}") for number in range(PEER_CLUSTER_SIZE)]
+        commands = members.start([[*program, *own, *addresses] for own in zip(journals, addresses, strict=True)])
+        wait_until_up("PySyncObj", leader)
+        yield PeerSystem("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal without fsync", commands, put)
+
+
+# --- ZooKeeper --------------------------------------------------------------------------------------------------------
+
+# From Debian's package; its manifest lists its dependencies.
+ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
+ZOOKEEPER_MAIN_CLASS: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+ZOOKEEPER_TICK_MS: Final = 2000  # from ZooKeeper's sample configuration, like the two limits below
+
+
+@contextlib.contextmanager
+def kazoo_lock(directory: Path) -> Iterator[tuple[Callable[[], None], str]]:
+    """Start ZooKeeper locally. Yield a kazoo lock-and-unlock function and the versions. Raises NotInstalled."""
+    if importlib.util.find_spec("kazoo") is None:
+        raise NotInstalled("kazoo is not installed (pip install rayraft[peers])")
+    if not ZOOKEEPER_JAR.is_file() or not shutil.which("java"):
+        raise NotInstalled("ZooKeeper is not installed (Debian: zookeeper)")
+    with contextlib.closing(PeerCluster((), directory)) as members:
+        ports = [[address.rpartition(":")[2] for address in three] for three in members.addresses(3)]
+        members.start(
+            [
+                _configure_zookeeper_server(directory / f"zookeeper-{number}", number, ports)
+                for number in range(PEER_CLUSTER_SIZE)
+            ]
+        )
+        client = wait_until_up(
+            "ZooKeeper", lambda: _connect_kazoo(",".join(f"127.0.0.1:{port}" for port, _, _ in ports))
+        )
+        try:
+            lock = client.Lock("/rayraft-bench")
+
+            def once() -> None:
+                with lock:
+                    pass
+
+            server = ".".join(map(str, client.server_version()))
+            yield once, f"ZooKeeper {server}, kazoo {version('kazoo')}"
+        finally:
+            client.stop()
+            client.close()
+
+
+def _connect_kazoo(hosts: str) -> Any:
+    from kazoo.client import KazooClient
+    from kazoo.handlers.threading import KazooTimeoutError
+
+    quiet = logging.Logger("kazoo")  # kazoo would log every attempt until the servers are up
+    quiet.addHandler(logging.NullHandler())
+    client = KazooClient(hosts, logger=quiet)
+    try:
+        client.start(timeout=10)
+    except KazooTimeoutError:
+        client.close()
+        return None
+    return client
+
+
+def _configure_zookeeper_server(directory: Path, number: int, ports: list[list[str]]) -> list[str]:
+    """Write one server's configuration files and return its command."""
+    directory.mkdir(parents=True)
+    (directory / "myid").write_text(f"{number + 1}\n")
+    servers = "".join(f"server.{at}=127.0.0.1:{peer}:{election}\n" for at, (_, peer, election) in enumerate(ports, 1))
+    (directory / "zoo.cfg").write_text(
+        f"dataDir={directory}\nclientPortAddress=127.0.0.1\nclientPort={ports[number][0]}\n"
+        f"tickTime={ZOOKEEPER_TICK_MS}\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n4lw.commands.whitelist=envi\n{servers}"
+    )
+    return ["java", "-cp", str(ZOOKEEPER_JAR), ZOOKEEPER_MAIN_CLASS, str(directory / "zoo.cfg")]

@@ -1,0 +1,1 @@
+"""Metrics and their targets, and how they are presented: tables, comparisons, plots, HTML and exports."""

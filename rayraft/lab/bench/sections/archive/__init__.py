@@ -1,0 +1,1 @@
+"""The `archive` section, and two programs that need no cluster: `cost.py` and `replay.py`."""

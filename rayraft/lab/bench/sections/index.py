@@ -1,0 +1,39 @@
+"""The sections by name. `rayraft bench --help` shows the first line of each function's docstring."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.results import Results
+from rayraft.lab.bench.sections.archive.section import archive
+from rayraft.lab.bench.sections.breakdown import anatomy
+from rayraft.lab.bench.sections.coordination import coordination
+from rayraft.lab.bench.sections.curve import curve
+from rayraft.lab.bench.sections.disk.section import disk
+from rayraft.lab.bench.sections.failures import kills, recovery, snapshots
+from rayraft.lab.bench.sections.gateway import gateway
+from rayraft.lab.bench.sections.imports import imports
+from rayraft.lab.bench.sections.latency import offered, reads, sequential
+from rayraft.lab.bench.sections.memory import idle, memory, writes
+from rayraft.lab.bench.sections.network import network
+from rayraft.lab.bench.sections.peer_comparison import peers
+from rayraft.lab.bench.sections.processes import processes
+from rayraft.lab.bench.sections.sharding import reshard, shards
+from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes
+from rayraft.lab.bench.sections.tls import tls
+from rayraft.lab.bench.sections.workflows import workflows
+from rayraft.lab.bench.sections.workloads import workload
+
+SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
+
+SECTIONS: Final[dict[str, SectionFunction]] = {
+    measure.__name__: measure
+    for measure in (
+        sequential, anatomy, links, packed, single, callers, coroutines, offered, curve, processes, sizes, nodes,
+        shards, reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers,
+        gateway, imports, network, coordination, workflows, archive, disk, tls,
+    )
+}  # fmt: skip
