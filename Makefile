@@ -1,4 +1,4 @@
-# Start with `make demo` and `make test`. Every target creates the virtual environment if needed.
+# Start with `make demo` and `make test`. Every target creates the virtual environment and installs what it needs.
 PYTHON ?= python3
 VENV ?= .venv
 # Extra pip requirements that pin versions: PINS='ray==2.49.0'.
@@ -6,21 +6,38 @@ PINS ?=
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
-.PHONY: demo docs test test-long test-all test-range spec bench bench-quick chaos lint format clean .venv
+.PHONY: demo docs test test-long test-slow test-seeds test-all test-range spec bench bench-quick chaos lint format clean .venv
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
 # For `make test`: one more worker than cores, because some tests block on a disk or a subprocess.
 WORKERS ?= $(shell expr $$(nproc) + 1)
+# For `make test-all`: PART=2/8 runs the second of eight parts.
+PART ?= 1/1
+# For `make test-seeds`: the first seed. It is a checksum of the commit ID or, without a repository, of the source.
+CHECKSUM = $(firstword $(shell { test -e .git && git rev-parse HEAD \
+	|| find rayraft tests -name '*.py' | LC_ALL=C sort | xargs cat; } | cksum))
+FROM ?= $(CHECKSUM)
+# For `make test-slow`: each commit takes the next share. Without the full history, the checksum picks one.
+SHARE ?= $(shell test -e .git && test "$$(git rev-parse --is-shallow-repository)" = false \
+	&& git rev-list --count HEAD || echo $(CHECKSUM))
 
 .venv: $(STAMP)
 
-$(STAMP): pyproject.toml
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[dev]' $(PINS)
-	touch $@
+# Installs rayraft with the extras $(1).
+define install
+test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[$(1)]' $(PINS)
+touch $@
+endef
 
-demo: $(STAMP)
+$(STAMP): pyproject.toml
+	$(call install,dev)
+
+$(STAMP)-%: pyproject.toml
+	$(call install,$*)
+
+demo: $(STAMP)-plot
 	$(BIN)/rayraft demo
 
 test: $(STAMP)
@@ -31,9 +48,17 @@ test: $(STAMP)
 test-long: $(STAMP)
 	$(BIN)/python -m pytest -m 'long and not slow' -n 2 --dist load
 
+test-slow: $(STAMP)
+	@echo 'To repeat this run: make test-slow SHARE=$(SHARE)'
+	$(BIN)/python -m pytest -m slow --share $(SHARE) --verbose --durations=5
+
+test-seeds: $(STAMP)
+	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
+	$(BIN)/rayraft simulate --mixed --from $(FROM) --seeds 300
+
 test-all: $(STAMP)
-	$(BIN)/python -m pytest
-	$(BIN)/python -m pytest -m 'not slow and cluster' -n 2 --dist loadfile --no-links
+	$(BIN)/python -m pytest --part $(PART)
+	$(BIN)/python -m pytest -m 'not slow and cluster' -n 2 --dist loadfile --no-links --part $(PART)
 
 # The oldest and newest supported versions. Both Python versions must be installed.
 test-range:
@@ -41,7 +66,7 @@ test-range:
 	$(MAKE) test VENV=.venv-newest PYTHON=python3.14
 
 # Regenerates the reference pages, then builds the site.
-docs: $(STAMP)
+docs: $(STAMP)-docs
 	$(BIN)/python docs/api_reference.py
 	$(BIN)/python docs/cli_reference.py
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
@@ -50,13 +75,13 @@ docs: $(STAMP)
 spec: $(STAMP)
 	$(BIN)/python -m pytest --durations=0 tests/spec
 
-bench: $(STAMP)
+bench: $(STAMP)-plot,peers,archive
 	$(BIN)/rayraft bench --only all --repeats 3 --html bench-out
 
-bench-quick: $(STAMP)
+bench-quick: $(STAMP)-peers
 	$(BIN)/rayraft bench quick
 
-chaos: $(STAMP)
+chaos: $(STAMP)-plot
 	$(BIN)/rayraft chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 lint: $(STAMP)

@@ -19,7 +19,7 @@ from hypothesis import settings
 
 from rayraft.lab.offline import offline_environment
 
-pytest_plugins = ["tests.s3", "tests.azurite"]
+pytest_plugins = ["tests.s3", "tests.azurite", "tests.parts"]
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
