@@ -36,9 +36,9 @@ from rayraft.ray.registry import with_group_record
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
-from rayraft.replica.forked import POLL_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork, has_memory_to_fork
+from rayraft.replica.forked import POLL_SECONDS, ChildFailed, OutOfHeadroom
 from rayraft.replica.headroom import estimate_pickle_memo_bytes, format_megabytes, headroom, state_bytes
-from rayraft.replica.pausing import StateReaderThread
+from rayraft.replica.state_reader import StateReader
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.event_log import read_events
 
@@ -47,8 +47,7 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 LEADER_WATCH_TIMEOUT_SECONDS = 30.0
 LIVENESS_LONG_POLL_SECONDS = 60.0
 SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
-DIGEST_TIMEOUT_SECONDS = 120.0  # a forked child may queue for up to `forked.MAX_LOCK_WAIT_SECONDS`
-BYTES_PER_DIGEST_TIMEOUT = 512 << 20  # a larger state gets proportionally more time, since a retry starts over
+DIGEST_TIMEOUT_SECONDS = 60.0  # see `StateReader`; short, because the call occupies one of the actor's threads
 
 
 def concurrency_groups(links: bool) -> dict[str, int]:
@@ -252,10 +251,11 @@ class Node(Lifecycle):
         Client sessions are excluded, so a group restored from a backup has the same digest. A witness has no state and
         returns an empty digest.
         """
+        reader = StateReader(DIGEST_TIMEOUT_SECONDS)
         try:
             with contextlib.suppress(OutOfHeadroom):
-                return _digest(self, may_fork=True)
-            return _digest(self, may_fork=False)
+                return _digest(self, reader)
+            return _digest(self, reader)  # this time without a fork
         except ChildFailed as error:
             raise StorageError(
                 f"node {self._spec.node_id} could not compute the digest of its state: {error}"
@@ -355,23 +355,14 @@ def _run_when_state_is_idle(node: Node, function: Callable[[Replica], Result]) -
         time.sleep(POLL_SECONDS)
 
 
-def _digest(node: Node, *, may_fork: bool) -> tuple[int, bytes]:
-    index, worker = node._running().run(lambda replica: _begin_digest(replica, may_fork=may_fork))
-    seconds = DIGEST_TIMEOUT_SECONDS * (1 + state_bytes() // BYTES_PER_DIGEST_TIMEOUT)
-    return index, b"" if worker is None else worker.wait(seconds)
+def _digest(node: Node, reader: StateReader) -> tuple[int, bytes]:
+    def start(replica: Replica) -> int:
+        index = replica.raft.log.applied
+        if not replica.raft.is_witness:
+            reader.start(replica.machine.object_digest, replica.apply_pause.at(index))
+        return index
 
-
-def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, ForkedChild | StateReaderThread | None]:
-    """Compute the digest in a forked child if memory allows, or else on a thread while the node pauses.
-
-    A million keys take a second, and a leader that stalls for that long is deposed.
-    """
-    index, digest = replica.raft.log.applied, replica.machine.object_digest
-    if replica.raft.is_witness:
-        return index, None
-    if may_fork and has_memory_to_fork():
-        with contextlib.suppress(OSError):
-            return index, fork(digest)
-    reader = StateReaderThread(digest)
-    replica.apply_pause.pause_for_reader(reader, index)
-    return index, reader
+    index, digest = node._running().run(start), None
+    while reader.busy and (digest := reader.poll()) is None:
+        time.sleep(POLL_SECONDS)
+    return index, digest or b""

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.forked import ChildFailed
-from rayraft.replica.pausing import StateReaderThread
+from rayraft.replica.pausing import Pause, StateReaderThread
 from rayraft.replica.snapshotter import ForkSnapshotter, SaveStateCallback, SnapshotNotSaved, snapshot_not_saved_error
+from rayraft.replica.state_reader import HANG_TIMEOUT_SECONDS
 from rayraft.storage.files import remove_in_background
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.storage.state_db import StateDatabase
@@ -18,8 +19,8 @@ CHECKPOINT_DIRECTORY = "checkpoint"  # inside the staging directory, because Roc
 LARGE_PICKLE_BYTES = 8 << 20  # the objects in such a pickle may take `LARGE_STATE_BYTES` of memory
 
 
-class Checkpointer(ForkSnapshotter):
-    """A `ForkSnapshotter` that adds the files of the node's database, if it has any.
+class Checkpointer:
+    """A `Snapshotter` that saves the memory with a `ForkSnapshotter`, and adds the database's files if it has any.
 
     1. The database is frozen in the same turn in which the memory is captured, so both are at the same entry. Later
        commands write to the buffer in memory, so the node does not pause.
@@ -28,11 +29,17 @@ class Checkpointer(ForkSnapshotter):
     """
 
     def __init__(
-        self, store: FileSnapshotStore, database: StateDatabase, timeout: float = 300.0, *, is_backup: bool = False
+        self,
+        store: FileSnapshotStore,
+        database: StateDatabase,
+        timeout: float = HANG_TIMEOUT_SECONDS,
+        *,
+        is_backup: bool = False,
     ) -> None:
-        super().__init__(store, timeout=timeout)
-        self._final_store, self._database, self._is_backup = store, database, is_backup
+        self._memory = ForkSnapshotter(store, timeout=timeout)
+        self._store, self._database, self._is_backup = store, database, is_backup
         self._staging: Path | None = None
+        self._staging_store = store
         self._worker: StateReaderThread | None = None  # creates the checkpoint, and then commits the snapshot
         self._saved_memory: SnapshotMeta | None = None
         self._is_committing = False
@@ -41,26 +48,25 @@ class Checkpointer(ForkSnapshotter):
 
     @property
     def busy(self) -> bool:
-        return self._staging is not None or super().busy
+        return self._staging is not None or self._memory.busy
+
+    def prepare(self) -> bool:
+        return self._memory.prepare()
 
     def would_pause_long(self) -> bool:
         """RocksDB's buffers make the process look like a large state, but they are not saved during the pause."""
-        return not (self._has_little_in_memory and self._database.has_files) and super().would_pause_long()
+        return not (self._has_little_in_memory and self._database.has_files) and self._memory.would_pause_long()
 
-    def begin(self, meta: SnapshotMeta, save: SaveStateCallback) -> StateReaderThread | None:
-        self._store = self._final_store
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause) -> None:
         if not self._database.has_files:
-            return super().begin(meta, save)
+            self._memory.begin(meta, save, pause)
+            return
         try:
-            staging = self._final_store.new_staging_directory()
-            self._store = FileSnapshotStore(staging)
+            staging = self._store.new_staging_directory()
+            self._staging_store = FileSnapshotStore(staging)
         except Exception as error:
             raise SnapshotNotSaved(snapshot_not_saved_error(meta, str(error))) from error
-        try:
-            reader = super().begin(meta, save)
-        except SnapshotNotSaved:
-            remove_in_background([staging])
-            raise
+        self._memory.begin(meta, save, pause, self._staging_store)
         self._staging, self._meta, self._saved_memory, self._is_committing = staging, meta, None, False
         known = self._database.known_files  # the database may be replaced before the commit
         self._known_files = dict(known) if self._is_backup else known  # a slow backup would forget newer files
@@ -69,7 +75,6 @@ class Checkpointer(ForkSnapshotter):
         self._worker = StateReaderThread(lambda: self._create_checkpoint(staging, thaw))
         if self._worker.has_ended():  # perhaps because no thread could be started
             thaw()
-        return reader
 
     def _create_checkpoint(self, staging: Path, thaw: Callable[[], None]) -> bytes:
         try:
@@ -84,13 +89,13 @@ class Checkpointer(ForkSnapshotter):
     def poll(self) -> SnapshotMeta | None:
         staging, worker = self._staging, self._worker
         if staging is None or worker is None:
-            return super().poll()
+            return self._memory.poll()
         try:
-            self._saved_memory = self._saved_memory or super().poll()
+            self._saved_memory = self._saved_memory or self._memory.poll()
             if (meta := self._saved_memory) is None or worker.result() is None:
                 return None
         except (SnapshotNotSaved, ChildFailed) as error:
-            self.close()
+            self._discard_staging()
             if isinstance(error, SnapshotNotSaved):
                 raise
             raise SnapshotNotSaved(snapshot_not_saved_error(self._meta, str(error))) from error
@@ -102,12 +107,15 @@ class Checkpointer(ForkSnapshotter):
         return None
 
     def _commit(self, meta: SnapshotMeta, staging: Path) -> bytes:
-        self._has_little_in_memory = self._store.size(meta) < LARGE_PICKLE_BYTES
-        self._final_store.commit_files(meta, staging, self._known_files)
+        self._has_little_in_memory = self._staging_store.size(meta) < LARGE_PICKLE_BYTES
+        self._store.commit_files(meta, staging, self._known_files)
         return b""
 
     def close(self) -> None:
-        super().close()
+        self._memory.close()
+        self._discard_staging()
+
+    def _discard_staging(self) -> None:
         if self._staging is not None and self._worker is not None:
             self._worker.join()
             remove_in_background([self._staging])

@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Sequence
 
+import rayraft.replica.compaction_policy as policy
 from rayraft.machine.protocol import StateMachine
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
@@ -18,7 +19,7 @@ from rayraft.replica.disk_state import DiskState
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import ApplyPause
-from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork, SnapshotNotSaved, Snapshotter
+from rayraft.replica.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.replica.status import Counters
 from rayraft.replica.transfer import SnapshotSender
 from rayraft.storage.protocol import LogStore, SnapshotStore
@@ -61,64 +62,43 @@ class Compaction:
         counters: Counters,
         disk: DiskState | None = None,
     ) -> None:
-        self._disk = disk
-        self._replay_seconds = 0.0  # spent applying entries since the last snapshot began
-        self._snapshot_began_at = self._last_snapshot_seconds = 0.0
+        self._config, self._raft, self._machine, self._disk = config, raft, machine, disk
+        self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
+        self._health, self._apply_pause, self._applier = health, pause, applier
+        self._divergence_check, self._snapshot_sender = divergence_check, sender
+        self._admission, self._counters = admission, counters
+        self._interval = policy.first_interval(config, raft.id, raft.configuration.members(), store.snapshot().index)
         # The log size between consecutive snapshots, by the index of the later one; only for snapshots with files.
         self._interval_bytes: dict[int, int] = {}
-        self._config, self._raft, self._machine = config, raft, machine
-        self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
-        self._health, self._apply_pause, self._applier, self._divergence_check = (
-            health,
-            pause,
-            applier,
-            divergence_check,
-        )
-        self._snapshot_sender, self._admission, self._counters = sender, admission, counters
-        # The sizes of the most recently applied entries, in log order.
-        self._recent_entry_sizes = deque[int](maxlen=config.snapshot_trailing)
-        self._entries_between_snapshots, self._bytes_since_snapshot = self._staggered_first_snapshot_schedule()
-        # The index of the last snapshot attempt, or of the snapshot that the state was restored from.
-        self._last_snapshot_attempt_index = store.snapshot().index
+        self._recent_entry_sizes = deque[int](maxlen=config.snapshot_trailing)  # of applied entries, in log order
+        self._snapshot_began_at = self._last_snapshot_seconds = 0.0
         self._snapshot_requested = False
-        self._leadership_transfer_attempted = (
-            False  # whether a leadership transfer was attempted for the snapshot that is due
-        )
+        self._leadership_transfer_attempted = False  # for the snapshot that is due
         self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
         self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
         self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
 
-    def _staggered_first_snapshot_schedule(self) -> tuple[int, int]:
-        """Return the number of entries until the first snapshot, and the byte count to start from.
-
-        Each member starts at a different point in the interval, so that members do not all take snapshots at once.
-        """
-        config, members = self._config, sorted(self._raft.configuration.members())
-        if self._raft.id not in members:
-            return config.snapshot_entries, 0
-        share = members.index(self._raft.id) / len(members)
-        return max(1, round((1 - share) * config.snapshot_entries)), int(share * config.snapshot_bytes)
-
     # --- notifications from the replica -------------------------------------------------------------------------------
 
     def on_applied(self, entries: Sequence[Entry], seconds: float) -> None:
         """Count newly applied entries, which took ``seconds``, toward the next snapshot."""
+        interval = self._interval
         for entry in entries:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
-            self._bytes_since_snapshot += size
+            interval.log_bytes += size
             self._recent_entry_sizes.append(size)
-        applied = entries[-1].index - self._last_snapshot_attempt_index
-        if applied >= self._entries_between_snapshots or self._bytes_since_snapshot >= self._config.snapshot_bytes:
+        applied = entries[-1].index - interval.start_index  # `is_snapshot_due`, inlined because every put comes here
+        if applied >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
             self.has_work = True
         if self._disk is not None and self._disk.rows.next_table:
-            self._replay_seconds += seconds
+            interval.replay_seconds += seconds
             self.has_work = self.has_work or self._is_replay_too_long()
 
     def on_state_replaced(self, index: int) -> None:
         """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
-        self._last_snapshot_attempt_index, self.has_work = max(self._last_snapshot_attempt_index, index), True
+        self._interval.start_index, self.has_work = max(self._interval.start_index, index), True
 
     def drop_pending_snapshot(self) -> None:
         """Drop any snapshot that is requested or not yet recorded in the log store, because the state is incorrect."""
@@ -157,8 +137,8 @@ class Compaction:
             self._snapshots.discard_except(snapshot)
         else:
             self.load(snapshot)
-        self._pending_snapshot, self._bytes_since_snapshot, self.last_snapshot_error = None, 0, ""
-        self._replay_seconds = 0.0
+        self._pending_snapshot, self.last_snapshot_error = None, ""
+        self._interval.log_bytes, self._interval.replay_seconds = 0, 0.0
         self._recent_entry_sizes.clear()
         self._counters.snapshots_installed += 1
 
@@ -179,17 +159,14 @@ class Compaction:
         return self._pending_snapshot.index if self._pending_snapshot is not None else 0
 
     def _snapshot_due(self) -> bool:
-        entries = self._raft.log.applied - self._last_snapshot_attempt_index
-        return entries >= self._entries_between_snapshots or (
-            entries > 0 and self._bytes_since_snapshot >= self._config.snapshot_bytes
-        )
+        return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)
 
     def _is_replay_too_long(self) -> bool:
         """Return whether a state on disk should be saved early, because that is cheaper than replaying the log."""
         limit = self._config.max_replay_time
         return (
             limit is not None
-            and self._replay_seconds >= max(limit, self._last_snapshot_seconds)
+            and self._interval.replay_seconds >= max(limit, self._last_snapshot_seconds)
             and self._pending_snapshot is None
             and self.pinned_snapshot is None
             and not self._snapshot_sender.transfers_by_follower
@@ -213,9 +190,8 @@ class Compaction:
         Requested snapshots are exempt, because a node may be waiting for the leader's snapshot, and every node may have
         received the same request.
         """
-        snapshotter = self._snapshotter
         may = not (self._leadership_transfer_attempted or self._snapshot_requested)
-        if may and isinstance(snapshotter, ForkSnapshotter) and snapshotter.would_pause_long():
+        if may and self._snapshotter.would_pause_long():
             self._leadership_transfer_attempted = True
             self._raft.transfer_to_best_follower()
         return self._leadership_transfer_attempted and bool(self._raft.transferring)
@@ -236,7 +212,7 @@ class Compaction:
                     self._record_snapshot_and_compact()  # there is still no verdict, and the log must not grow forever
                 self.begin_snapshot()
         except RetryWithoutFork:
-            self._last_snapshot_attempt_index, self._entries_between_snapshots = self._store.snapshot().index, 1
+            self._interval.start_index, self._interval.max_entries = self._store.snapshot().index, 1
         except SnapshotNotSaved as error:  # the log is still complete, so retry when the next snapshot is due
             if not self.last_snapshot_error:
                 log.warning("node %d: %s", self._raft.id, error)
@@ -251,7 +227,7 @@ class Compaction:
     def begin_snapshot(self) -> None:
         """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
         self._snapshot_requested, self._leadership_transfer_attempted, self.has_work = False, False, True
-        self._replay_seconds, self._snapshot_began_at = 0.0, self._raft.now
+        self._interval.replay_seconds, self._snapshot_began_at = 0.0, self._raft.now
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.in_effect_at(index)
@@ -263,23 +239,11 @@ class Compaction:
             return
         self._pending_snapshot = None
         if not self._machine.is_in_memory:
-            self._interval_bytes[index] = self._bytes_since_snapshot
+            self._interval_bytes[index] = self._interval.log_bytes
             self._machine.collect_garbage()
-        self._bytes_since_snapshot, self._last_snapshot_attempt_index = 0, index
-        self._entries_between_snapshots = self._config.snapshot_entries
-        self._first_index_to_keep = index + 1 - self._trailing_entry_count()
-        reader = self._snapshotter.begin(SnapshotMeta(index, term, members), self._machine.save)
-        self._apply_pause.pause_for_reader(reader, index)
-
-    def _trailing_entry_count(self) -> int:
-        """Return how many entries to keep in the log, so that a slightly lagging follower needs no snapshot."""
-        count, remaining = 0, self._config.snapshot_trailing_bytes
-        for size in reversed(self._recent_entry_sizes):
-            remaining -= size
-            if remaining < 0:
-                break
-            count += 1
-        return count
+        self._interval = policy.Interval(index, self._config.snapshot_entries)
+        self._first_index_to_keep = index + 1 - policy.trailing_entry_count(self._config, self._recent_entry_sizes)
+        self._snapshotter.begin(SnapshotMeta(index, term, members), self._machine.save, self._apply_pause.at(index))
 
     def _record_snapshot_if_verified(self) -> None:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
@@ -312,38 +276,16 @@ class Compaction:
         self.last_snapshot_error = ""
 
     def _compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
-        archive = self._machine.archive
-        if archive.attachment is not None and not archive.fenced:
-            if archive.log_bytes - archive.archived_bytes <= archive.attachment.settings.max_backlog_bytes:
-                keep_from = min(keep_from, archive.archived_index + 1)
-            if self.pinned_snapshot is not None:
-                keep_from = min(keep_from, self.pinned_snapshot.index + 1)
+        first = self._store.first_index()
+        keep_from = min(keep_from, policy.first_index_for_archive(self._machine.archive, self.pinned_snapshot))
         if self._snapshots.has_files(snapshot):
-            keep_from = min(keep_from, self._first_index_for_followers(self._snapshots.size(snapshot)))
-        self._store.compact(snapshot, max(self._store.first_index(), keep_from))
+            followers = {node: progress for node, progress in self._raft.progress.items() if node != self._raft.id}
+            transfers, limit = self._snapshot_sender.transfers_by_follower, self._snapshots.size(snapshot)
+            receiving = {node: transfer.request.snapshot.index for node, transfer in transfers.items()}
+            needed = policy.first_index_for_followers(followers, receiving, first, self._interval_bytes, limit)
+            keep_from = min(keep_from, needed)
+        self._store.compact(snapshot, max(first, keep_from))
         self._interval_bytes = {index: size for index, size in self._interval_bytes.items() if index >= keep_from}
-
-    def _first_index_for_followers(self, limit: int) -> int:
-        """Return the first entry that a lagging follower needs, if that takes at most ``limit`` bytes of log.
-
-        A large state takes longer to transfer than the interval between snapshots, so without this the follower would
-        need another snapshot each time that it has received one.
-        """
-        transfers, first = self._snapshot_sender.transfers_by_follower, self._store.first_index()
-        positions = [
-            transfers[node].request.snapshot.index
-            if node in transfers
-            else (progress.match if progress.match + 1 >= first else progress.next - 1)  # it may be installing one
-            for node, progress in self._raft.progress.items()
-            if node != self._raft.id and not progress.witness
-        ]
-        affordable = [
-            position + 1
-            for position in positions
-            if position + 1 >= first
-            and sum(size for index, size in self._interval_bytes.items() if index > position) <= limit
-        ]
-        return min(affordable, default=UNBOUNDED_INDEX)
 
     def close(self) -> None:
         self._snapshotter.close()

@@ -20,10 +20,11 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, total_entry_size
 from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.digester import MUTATING_QUERY_SEARCH_ID, Digester
 from rayraft.replica.divergence import Divergence, Verdict
+from rayraft.replica.forked import ChildFailed
 from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.pausing import ApplyPause
+from rayraft.replica.state_reader import InlineReader, StateReader
 from rayraft.replica.status import Counters
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
@@ -38,6 +39,7 @@ CHECK_INTERVAL_SECONDS = 60.0  # seconds between comparisons while the state kee
 MAX_DIGEST_TIME_SHARE = 0.002  # maximum fraction of a node's time spent on digests triggered by that interval
 # Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
 MAX_PAUSED_TIME_SHARE = 0.1
+MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for queries that modify the state
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -77,7 +79,7 @@ class DivergenceCheck:
         machine: StateMachine,
         store: LogStore,
         snapshots: SnapshotStore,
-        digester: Digester,
+        digester: StateReader | InlineReader,
         health: StateHealth,
         pause: ApplyPause,
         counters: Counters,
@@ -88,7 +90,7 @@ class DivergenceCheck:
         self._raft, self._machine, self._store, self._snapshots = raft, machine, store, snapshots
         self._health, self._apply_pause, self._counters = health, pause, counters
         self._send, self._halt = send, halt
-        self.digester = digester
+        self.digester, self._digested_index = digester, 0
         self._on_divergence = on_divergence
         self._interval_entries = config.digest_entries  # entries between digest points; 0 disables them
         snapshot_index = store.snapshot().index
@@ -199,15 +201,18 @@ class DivergenceCheck:
         turn = self._comparison.digest_start_at
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
             self._lift_apply_limit()
-            reader = self.digester.begin(self.latest_digest_index, self._machine.digest)
-            self._paused_for_last_digest = reader is not None
-            self._apply_pause.pause_for_reader(reader, self.latest_digest_index)
+            self._digested_index, pauses = self.latest_digest_index, self._apply_pause.pause_count
+            self.digester.start(self._machine.digest, self._apply_pause.at(self._digested_index))
+            self._paused_for_last_digest = self._apply_pause.pause_count > pauses
 
     def _poll_digester(self) -> None:
         """Collect this node's finished state digest, and compare it with the other digests if they have arrived."""
-        if (done := self.digester.poll()) is None:
-            return
-        index, digest = done
+        try:
+            if (digest := self.digester.poll()) is None:
+                return
+        except ChildFailed:  # the state has moved on, so this index gets no digest
+            digest = b""
+        index = self._digested_index
         if index == MUTATING_QUERY_SEARCH_ID:
             self._on_mutating_query_search_done(digest)
             return
@@ -259,7 +264,7 @@ class DivergenceCheck:
 
     def reset(self, index: int) -> None:
         """Start over after the state was replaced from a snapshot at ``index`` that other nodes have verified."""
-        self.digester.close()
+        self.digester.cancel()
         self._lift_apply_limit()
         newest = self._comparison
         if newest.index <= index:
@@ -268,7 +273,8 @@ class DivergenceCheck:
             newest.digests[self._raft.id] = newest.early_verdict = None
         self.verified_index = max(self.verified_index, index)
         if self._health.halted is not None and self._machine.queries.guard is not None:
-            self.digester.begin(MUTATING_QUERY_SEARCH_ID, self._machine.queries.guard.find_mutating_queries)
+            self._digested_index = MUTATING_QUERY_SEARCH_ID
+            self.digester.start(self._machine.queries.guard.find_mutating_queries, pause=None)  # it modifies the state
         self.has_work = True
 
     # --- finding the cause --------------------------------------------------------------------------------------------

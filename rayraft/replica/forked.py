@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Final
 
 from rayraft.machine.user_code import is_user_code_running
-from rayraft.replica.headroom import headroom, heap_bytes
+from rayraft.replica.headroom import headroom
 
 CHILD_NICE_INCREMENT = (
     5  # added to the parent's; under contention the child gets a third of its share, enough to finish in time
@@ -137,14 +137,6 @@ class ForkedChild:
         if self._pidfd is not None:
             return os.waitid(os.P_PIDFD, self._pidfd, options) is not None
         return os.waitid(os.P_PID, self.pid, options) is not None
-
-
-def has_memory_to_fork(extra: int = 0) -> bool:
-    """Return whether there is enough free memory to fork a child that allocates ``extra`` bytes.
-
-    Reading a Python object updates its reference count, so a pass over the state may duplicate every page.
-    """
-    return heap_bytes() + extra <= headroom()
 
 
 def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> ForkedChild:

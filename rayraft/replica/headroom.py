@@ -80,6 +80,14 @@ def state_bytes() -> int:
     return max(0, heap_bytes() - _HEAP_BYTES_AT_IMPORT)
 
 
+def has_memory_to_fork(extra: int = 0) -> bool:
+    """Return whether there is enough free memory to fork a child that allocates ``extra`` bytes.
+
+    Reading a Python object updates its reference count, so a pass over the state may duplicate every page.
+    """
+    return heap_bytes() + extra <= headroom()
+
+
 def estimate_pickle_memo_bytes() -> int:
     """Estimate the peak size of the C pickler's memo if it visits every object in this process.
 

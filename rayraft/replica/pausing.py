@@ -6,8 +6,10 @@ term and a follower still counts toward the quorum.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable
+from functools import partial
 
 from rayraft.errors import QueryAborted
 from rayraft.machine.user_code import UserCall
@@ -26,11 +28,10 @@ def endless_query_error() -> QueryAborted:
 
 
 class StateReaderThread:
-    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.pause_for_reader` at
-    once.
-    """
+    """A thread with the interface of a `ForkedChild`."""
 
     def __init__(self, work: Callable[[], bytes]) -> None:
+        self.pid = os.getpid()
         self._outcome: bytes | str | None = None  # the result, or an error message
         self._thread = threading.Thread(target=self._run, args=(work,), name="rayraft-reader", daemon=True)
         try:
@@ -53,16 +54,12 @@ class StateReaderThread:
             raise ChildFailed(outcome)
         return outcome
 
-    def join(self, seconds: float | None = None) -> None:
+    def join(self) -> None:
         if not self.has_ended():
-            self._thread.join(seconds)
+            self._thread.join()
 
-    def wait(self, seconds: float) -> bytes:
-        """Wait for the result. Raise ChildFailed on failure or after ``seconds``."""
-        self.join(seconds)
-        if (result := self.result()) is None:
-            raise ChildFailed(f"it did not finish within {seconds} s")
-        return result
+
+Pause = Callable[[StateReaderThread], None]  # keeps the state unchanged until the thread has ended
 
 
 class ApplyPause:
@@ -80,14 +77,14 @@ class ApplyPause:
         self.last_applicable_index = UNBOUNDED_INDEX  # the last index that may be applied
         self.pause_count = 0  # number of pauses so far for snapshots, digests and backups
 
-    def pause_for_reader(
-        self, reader: StateReaderThread | UserCall | None, index: int, *, is_query: bool = False
-    ) -> None:
-        """Hold the state at entry ``index`` until ``reader`` has finished. Do nothing if it is None."""
-        if reader is not None:
-            self.readers.append(reader)
-            self.last_applicable_index = self._raft.apply_limit = index
-            self.pause_count += not is_query
+    def at(self, index: int, *, is_query: bool = False) -> Pause:
+        return partial(self.pause_for_reader, index=index, is_query=is_query)
+
+    def pause_for_reader(self, reader: StateReaderThread | UserCall, index: int, *, is_query: bool = False) -> None:
+        """Hold the state at entry ``index`` until ``reader`` has finished."""
+        self.readers.append(reader)
+        self.last_applicable_index = self._raft.apply_limit = index
+        self.pause_count += not is_query
 
     def resume_if_readers_done(self, apply_limit: int) -> bool:
         """Resume applying entries, up to ``apply_limit``, if all readers have finished. Return whether they have."""

@@ -36,7 +36,8 @@ from rayraft.machine.user_code import UserCall, is_user_code_running
 from rayraft.raft.raft import Raft
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
-from rayraft.replica.forked import ChildFailed, has_memory_to_fork
+from rayraft.replica.forked import ChildFailed
+from rayraft.replica.headroom import has_memory_to_fork
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import MAX_QUERY_PAUSE_SECONDS, ApplyPause, endless_query_error
 from rayraft.replica.spool import Spool
@@ -100,6 +101,7 @@ class DeferredQuery:
     fetch_offset: int = 0  # the offset that it asks for
     ticket: int = 0  # 0 until the query is deferred
     has_oversized_reply: bool = False
+    fork_failed: bool = False
     method_names: frozenset[str] = frozenset()
     query: PreparedQuery | None = None  # set when the query starts beside the event loop
     reply_spool: Spool | None = None  # holds the current segment
@@ -252,13 +254,14 @@ class QueryRunner:
     def _has_free_background_slot(self) -> bool:
         return sum(job.reply_spool is not None for job in self.deferred_queries.values()) < MAX_ACTIVE_DEFERRED_QUERIES
 
-    def _can_fork(self, *, runs_queries: bool) -> bool:
+    def _can_fork(self, job: DeferredQuery, *, runs_queries: bool) -> bool:
         is_safe = (
             not runs_queries
             or self._machine.queries.guard is None
             or sys.modules.keys().isdisjoint(FORK_UNSAFE_MODULES)
         )
-        return self._may_fork and is_safe and self._machine.is_in_memory and has_memory_to_fork()
+        is_allowed = self._may_fork and is_safe and self._machine.is_in_memory
+        return is_allowed and not job.fork_failed and has_memory_to_fork()
 
     def _start_in_background(
         self, job: DeferredQuery, question: PreparedQuery, results: list[Any] | None, *, may_pause: bool
@@ -267,23 +270,26 @@ class QueryRunner:
         if not self._has_free_background_slot():
             return
         write = partial(self._write_segment, job, question, results)
-        if self._can_fork(runs_queries=results is None):
-            if not is_user_code_running():
-                job.query, job.reply_spool = question, Spool()
-                job.reply_spool.write_in_child(partial(write, None))
-            return
+        if self._can_fork(job, runs_queries=results is None):
+            if is_user_code_running():
+                return
+            job.reply_spool = Spool()
+            if job.reply_spool.write_in_child(partial(write, None)):
+                job.query = question
+                return
+            job.fork_failed = True
+            self._close_spool(job)
         if not may_pause:  # in the middle of a turn, the applied index lags behind the state
             return
         job.method_names = job.method_names or _method_names_in_packet(question.packet)
         if results is None and self._stalls.has_stalled_a_peer(job.method_names):
             return
         job.query, job.reply_spool = question, Spool()
-        call = UserCall() if results is None else None
-        reader = job.reply_spool.write_in_thread(partial(write, call))
-        self._apply_pause.pause_for_reader(reader, self._raft.log.applied, is_query=True)
+        call, pause = UserCall() if results is None else None, self._apply_pause
+        job.reply_spool.write_in_thread(partial(write, call), pause.at(self._raft.log.applied, is_query=True))
         if call is not None:
             self._begin_stall(job, call, job.method_names, is_on_node_thread=False)
-            if reader.has_ended():  # perhaps because no thread could be started
+            if pause.readers[-1].has_ended():  # perhaps because no thread could be started
                 call.finish()
 
     def _write_segment(
@@ -353,7 +359,7 @@ class QueryRunner:
         seconds = now - running.started_at
         if seconds < MAX_QUERY_PAUSE_SECONDS:
             return
-        if job.reply is None and self._can_fork(runs_queries=True):  # the client's retry will run in a child
+        if job.reply is None and self._can_fork(job, runs_queries=True):  # the client's retry will run in a child
             if not self._raft.is_leader and seconds < MAX_FOLLOWER_STALL_SECONDS:
                 return
         elif job.reply is None:  # a retry would only end another node's process

@@ -39,7 +39,6 @@ from rayraft.replica.archiving import Archiving
 from rayraft.replica.clock import TurnClock
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.digester import Digester
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.due_timers import ScheduledCallProposer
@@ -54,6 +53,7 @@ from rayraft.replica.reading import ReadHandler
 from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.snapshotter import Snapshotter
 from rayraft.replica.stalls import STALL_REPORT_INDEX, QueryStalls
+from rayraft.replica.state_reader import InlineReader, StateReader
 from rayraft.replica.status import Counters, ReplicaStatus, Stuck
 from rayraft.replica.tracing import Tracing
 from rayraft.replica.transfer import SnapshotSender
@@ -100,7 +100,7 @@ class Replica:
         now: float,
         wall_clock: Callable[[], float],
         clock: Callable[[], float],
-        digester: Digester | None = None,
+        digester: StateReader | None = None,
         on_divergence: Callable[[Evidence], None] | None = None,
         deaths: CrashMarker | None = None,
         cluster_id: str = "",
@@ -132,9 +132,9 @@ class Replica:
         self.apply_pause = pause = ApplyPause(raft)
         self.admission = admission = Admission(machine.sessions)
         self.snapshot_sender = sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
-        digester, send = digester or Digester(), transport.send
+        reader, send = digester or InlineReader(), transport.send
         self.divergence_check = check = DivergenceCheck(
-            config, raft, machine, store, snapshots, digester, health, pause, counters, send, self.halt, on_divergence
+            config, raft, machine, store, snapshots, reader, health, pause, counters, send, self.halt, on_divergence
         )
         self.applier = applying = EntryApplier(raft.log, machine, deaths or CrashMarker(), health, check, self.halt)
         self.compaction = Compaction(
@@ -653,7 +653,7 @@ class Replica:
         """Stop all background work and release the disk."""
         self.query_runner.close()
         self.compaction.close()
-        self.divergence_check.digester.close()
+        self.divergence_check.digester.cancel()
         self.applier.close()
         if self.disk is not None:
             self.apply_pause.wait()

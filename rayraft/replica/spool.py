@@ -7,11 +7,13 @@ import os
 import tempfile
 import threading
 from collections.abc import Callable
+from math import inf
 from typing import BinaryIO
 
 from rayraft.machine.oversized import MAX_REPLY_BYTES
-from rayraft.replica.forked import ChildFailed, ForkedChild, fork, has_memory_to_fork
-from rayraft.replica.pausing import StateReaderThread
+from rayraft.replica.headroom import has_memory_to_fork
+from rayraft.replica.pausing import Pause
+from rayraft.replica.state_reader import StateReader
 
 WriteReplyCallback = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
 
@@ -26,18 +28,15 @@ class Spool:
         else:
             with tempfile.TemporaryFile(prefix="rayraft-reply-") as file:
                 self._fd = os.dup(file.fileno())
-        self._child: ForkedChild | None = None
-        self._reader: StateReaderThread | None = None
+        self.reader = StateReader(timeout=inf)  # a query may run for as long as its client waits
         self.size = 0  # known once the reply is complete
 
-    def write_in_child(self, write: WriteReplyCallback) -> None:
-        """Write the reply in a forked child, which sees the current state. Raise OSError if the fork fails."""
-        self._child = fork(lambda: self._write(write), keep=self._fd, background=False)
+    def write_in_child(self, write: WriteReplyCallback) -> bool:
+        """Write the reply in a forked child, which sees the current state. Return whether one has started."""
+        return self.reader.try_fork(lambda: self._write(write), keep=self._fd, background=False)
 
-    def write_in_thread(self, write: WriteReplyCallback) -> StateReaderThread:
-        """Write the reply in a thread. The state must not change until the thread has finished."""
-        self._reader = StateReaderThread(lambda: self._write(write))
-        return self._reader
+    def write_in_thread(self, write: WriteReplyCallback, pause: Pause) -> None:
+        self.reader.start_thread(lambda: self._write(write), pause)
 
     def _write(self, write: WriteReplyCallback) -> bytes:
         with open(self._fd, "wb", closefd=False) as stream:
@@ -45,34 +44,24 @@ class Spool:
 
     def read_in_thread(self, head: bytes) -> None:
         """Read the finished reply in a thread, so that `poll` returns ``head`` followed by the whole reply."""
-        self._reader = StateReaderThread(lambda: b"".join((head, os.pread(self._fd, self.size, 0))))
+        self.reader.start_thread(lambda: b"".join((head, os.pread(self._fd, self.size, 0))), pause=lambda _: None)
 
     def poll(self) -> bytes | None:
         """Return the result of the background work, or None while it runs. Raise ChildFailed if it failed."""
-        worker = self._child or self._reader
-        if worker is None:
-            raise ChildFailed("it was not started")
-        if (result := worker.result()) is not None:
-            self._kill_child()
+        if (result := self.reader.poll()) is not None:
             self.size = os.fstat(self._fd).st_size
         return result
 
     def read(self, offset: int, size: int) -> bytes:
         return os.pread(self._fd, size, min(offset, self.size))
 
-    def _kill_child(self) -> None:
-        if self._child is not None:
-            self._child.kill()
-            self._child = None
-
     def close(self) -> None:
         """Stop the work and free the file in a thread, because the kernel takes 0.1 s to free a large one."""
 
         def free() -> None:
-            if self._reader is not None:
-                self._reader.join()
+            self.reader.join()
             os.close(self._fd)
 
-        self._kill_child()
+        self.reader.cancel()
         with contextlib.suppress(RuntimeError):  # without a thread, the file stays open until the process exits
             threading.Thread(target=free, name="rayraft-spool", daemon=True).start()

@@ -15,7 +15,7 @@ from rayraft.machine import recursion
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.recursion import dumps, has_deep_stack, nesting_depth, set_recursion_headroom, with_deep_stack
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.forked import fork
+from rayraft.replica.forked import ForkedChild, fork
 from rayraft.replica.snapshotter import ForkSnapshotter
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.machine.support import ask, restored, run, saved
@@ -77,10 +77,10 @@ def test_a_deep_object_is_saved_and_restored(method: str) -> None:
 def test_a_copy_of_the_process_saves_and_compares_it(tmp_path: Path) -> None:
     machine, store, meta = chain(), FileSnapshotStore(tmp_path), SnapshotMeta(7, 2)
     snapshotter = ForkSnapshotter(store)
-    snapshotter.begin(meta, machine.save)
-    child = snapshotter._child
-    assert child is not None
-    child.process.wait(60.0)
+    snapshotter.begin(meta, machine.save, lambda thread: None)
+    child = snapshotter._reader.worker
+    assert isinstance(child, ForkedChild)
+    child.wait(60.0)
     with store.load(meta) as stream:
         other = ObjectMachine(Chain)
         other.restore(stream)

@@ -58,14 +58,6 @@ def test_a_node_goes_on_while_its_digest_is_computed(
         assert digest.result() == expected
 
 
-def test_a_node_that_can_not_be_copied_computes_its_digest_itself(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    def no_memory() -> int:
-        raise OSError("no memory")
-
-    monkeypatch.setattr(os, "fork", no_memory)
-    assert node.digest() == at_once(node)
-
-
 def test_a_state_without_a_digest_is_an_error(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(machine: ObjectMachine) -> bytes:
         raise ValueError("no order among these keys")
@@ -82,7 +74,8 @@ def test_a_digest_that_takes_too_long_is_an_error(node: Node, monkeypatch: pytes
 
     monkeypatch.setattr(ObjectMachine, "digest", hang)
     monkeypatch.setattr("rayraft.ray.node.DIGEST_TIMEOUT_SECONDS", 0.0)
-    with pytest.raises(StorageError, match="did not finish within"):
+    monkeypatch.setattr("rayraft.replica.state_reader.MAX_LOCK_WAIT_SECONDS", 0.0)
+    with pytest.raises(StorageError, match="hung for"):
         node.digest()
 
 

@@ -53,6 +53,22 @@ def start_replica(
     )
 
 
+def no_pause(thread: object) -> None:
+    """A `Pause` for work that must run in a child or synchronously."""
+    raise AssertionError("the work runs in a thread")
+
+
+class Clock:
+    """Replaces the ``time`` module."""
+
+    now = 0.0
+    step = 0.0  # added at each reading
+
+    def monotonic(self) -> float:
+        self.now += self.step
+        return self.now
+
+
 class Outbox:
     """A transport that keeps all messages."""
 

@@ -26,11 +26,11 @@ def digesting(group: Group) -> list[tuple[float, NodeId]]:
     for node, replica in group.replicas.items():
         digester = replica.divergence_check.digester
 
-        def begin(index: int, digest: Callable[[], bytes], node: NodeId = node, really: Any = digester.begin) -> None:
+        def start(digest: Callable[[], bytes], pause: Any, node: NodeId = node, really: Any = digester.start) -> None:
             begun.append((group.now, node))
-            really(index, digest)
+            really(digest, pause)
 
-        vars(digester)["begin"] = begin
+        vars(digester)["start"] = start
     return begun
 
 

@@ -10,13 +10,13 @@ import pytest
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry, SnapshotMeta
 from rayraft.replica.compaction import Compaction
-from rayraft.replica.digester import Digester
 from rayraft.replica.divergence import Verdict
 from rayraft.replica.divergence_check import DigestComparison, DivergenceCheck
 from rayraft.replica.halting import HaltedNodeRecovery
 from rayraft.replica.health import HaltReason
 from rayraft.replica.reading import ReadHandler
 from rayraft.replica.replica import Replica
+from rayraft.replica.state_reader import InlineReader
 from tests.replica import test_digest_turns as turns
 from tests.replica import test_divergence as stories
 from tests.replica.test_prepared import check_the_leader_logs_no_mark
@@ -106,14 +106,14 @@ def any_snapshot_will_do_for_a_rebuilding(patch: pytest.MonkeyPatch) -> None:
 
 def the_digest_is_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
     """The digest is computed only when it is asked for."""
-    begin, poll = Digester.begin, Digester.poll
+    start, poll = InlineReader.start, InlineReader.poll
 
-    def later(self: Digester) -> tuple[int, bytes] | None:
-        done: Any = poll(self)
-        return None if done is None else (done[0], done[1]())
+    def later(self: InlineReader) -> Any:
+        digest: Any = poll(self)
+        return digest and digest()
 
-    patch.setattr(Digester, "begin", lambda self, index, digest: begin(self, index, lambda: digest))
-    patch.setattr(Digester, "poll", later)
+    patch.setattr(InlineReader, "start", lambda self, digest, pause: start(self, lambda: digest, pause))
+    patch.setattr(InlineReader, "poll", later)
 
 
 def digests_are_told_once(patch: pytest.MonkeyPatch) -> None:

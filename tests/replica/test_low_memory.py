@@ -19,12 +19,14 @@ from rayraft.machine import recursion
 from rayraft.machine.requests import Consistency
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.replica import Replica, compaction, forked, lowmemory, snapshotter
-from rayraft.replica.digester import MUTATING_QUERY_SEARCH_ID, ForkDigester
+from rayraft.replica.health import HaltReason
 from rayraft.replica.lowmemory import save_snapshot_in_process
+from rayraft.replica.pausing import StateReaderThread
 from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork
+from rayraft.replica.state_reader import StateReader
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.replica.containers import GB, Container
-from tests.replica.support import Caller, Group, ask, result_of
+from tests.replica.support import Caller, Group, ask, no_pause, result_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 META = SnapshotMeta(7, 2)
@@ -64,8 +66,9 @@ class Cramped(Group):
     """Nodes with the snapshotter and the digester of a real process."""
 
     def start(self, node: NodeId, **more: Any) -> None:
-        super().start(node, digester=ForkDigester(), **more)
+        super().start(node, digester=StateReader(), **more)
         store: Any = self.snapshots[node]
+        store.bytes_saved_so_far = lambda meta, pid: None
         self.replicas[node].compaction._snapshotter = ForkSnapshotter(store)
 
     def step(self, seconds: float = 0.01) -> None:
@@ -123,7 +126,10 @@ def test_a_paused_leader_keeps_its_term_and_commits_but_leaves_the_state_alone()
 
 def test_a_leader_hands_over_before_it_pauses_for_a_large_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshotter, "LARGE_STATE_BYTES", 0)
-    group = Cramped(Tally, snapshot_entries=30)
+    assert_hands_over_before_it_pauses(Cramped(Tally, snapshot_entries=30))
+
+
+def assert_hands_over_before_it_pauses(group: Group) -> None:
     caller, first = write(group, 1), group.elect()
     while not first.apply_pause.pause_count:
         caller.submit(group.elect(), "add")
@@ -139,7 +145,7 @@ def test_a_node_with_a_backlog_does_not_pause_at_every_mark() -> None:
         group.rest()
     node = group.followers()[0].raft.id
     group.kill(node)
-    group.start(node, digester=ForkDigester())
+    group.start(node, digester=StateReader())
     while not group.all_equal():
         group[node].apply_pause.wait()
         group.step()
@@ -159,12 +165,12 @@ def test_a_fork_gives_up_when_the_headroom_shrinks_and_the_retry_does_not_fork(
         stream.write(b"state")
 
     container.leave(8 * GB)
-    assert saver.begin(META, save) is None
+    saver.begin(META, save, no_pause)
     with pytest.raises(RetryWithoutFork):
         eventually(saver.poll)
     container.leave(8 * GB)
-    assert saver.begin(META, save) is not None
-    assert eventually(saver.poll) == META
+    saver.begin(META, save, StateReaderThread.join)
+    assert saver.poll() == META
     with store.load(META) as file:
         assert file.read() == b"state"
 
@@ -186,9 +192,22 @@ def test_a_snapshot_whose_fork_gave_up_is_taken_again_at_once(monkeypatch: pytes
 
 
 def test_the_search_for_harmful_queries_never_runs_on_the_real_state() -> None:
-    digester = ForkDigester()
-    assert digester.begin(MUTATING_QUERY_SEARCH_ID, lambda: b"found") is None
-    assert digester.poll() == (MUTATING_QUERY_SEARCH_ID, b"")
+    group, searches = Cramped(Tally), list[None]()
+    node = group.elect()
+    node.machine.queries.guard.find_mutating_queries = lambda: searches.append(None) or b""  # type: ignore
+    node.halt(HaltReason.DIVERGED, node.raft.log.applied)
+    node.on_state_replaced(node.raft.log.applied)
+    group.rest()
+    assert not searches
+    assert not node.apply_pause.pause_count
+
+
+def test_a_leader_hands_over_before_it_retries_a_hung_snapshot_of_any_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshotter, "state_bytes", lambda: 0)
+    group = Cramped(Tally, snapshot_entries=30)
+    first: Any = group.elect()
+    first.compaction._snapshotter._reader.skips_next_fork = True
+    assert_hands_over_before_it_pauses(group)
 
 
 def test_the_search_for_a_command_is_skipped_if_its_copies_do_not_fit(container: Container) -> None:

@@ -142,7 +142,7 @@ def test_chunks_that_are_appended_wherever_they_belong_are_caught(monkeypatch: p
 
 
 def test_a_log_behind_a_snapshot_that_is_bounded_in_entries_alone_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Compaction, "_trailing_entry_count", lambda self: len(self._recent_entry_sizes))
+    monkeypatch.setattr("rayraft.replica.compaction_policy.trailing_entry_count", lambda config, sizes: len(sizes))
     with pytest.raises(AssertionError):
         test_replica.check_the_log_behind_a_snapshot_is_bounded_in_bytes()
 

@@ -37,7 +37,11 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(oversized, "MAX_INLINE_RESULT_BYTES", 5_000)
     monkeypatch.setattr(querying, "REPLY_CHUNK_BYTES", 3_000)
     monkeypatch.setattr(querying, "FORK_UNSAFE_MODULES", ())
-    monkeypatch.setattr(querying, "has_memory_to_fork", lambda: True)
+    set_memory_to_fork(monkeypatch, True)
+
+
+def set_memory_to_fork(patch: pytest.MonkeyPatch, is_enough: bool) -> None:
+    patch.setattr("rayraft.replica.headroom.heap_bytes", lambda: (-1 if is_enough else 1) << 70)
 
 
 class Reports:
@@ -168,7 +172,7 @@ def test_a_reply_above_the_limit_fails_alone_and_with_advice(monkeypatch: pytest
 @pytest.mark.parametrize("limit", [10_000, oversized.MAX_REPLY_BYTES])
 def test_the_reply_limit_applies_per_query(forks: bool, limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(oversized, "MAX_REPLY_BYTES", limit)
-    monkeypatch.setattr(querying, "has_memory_to_fork", lambda: forks)
+    set_memory_to_fork(monkeypatch, forks)
     values = {f"key{number}": bytes([number]) * 1_000 for number in range(40)}
     with forking(rayraft.KeyValue) as (group, kv):
         kv.put_many(values)
@@ -245,7 +249,7 @@ def test_a_query_that_nobody_fetches_is_killed(tmp_path: Path) -> None:
         )
         [job] = group.replica.query_runner.deferred_queries.values()
         assert job.reply_spool is not None
-        copy = job.reply_spool._child
+        copy = job.reply_spool.reader.worker
         assert copy is not None
         reports.close()
         until(lambda: group.pass_time(querying.FETCH_TIMEOUT_SECONDS) or group.do(copy.has_ended))  # type: ignore[func-returns-value]
@@ -255,7 +259,7 @@ def test_a_query_that_nobody_fetches_is_killed(tmp_path: Path) -> None:
 def test_without_a_fork_a_slow_query_runs_in_a_thread(
     why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(querying, "has_memory_to_fork", lambda: why != "memory")
+    set_memory_to_fork(monkeypatch, why != "memory")
     monkeypatch.setattr(querying, "FORK_UNSAFE_MODULES", () if why == "memory" else (next(iter(sys.modules)),))
     with forking(Reports, slow="when_open") as (group, reports):
         slow = reports.when_open.remote(str(tmp_path / "gate"))

@@ -16,8 +16,9 @@ from typing import BinaryIO
 import pytest
 
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica import snapshotter
-from rayraft.replica.forked import MAX_LOCK_WAIT_SECONDS
+from rayraft.replica import state_reader
+from rayraft.replica.forked import MAX_LOCK_WAIT_SECONDS, ForkedChild
+from rayraft.replica.pausing import StateReaderThread
 from rayraft.replica.snapshotter import (
     ForkSnapshotter,
     InlineSnapshotter,
@@ -27,6 +28,7 @@ from rayraft.replica.snapshotter import (
 )
 from rayraft.storage.memory import MemorySnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
+from tests.replica.support import Clock, no_pause
 from tests.storage.helpers import join_threads, open_files
 
 META = SnapshotMeta(7, 2)
@@ -58,16 +60,14 @@ def forking(store: FileSnapshotStore) -> Iterator[ForkSnapshotter]:
     snapshotter.close()
 
 
-def wait_for_child(snapshotter: ForkSnapshotter) -> None:
-    """Wait until the child has reported its result or has ended."""
-    child = snapshotter._child
-    assert child is not None
-    assert select.select([child.process.pipe], [], [], 30)[0], "the child did not end"
+def child_of(snapshotter: ForkSnapshotter) -> ForkedChild:
+    child = snapshotter._reader.worker
+    assert isinstance(child, ForkedChild)
+    return child
 
 
-def outcome(snapshotter: Snapshotter) -> SnapshotMeta | None:
-    if isinstance(snapshotter, ForkSnapshotter) and snapshotter._child is not None:
-        wait_for_child(snapshotter)
+def outcome(snapshotter: ForkSnapshotter) -> SnapshotMeta | None:
+    assert select.select([child_of(snapshotter).pipe], [], [], 30)[0], "the child did not end"
     return snapshotter.poll()
 
 
@@ -83,7 +83,7 @@ def content(store: FileSnapshotStore, meta: SnapshotMeta = META) -> bytes:
 
 def test_a_child_saves_the_state_as_it_was_when_it_began(store: FileSnapshotStore, forking: ForkSnapshotter) -> None:
     state = {"value": b"before"}
-    forking.begin(META, lambda stream: writes(state["value"])(stream))
+    forking.begin(META, lambda stream: writes(state["value"])(stream), no_pause)
     state["value"] = b"after"
     assert forking.busy
     assert outcome(forking) == META
@@ -94,7 +94,7 @@ def test_a_child_saves_the_state_as_it_was_when_it_began(store: FileSnapshotStor
 
 def test_a_large_state_is_saved_whole(store: FileSnapshotStore, forking: ForkSnapshotter) -> None:
     large = os.urandom(3 << 20)
-    forking.begin(META, writes(large))
+    forking.begin(META, writes(large), no_pause)
     assert outcome(forking) == META
     assert content(store) == large
 
@@ -102,12 +102,12 @@ def test_a_large_state_is_saved_whole(store: FileSnapshotStore, forking: ForkSna
 def test_a_state_that_can_not_be_saved_is_reported_with_its_reason_and_leaves_nothing(
     store: FileSnapshotStore, forking: ForkSnapshotter, tmp_path: Path
 ) -> None:
-    forking.begin(META, cannot_be_pickled)
+    forking.begin(META, cannot_be_pickled, no_pause)
     with pytest.raises(SnapshotNotSaved, match=r"index 7 .*cannot pickle '_thread.lock' object"):
         outcome(forking)
     assert not forking.busy
     assert list(tmp_path.iterdir()) == []
-    forking.begin(META, writes(b"better"))
+    forking.begin(META, writes(b"better"), no_pause)
     assert outcome(forking) == META
 
 
@@ -119,7 +119,7 @@ def test_whatever_the_child_raises_ends_only_the_child(forking: ForkSnapshotter)
     def fail(stream: BinaryIO) -> None:
         raise NoWords
 
-    forking.begin(META, fail)
+    forking.begin(META, fail, no_pause)
     with pytest.raises(SnapshotNotSaved, match="without a result"):
         outcome(forking)
 
@@ -128,7 +128,7 @@ def test_a_very_long_reason_is_cut(forking: ForkSnapshotter) -> None:
     def fail(stream: BinaryIO) -> None:
         raise ValueError("x" * (1 << 20))
 
-    forking.begin(META, fail)
+    forking.begin(META, fail, no_pause)
     with pytest.raises(SnapshotNotSaved, match="ValueError: xxx"):
         outcome(forking)
 
@@ -136,32 +136,19 @@ def test_a_very_long_reason_is_cut(forking: ForkSnapshotter) -> None:
 def test_a_child_that_is_killed_is_noticed_and_the_next_attempt_is_a_child_again(
     store: FileSnapshotStore, forking: ForkSnapshotter
 ) -> None:
-    forking.begin(META, lambda stream: signal.pause())
+    forking.begin(META, lambda stream: signal.pause(), no_pause)
     assert forking.poll() is None
-    assert forking._child is not None
-    os.kill(forking._child.process.pid, signal.SIGKILL)
+    os.kill(child_of(forking).pid, signal.SIGKILL)
     with pytest.raises(SnapshotNotSaved, match="killed"):
         outcome(forking)
-    forking.begin(META, writes(b"state"))
-    assert forking._child is not None
+    forking.begin(META, writes(b"state"), no_pause)
     assert outcome(forking) == META
-
-
-class Clock:
-    """Replaces ``time``."""
-
-    now = 0.0
-    step = 0.0  # each time it is read
-
-    def monotonic(self) -> float:
-        self.now += self.step
-        return self.now
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(snapshotter, "time", clock)
+    monkeypatch.setattr(state_reader, "time", clock)
     return clock
 
 
@@ -179,7 +166,7 @@ def test_a_child_that_gets_on_is_left_in_peace_however_long_it_takes(
             written.write_bytes(b"!")
             seen.read_bytes()
 
-    forking.begin(META, save)
+    forking.begin(META, save, no_pause)
     for _ in range(4):
         assert written.read_bytes() == b"!"
         clock.now += 299.0
@@ -196,7 +183,7 @@ def test_waiting_for_the_turn_of_a_copy_is_not_hanging(
     monkeypatch.setattr(tempfile, "tempdir", str(busy))
     lock = os.open(busy, os.O_RDONLY)
     fcntl.flock(lock, fcntl.LOCK_EX)
-    forking.begin(META, writes(b"state"))
+    forking.begin(META, writes(b"state"), no_pause)
     clock.now = 300.0 + MAX_LOCK_WAIT_SECONDS
     assert forking.poll() is None
     fcntl.flock(lock, fcntl.LOCK_UN)  # which the child has inherited
@@ -211,29 +198,24 @@ def test_a_child_that_gets_on_no_more_leaves_nothing_and_the_parent_saves_only_o
         stream.write(os.urandom(2 << 20))
         signal.pause()
 
-    forking.begin(META, hang)
-    assert forking._child is not None
-    while not forking._child.bytes_written:
+    forking.begin(META, hang, no_pause)
+    while not forking._reader._progress:
         assert forking.poll() is None
-    clock.step = 301.0
+    clock.step = 301.0 + MAX_LOCK_WAIT_SECONDS
     with pytest.raises(SnapshotNotSaved, match="hung"):
         poll_until_it_ends(forking)
     join_threads("rayraft-discard")
     assert list(tmp_path.iterdir()) == []
-    forking.begin(META, writes(b"state"))
-    assert forking._child is None
+    assert forking.would_pause_long()
+    forking.begin(META, writes(b"state"), StateReaderThread.join)
     assert forking.poll() == META
-    forking.begin(SnapshotMeta(8, 2), writes(b"newer"))
-    assert forking._child is not None
+    forking.begin(SnapshotMeta(8, 2), writes(b"newer"), no_pause)
     assert outcome(forking) == SnapshotMeta(8, 2)
 
 
-def test_after_a_child_that_hung_the_state_is_saved_by_the_parent(
-    store: FileSnapshotStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_after_a_child_that_hung_the_state_is_saved_by_the_parent(store: FileSnapshotStore, clock: Clock) -> None:
     """A lock that another thread held during the fork is never released in the child."""
-    monkeypatch.setattr("rayraft.replica.snapshotter.MAX_LOCK_WAIT_SECONDS", 0.0)
-    hanging = ForkSnapshotter(store, timeout=0.0)
+    hanging, clock.step = ForkSnapshotter(store), 1e9
     lock = threading.Lock()
 
     def save(stream: BinaryIO) -> None:
@@ -241,13 +223,31 @@ def test_after_a_child_that_hung_the_state_is_saved_by_the_parent(
             stream.write(b"state")
 
     with lock:
-        hanging.begin(META, save)
+        hanging.begin(META, save, no_pause)
         with pytest.raises(SnapshotNotSaved, match="hung"):
             poll_until_it_ends(hanging)
     assert not hanging.busy
-    hanging.begin(META, save)
+    hanging.begin(META, save, StateReaderThread.join)
     assert hanging.poll() == META
     assert content(store) == b"state"
+
+
+def test_a_hung_thread_is_reported_and_cannot_publish_its_snapshot(
+    forking: ForkSnapshotter, clock: Clock, tmp_path: Path
+) -> None:
+    gate = threading.Event()
+
+    def save(stream: BinaryIO) -> None:
+        gate.wait(60)
+        stream.write(b"state")
+
+    forking._reader.skips_next_fork, clock.step = True, 1e9
+    forking.begin(META, save, lambda thread: None)
+    with pytest.raises(SnapshotNotSaved, match="hung"):
+        poll_until_it_ends(forking)
+    gate.set()
+    forking.close()
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_where_the_kernel_reaps_children_snapshots_are_saved_and_failures_noticed(
@@ -255,10 +255,10 @@ def test_where_the_kernel_reaps_children_snapshots_are_saved_and_failures_notice
 ) -> None:
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
-        forking.begin(META, writes(b"state"))
+        forking.begin(META, writes(b"state"), no_pause)
         assert outcome(forking) == META
         assert content(store) == b"state"
-        forking.begin(SnapshotMeta(8, 2), cannot_be_pickled)
+        forking.begin(SnapshotMeta(8, 2), cannot_be_pickled, no_pause)
         with pytest.raises(SnapshotNotSaved, match="cannot pickle"):
             outcome(forking)
     finally:
@@ -267,9 +267,8 @@ def test_where_the_kernel_reaps_children_snapshots_are_saved_and_failures_notice
 
 def test_closing_ends_a_child_that_is_at_work(store: FileSnapshotStore) -> None:
     saving = ForkSnapshotter(store)
-    saving.begin(META, lambda stream: signal.pause())
-    assert saving._child is not None
-    pid = saving._child.process.pid
+    saving.begin(META, lambda stream: signal.pause(), no_pause)
+    pid = child_of(saving).pid
     saving.close()
     saving.close()
     join_threads("rayraft-reap")
@@ -277,7 +276,7 @@ def test_closing_ends_a_child_that_is_at_work(store: FileSnapshotStore) -> None:
         os.waitpid(pid, 0)
 
 
-def test_a_process_that_can_not_fork_goes_on_and_leaks_no_files(
+def test_a_process_that_cannot_fork_saves_in_a_thread_and_leaks_no_files(
     forking: ForkSnapshotter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_memory() -> int:
@@ -286,8 +285,8 @@ def test_a_process_that_can_not_fork_goes_on_and_leaks_no_files(
     monkeypatch.setattr(os, "fork", no_memory)
     before = open_files()
     for _ in range(3):
-        with pytest.raises(SnapshotNotSaved, match="allocate"):
-            forking.begin(META, writes(b"state"))
+        forking.begin(META, writes(b"state"), StateReaderThread.join)
+        assert forking.poll() == META
     assert not forking.busy
     assert open_files() <= before
 
@@ -295,7 +294,7 @@ def test_a_process_that_can_not_fork_goes_on_and_leaks_no_files(
 def test_finished_children_leak_no_files(forking: ForkSnapshotter) -> None:
     before = open_files()
     for index in range(1, 4):
-        forking.begin(SnapshotMeta(index, 1), writes(b"state"))
+        forking.begin(SnapshotMeta(index, 1), writes(b"state"), no_pause)
         assert outcome(forking) == SnapshotMeta(index, 1)
     join_threads("rayraft-reap")
     assert open_files() <= before
@@ -305,9 +304,9 @@ def test_saving_in_the_process_itself_reports_alike() -> None:
     store = MemorySnapshotStore()
     inline = InlineSnapshotter(store)
     with pytest.raises(SnapshotNotSaved, match=r"index 7 .*cannot pickle"):
-        inline.begin(META, cannot_be_pickled)
+        inline.begin(META, cannot_be_pickled, no_pause)
     assert not inline.busy
-    inline.begin(META, writes(b"state"))
+    inline.begin(META, writes(b"state"), no_pause)
     assert inline.busy
     assert inline.poll() == META
     assert isinstance(store.load(META), io.BytesIO)

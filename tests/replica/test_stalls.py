@@ -16,9 +16,9 @@ from rayraft.machine.pieces import decode_reply_chunk, encode_chunk_request, wit
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.machine.user_code import UserCall
 from rayraft.replica import Replica, pausing, querying
-from rayraft.replica.digester import ForkDigester
 from rayraft.replica.forked import fork
 from rayraft.replica.stalls import REPORT_LIFETIME_SECONDS
+from rayraft.replica.state_reader import StateReader
 from tests.coordination.support import PATIENCE, until
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 
@@ -72,7 +72,7 @@ class Stalled:
         self.group = Group(Shop)
         self.node = self.group.elect()
         self.caller = Caller(self.group, self.node)
-        vars(self.node.query_runner)["_can_fork"] = lambda **_: can_fork
+        vars(self.node.query_runner)["_can_fork"] = lambda job, **_: can_fork
         self.tickets: list[bytes] = []
 
     def run(self, meanwhile: Callable[[], None]) -> None:
@@ -150,16 +150,18 @@ def test_a_stalled_leader_transfers_leadership_and_keeps_replicating() -> None:
 
 def check_no_fork_sees_a_half_built_table() -> None:
     stalled = Stalled()
-    digester, machine = ForkDigester(), stalled.node.machine
+    digester, machine = StateReader(), stalled.node.machine
     expected, readers = machine.digest(), list[Any]()
 
     def meanwhile() -> None:
         with pytest.raises(OSError, match="another thread"):
             fork(bytes).kill()
-        readers.append(digester.begin(1, machine.digest))
+        digester.start(machine.digest, readers.append)
 
     stalled.run(meanwhile)
-    assert readers[0].wait(PATIENCE) == expected
+    assert readers
+    digester.join()
+    assert digester.poll() == expected
 
 
 def test_no_fork_or_digest_sees_the_middle_of_a_query() -> None:

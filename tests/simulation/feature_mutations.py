@@ -433,9 +433,9 @@ def a_snapshot_ends_before_the_commit(patch: Patch) -> None:
     def mutant(self: Compaction) -> None:
         begin = self._snapshotter.begin
 
-        def later(meta: SnapshotMeta, save: Any) -> None:
+        def later(meta: SnapshotMeta, *rest: Any) -> None:
             index = self._raft.log.durable_index
-            begin(SnapshotMeta(index, self._raft.log.term(index) or 0, meta.configuration), save)
+            begin(SnapshotMeta(index, self._raft.log.term(index) or 0, meta.configuration), *rest)
 
         self._snapshotter.begin = later  # type: ignore[method-assign]
         try:

@@ -443,7 +443,7 @@ def snapshot_without_configuration(patch: Patch) -> None:
 
     def mutant(self: Compaction) -> None:
         begin = self._snapshotter.begin
-        self._snapshotter.begin = lambda meta, save: begin(SnapshotMeta(meta.index, meta.term), save)  # type: ignore
+        self._snapshotter.begin = lambda meta, *rest: begin(SnapshotMeta(meta.index, meta.term), *rest)  # type: ignore
         try:
             take(self)
         finally:

@@ -271,7 +271,10 @@ class DelayedSnapshotter:
             self._prepared_at = self.scheduler.now + self.delay
         return self.scheduler.now >= self._prepared_at
 
-    def begin(self, meta: SnapshotMeta, save: Callable[[BinaryIO], None]) -> None:
+    def would_pause_long(self) -> bool:
+        return False
+
+    def begin(self, meta: SnapshotMeta, save: Callable[[BinaryIO], None], pause: object) -> None:
         stream = io.BytesIO()
         save(stream)
         self._prepared_at = None

@@ -79,8 +79,7 @@ class BackupSource:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
         self._class_name = qualified_class_name(replica.machine.description.cls)  # an upgrade may have changed it
-        reader = self._snapshotter.begin(meta, replica.machine.backup_view())
-        replica.apply_pause.pause_for_reader(reader, index)
+        self._snapshotter.begin(meta, replica.machine.backup_view(), replica.apply_pause.at(index))
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:

@@ -41,10 +41,10 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
 from rayraft.replica.checkpointer import Checkpointer
-from rayraft.replica.digester import ForkDigester
 from rayraft.replica.disk_guard import DiskGuard, HostMemory
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.state_reader import StateReader
 from rayraft.replica.status import Stuck
 from rayraft.storage.crash_marker import CrashMarker
 from rayraft.storage.host_watermark import HostWatermark
@@ -148,7 +148,7 @@ class RaftLoop:
                 now=raft_time(),
                 wall_clock=time.time,
                 clock=raft_time,
-                digester=ForkDigester(),
+                digester=StateReader(),
                 on_divergence=self._find_divergence_cause,
                 deaths=CrashMarker.open_file(directory / "log" / "applying"),
                 cluster_id=identity.cluster_id,

@@ -19,7 +19,7 @@ def new_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Calla
     groups: list[DiskGroup] = []
 
     def start(*, forks: bool = False, **settings: Any) -> DiskGroup:
-        monkeypatch.setattr("rayraft.replica.snapshotter.has_memory_to_fork", lambda size: forks)
+        monkeypatch.setattr("rayraft.replica.state_reader.has_memory_to_fork", lambda size: forks)
         groups.append(DiskGroup(tmp_path / f"group-{len(groups)}", **settings))
         return groups[-1]
 

@@ -76,7 +76,7 @@ def check_power_losses(group: DiskGroup, patch: pytest.MonkeyPatch, share: float
     for is_cut_off in (False, False, True, False):
         group.cut = {node} if is_cut_off else set()
         if is_cut_off:
-            group.elect().compaction._first_index_for_followers = lambda limit: 1 << 60  # type: ignore[method-assign]
+            patch.setattr("rayraft.replica.compaction_policy.first_index_for_followers", lambda *_: 1 << 60)
         for _ in range(4):
             group.write(rng.sample(range(60), 10))
         meta = group.snapshot(*group.replicas.keys() - group.cut)
@@ -165,7 +165,7 @@ def check_commands_during_checkpoints(group: DiskGroup, patch: pytest.MonkeyPatc
 
     store = FileSnapshotStore(group.root / "backup")
     backup, meta = Checkpointer(store, group.databases[1], is_backup=True), SnapshotMeta(replica.raft.log.applied, 1)
-    replica.apply_pause.pause_for_reader(backup.begin(meta, replica.machine.backup_view()), meta.index)
+    backup.begin(meta, replica.machine.backup_view(), replica.apply_pause.at(meta.index))
     at_backup = sum(group.counts.values()), dict(group.counts)
     group.write(range(60))
     assert replica.recorded_snapshot.index == 0

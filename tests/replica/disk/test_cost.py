@@ -10,7 +10,7 @@ import pytest
 
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.types import AnyMessage, InstallSnapshot
-from rayraft.replica.compaction import Compaction
+from rayraft.replica import compaction_policy
 from rayraft.replica.disk_state import DiskState
 from rayraft.storage import manifest, snapshot_inbox
 from rayraft.storage.reclaiming import SpaceReclaimer
@@ -74,7 +74,7 @@ def with_an_empty_follower(new_group: NewGroup) -> tuple[DiskGroup, int, int]:
     group = new_group(snapshot_bytes_per_second=600_000)
     group.stop(node := group.follower())
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Compaction, "_first_index_for_followers", lambda self, limit: UNBOUNDED_INDEX)
+        patch.setattr(compaction_policy, "first_index_for_followers", lambda *_: UNBOUNDED_INDEX)
         fill(group)
         meta = group.snapshot()
     group.start(node)
@@ -98,7 +98,7 @@ def check_resuming(new_group: NewGroup, *, newer: bool) -> None:
     group.until(lambda: not group.elect().snapshot_sender.transfers_by_follower)
     if newer:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Compaction, "_first_index_for_followers", lambda self, limit: UNBOUNDED_INDEX)
+            patch.setattr(compaction_policy, "first_index_for_followers", lambda *_: UNBOUNDED_INDEX)
             for key in range(1000, 1004):
                 group.write([key])
             group.elect().snapshot_sender.stop_all()
@@ -182,7 +182,7 @@ def test_a_transfer_that_outlasts_snapshots_is_followed_by_the_log(new_group: Ne
 
 
 def test_planted_compaction_during_a_transfer_is_caught(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Compaction, "_first_index_for_followers", lambda self, limit: UNBOUNDED_INDEX)
+    monkeypatch.setattr(compaction_policy, "first_index_for_followers", lambda *_: UNBOUNDED_INDEX)
     with pytest.raises(AssertionError, match="another snapshot"):
         check_transfer_under_load(new_group)
 

@@ -53,7 +53,7 @@ def test_no_early_snapshot_is_taken_during_a_transfer(new_group: NewGroup) -> No
     leader = group.elect()
     group.until(lambda: leader.snapshot_sender.transfers_by_follower)
     snapshots = leader.counters.snapshots
-    leader.compaction._replay_seconds = 100 * APPLY_SECONDS
+    leader.compaction._interval.replay_seconds = 100 * APPLY_SECONDS
     group.write([1])
     assert leader.snapshot_sender.transfers_by_follower
     assert not leader.compaction.is_saving_snapshot

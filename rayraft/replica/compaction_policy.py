@@ -1,0 +1,71 @@
+"""When a snapshot is due, and which entries the log keeps afterward. These functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Reversible
+from dataclasses import dataclass
+from itertools import accumulate
+
+from rayraft.machine.archive_state import ArchiveState
+from rayraft.raft.progress import FollowerProgress
+from rayraft.raft.quorum import UNBOUNDED_INDEX
+from rayraft.raft.types import NodeId, SnapshotMeta
+from rayraft.replica.config import ReplicaConfig
+
+
+@dataclass(slots=True)
+class Interval:
+    """What a node has applied since it last attempted a snapshot or restored one."""
+
+    start_index: int
+    max_entries: int
+    log_bytes: int = 0
+    replay_seconds: float = 0.0  # counted only for a state on disk
+
+
+def first_interval(config: ReplicaConfig, node: NodeId, members: Collection[NodeId], start_index: int) -> Interval:
+    """Start each member at a different point in the interval, so that they do not all take snapshots at once."""
+    share = sorted(members).index(node) / len(members) if node in members else 0.0
+    entries = max(1, round((1 - share) * config.snapshot_entries))
+    return Interval(start_index, entries, int(share * config.snapshot_bytes))
+
+
+def is_snapshot_due(config: ReplicaConfig, interval: Interval, applied: int) -> bool:
+    entries = applied - interval.start_index
+    return entries >= interval.max_entries or (entries > 0 and interval.log_bytes >= config.snapshot_bytes)
+
+
+def trailing_entry_count(config: ReplicaConfig, entry_sizes: Reversible[int]) -> int:
+    """Return how many of the last entries to keep, so that a slightly lagging follower needs no snapshot."""
+    return sum(total <= config.snapshot_trailing_bytes for total in accumulate(reversed(entry_sizes)))
+
+
+def first_index_for_archive(archive: ArchiveState, uploading: SnapshotMeta | None) -> int:
+    """Return the first entry that the archive needs. It gives up a backlog that exceeds its limit."""
+    if archive.attachment is None or archive.fenced:
+        return UNBOUNDED_INDEX
+    fits = archive.log_bytes - archive.archived_bytes <= archive.attachment.settings.max_backlog_bytes
+    first = archive.archived_index + 1 if fits else UNBOUNDED_INDEX
+    return first if uploading is None else min(first, uploading.index + 1)
+
+
+def first_index_for_followers(
+    followers: Mapping[NodeId, FollowerProgress],
+    receiving: Mapping[NodeId, int],
+    first_index: int,
+    interval_bytes: Mapping[int, int],
+    limit: int,
+) -> int:
+    """Return the first entry that a lagging follower needs, if that takes at most ``limit`` bytes of log.
+
+    A large state takes longer to transfer than the interval between snapshots, so without this the follower would need
+    another snapshot each time that it has received one. ``receiving`` has the indexes of the snapshots being sent.
+    """
+    first = UNBOUNDED_INDEX
+    for node, progress in followers.items():
+        # A follower that is behind the log may be installing a snapshot.
+        position = receiving.get(node, progress.match if progress.match + 1 >= first_index else progress.next - 1)
+        needed_bytes = sum(size for index, size in interval_bytes.items() if index > position)
+        if not progress.witness and position + 1 >= first_index and needed_bytes <= limit:
+            first = min(first, position + 1)
+    return first
