@@ -72,7 +72,13 @@ def test_each_cycle_has_every_disaster() -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", [["--archive", "--shards", "2"], ["--archive", "--faults", "bridge"], ["--upload-seconds", "2"]]
+    "arguments",
+    [
+        ["--archive", "--machines", "3"],
+        ["--archive", "--faults", "bridge"],
+        ["--upload-seconds", "2"],
+        ["--archive", "--disk", "--upload-seconds", "2"],
+    ],
 )
 def test_options_of_the_other_mode_are_rejected(arguments: list[str]) -> None:
     assert CliRunner().invoke(app, ["chaos", "--plan", *arguments]).exit_code == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import structs
 from typer.testing import CliRunner
 
 from rayraft.cli import app
@@ -12,6 +13,7 @@ from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.run import count_disk_activity
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.routes import slot_for_key
 from tests.machine.support import ask, run
 
 
@@ -55,6 +57,8 @@ def test_checkpoints_are_counted_across_restarts() -> None:
     ]
     activity = count_disk_activity(seen, 0)
     assert (activity["checkpoints taken"], activity["checkpoints transferred"]) == (9, 2)
+    another_shard = [structs.replace(each, group=1, pid=each.pid + 10) for each in seen]
+    assert count_disk_activity(seen + another_shard, 0)["checkpoints taken"] == 18
 
 
 def test_a_blackout_requires_the_disk_option() -> None:
@@ -62,6 +66,11 @@ def test_a_blackout_requires_the_disk_option() -> None:
         result = CliRunner().invoke(app, ["chaos", "--plan", *options])
         return result.exit_code, "blackout (" in result.output
 
-    assert schedule("--disk") == (0, True)
+    assert schedule("--disk") == schedule("--disk", "--shards", "2") == (0, True)
     assert schedule() == schedule("--shards", "2") == (0, False)
-    assert schedule("--disk", "--shards", "2") == (2, False)
+
+
+def test_a_block_lies_in_one_shard() -> None:
+    slots = [{slot_for_key(key) for key in block_items(block, "token")} for block in range(3)]
+    assert [len(each) for each in slots] == [1, 1, 1]
+    assert len(set.union(*slots)) == 3

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import sys
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, Final
@@ -19,7 +20,7 @@ from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
-from rayraft.lab.chaos.schedule import DISK_STATE_FAULTS, SHARDED_FAULTS, UNSHARDED_FAULTS, FaultKind
+from rayraft.lab.chaos.schedule import FEATURE_FAULTS, UNSHARDED_FAULTS, FaultKind
 
 HELP_PANEL_GROUP_OPTIONS: Final = "Group options"
 HELP_PANEL_NETWORK_OPTIONS: Final = "Network options"
@@ -29,13 +30,19 @@ ARCHIVE_PARAMETERS: Final = ("archive", "upload_seconds", "minutes", "seed", "fa
 
 @command(
     HELP_PANEL_BENCH_AND_TEST,
-    exit_codes="0 if all responses and recoveries were correct, 1 if not or if the run failed, 2 on a usage error.",
+    exit_codes="0 if all responses and recoveries were correct, 1 if not or if the run or its final check did not "
+    "finish, 2 on a usage error.",
 )
 def chaos(
     context: typer.Context,
     minutes: Annotated[
         float,
-        typer.Option(metavar="MINUTES", help="How long to inject faults. The last fault runs to completion.", min=0.1),
+        typer.Option(
+            metavar="MINUTES",
+            help="Inject faults until this long after the command started. The last recovery and the final check "
+            "take at most two more minutes.",
+            min=0.1,
+        ),
     ] = 2.0,
     seed: Annotated[
         int | None,
@@ -75,6 +82,26 @@ def chaos(
             panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = False,
+    tls: Annotated[
+        bool, flag("--tls", help="Encrypt Ray's traffic and the links with TLS.", panel=HELP_PANEL_GROUP_OPTIONS)
+    ] = False,
+    gateway: Annotated[
+        bool,
+        flag(
+            "--gateway",
+            help="Connect half of the clients through a gateway. Adds the fault 'gateway killed'.",
+            panel=HELP_PANEL_GROUP_OPTIONS,
+        ),
+    ] = False,
+    mixed: Annotated[
+        bool,
+        flag(
+            "--mixed",
+            help="Let the seed choose at least two of --shards, --disk, --archive, --tls and --gateway, in addition to "
+            "those that are given.",
+            panel=HELP_PANEL_GROUP_OPTIONS,
+        ),
+    ] = False,
     faults: Annotated[
         str,
         typer.Option(
@@ -96,11 +123,19 @@ def chaos(
         float,
         typer.Option(
             metavar="SECONDS",
-            help="Delay between a client's calls. At 0, the simulated machines saturate the CPUs that they share, "
-            "and much of the measured downtime is CPU contention.",
+            help="Delay between a client's calls. With --repeats and no delay, much of the measured downtime is CPU "
+            "contention.",
             min=0.0,
         ),
     ] = 0.0,
+    saturate: Annotated[
+        bool,
+        flag(
+            "--saturate",
+            help="Keep the full load even when no CPU is idle. By default, the load adapts so that processes can "
+            "start.",
+        ),
+    ] = False,
     election_timeout: Annotated[
         float,
         typer.Option(
@@ -140,7 +175,9 @@ def chaos(
         flag(
             "--archive",
             help="Test the archive instead: repeatedly destroy a local cluster and all its disks under load, and "
-            "restore it. Uses SeaweedFS if it is installed, or else a directory. Does not require root.",
+            "restore it. Uses SeaweedFS if it is installed, or else a directory. Does not require root. With "
+            "--shards, --disk, --tls, --gateway or --mixed: archive the object of an ordinary run, add the fault "
+            "'archive unreachable', and restore the archive in the final check.",
             panel=HELP_PANEL_ARCHIVE_OPTIONS,
         ),
     ] = False,
@@ -148,8 +185,8 @@ def chaos(
         float,
         typer.Option(
             metavar="SECONDS",
-            help="With --archive: how long an upload may take. The loss window must not exceed the upload interval "
-            "plus this time.",
+            help="With --archive alone: how long an upload may take. The loss window must not exceed the upload "
+            "interval plus this time.",
             min=0.0,
             rich_help_panel=HELP_PANEL_ARCHIVE_OPTIONS,
         ),
@@ -167,23 +204,39 @@ def chaos(
     twice or returned a wrong result.
     """
     seed = secrets.randbelow(1 << 32) if seed is None else seed
-    _check_options_apply(context, archive)
-    if archive:
+    delay = Delay.parse(delay_ms, jitter_ms)
+    plan = ChaosPlan(
+        minutes,
+        seed,
+        machines,
+        repeats=repeats,
+        pause_s=pause,
+        election_timeout=election_timeout,
+        links=links,
+        out=out_dir,
+        shards=shards,
+        delay=delay,
+        disk=disk,
+        archive=archive,
+        tls=tls,
+        gateway=gateway,
+        saturate=saturate,
+    )
+    plan = plan.mixed() if mixed else plan
+    is_archive_alone = plan.features == ["--archive"]
+    _check_options_apply(context, is_archive_alone)
+    if is_archive_alone:
         _archive_chaos(minutes, seed, faults, upload_seconds, out_dir, plan_only)
         return
-    if disk and shards is not None:
-        raise typer.BadParameter("--shards does not apply to --disk: remove one of them")
-    kinds = _select_fault_kinds(faults, sharded=shards is not None, disk=disk)
-    delay = Delay.parse(delay_ms, jitter_ms)
     delay.check(machines)
-    plan = ChaosPlan(
-        minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards, delay, disk
-    )
+    plan = replace(plan, kinds=_select_fault_kinds(faults, plan))
+    if mixed:
+        typer.echo(f"--mixed with seed {seed} selects {' '.join(plan.features)}")
     if plan_only:
-        for fault in islice(plan.faults(), 2 * len(kinds)):
+        for fault in islice(plan.faults(), 2 * len(plan.kinds)):
             typer.echo(fault)
         return
-    if shards is None:
+    if plan.shards is None:
         check_node_count(machines)  # one node per machine, so validate the count before starting any
     if reason := why_not():
         fail(f"machines cannot be simulated here: {reason}")
@@ -204,9 +257,14 @@ def _check_options_apply(context: typer.Context, archive: bool) -> None:
         if getattr(context.get_parameter_source(name), "name", "DEFAULT") == "DEFAULT":
             continue
         if archive and name not in ARCHIVE_PARAMETERS:
-            raise typer.BadParameter(f"{option} does not apply to --archive: remove one of them")
+            raise typer.BadParameter(
+                f"{option} does not apply to --archive alone: remove one of them, or add --shards, --disk, --tls, "
+                "--gateway or --mixed"
+            )
         if not archive and name == "upload_seconds":
-            raise typer.BadParameter(f"{option} applies only to --archive: add --archive, or remove {option}")
+            raise typer.BadParameter(
+                f"{option} applies only to --archive alone: select no other feature, or remove {option}"
+            )
 
 
 def _archive_chaos(minutes: float, seed: int, faults: str, upload_seconds: float, out: Path, plan_only: bool) -> None:
@@ -234,12 +292,16 @@ def _parse_prefixes(selection: str) -> tuple[str, ...]:
     return tuple(each.strip() for each in selection.split(",") if each.strip())
 
 
-def _select_fault_kinds(selection: str, sharded: bool, disk: bool = False) -> tuple[FaultKind, ...]:
-    possible = UNSHARDED_FAULTS + (SHARDED_FAULTS if sharded else ()) + (DISK_STATE_FAULTS if disk else ())
+def _select_fault_kinds(selection: str, plan: ChaosPlan) -> tuple[FaultKind, ...]:
+    options = [feature.split()[0] for feature in plan.features]
+    possible = [*UNSHARDED_FAULTS, *(kind for option in options for kind in FEATURE_FAULTS.get(option, ()))]
     prefixes = _parse_prefixes(selection)
     if kinds := tuple(kind for kind in possible if not prefixes or kind.value.startswith(prefixes)):
         return kinds
     names = ", ".join(kind.value for kind in possible)
-    others = "" if sharded else f"; with --shards also: {', '.join(kind.value for kind in SHARDED_FAULTS)}"
-    others += "" if disk else f"; with --disk also: {', '.join(kind.value for kind in DISK_STATE_FAULTS)}"
+    others = "".join(
+        f"; with {option} also: {', '.join(kind.value for kind in added)}"
+        for option, added in FEATURE_FAULTS.items()
+        if option not in options
+    )
     raise typer.BadParameter(f"no fault kind starts with {selection!r}; choose from: {names}{others}")

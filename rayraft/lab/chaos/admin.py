@@ -1,32 +1,41 @@
 """Admin operations that start, change and read the object of a chaos run, whether or not it is sharded.
 
-Each operation runs in its own Ray driver on one of the machines.
+They run in a Ray driver on one of the machines.
 """
 
 from __future__ import annotations
 
-import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import rayraft
-from rayraft.errors import CommandTimeout, MembershipRefused, RayraftError, StateDiverged
+from rayraft.archive.inspection import find_chains
+from rayraft.archive.verification import verify_archive
+from rayraft.errors import DamagedArchive, MembershipRefused, RayraftError, StateDiverged, WrongArchive
+from rayraft.gateway.certificates import ServerCertificate
+from rayraft.gateway.server import GatewayConfig
+from rayraft.gateway.tokens import TokenSet, parse_tokens
+from rayraft.gateway.url import DEFAULT_PORT
 from rayraft.lab.chaos.bulk import BULK_PREFIX, damaged_blocks, load_blocks
 from rayraft.lab.chaos.disk_store import DISK_STORE_CLASS_VERSIONS
-from rayraft.lab.chaos.machines import wait_for
+from rayraft.lab.chaos.machines import HEAD, selector, wait_for
 from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS
 from rayraft.ray.cluster import Cluster, find_cluster
+from rayraft.ray.gateway import start_detached
 from rayraft.ray.names import list_groups, shard_number_of, shard_numbers_in
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import ShardedCluster, groups_of
+from rayraft.spread.handle import ShardedHandle
 
 OBJECT_NAME: Final = "chaos"
+RESTORED_NAME: Final = "restored"
 RESHARD_TIMEOUT_SECONDS: Final = 200.0
+ARCHIVE_RETENTION_DAYS: Final = 4 / (24 * 60)  # four minutes, so that objects expire during a run
 
 
 def _find_cluster() -> Cluster | ShardedCluster:
@@ -39,7 +48,13 @@ def _groups() -> list[Cluster]:
 
 
 def start_group(
-    placement: PlacementLike, nodes: int, shards: int | None, data: Path, settings: Settings, on_disk: bool = False
+    placement: PlacementLike,
+    nodes: int,
+    shards: int | None,
+    data: Path,
+    settings: Settings,
+    on_disk: bool,
+    archive: Path | None,
 ) -> None:
     rayraft.start(
         (DISK_STORE_CLASS_VERSIONS if on_disk else STORE_CLASS_VERSIONS)[0],
@@ -49,13 +64,20 @@ def start_group(
         data_dir=data,
         placement=placement,
         settings=settings,
+        archive=None if archive is None else rayraft.Archive(archive, retention_days=ARCHIVE_RETENTION_DAYS),
         start_timeout_s=300,
     ).close()
 
 
 def load_bulk_data() -> None:
     with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
-        load_blocks(handle)
+        load_blocks(handle.options(in_parts=True) if isinstance(handle, ShardedHandle) else handle)
+
+
+def start_gateway(host: str, token: str, certificate: Path, key: Path) -> None:
+    """Do the same as ``rayraft gateway --detach``."""
+    tokens = TokenSet(parse_tokens(token), None)
+    start_detached(GatewayConfig(host, DEFAULT_PORT, tokens, ServerCertificate(certificate, key), allows_plain=False))
 
 
 # --- operations on one group ------------------------------------------------------------------------------------------
@@ -132,18 +154,23 @@ def wait_until_no_leftovers() -> None:
 
 
 def digests() -> dict[int, dict[int, tuple[int, str]]]:
-    """Return (applied index, state digest) by shard and node. The clients must have stopped."""
+    """Return (applied index, state digest) by shard and node. The clients must have stopped.
+
+    Raise CommandTimeout if the nodes do not reach the same index.
+    """
     by_shard = {}
     for group in _groups():
-        with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests reveal any mismatch
-            group.wait_until_equal(60)
-        by_shard[shard_number_of(group.name)] = group.digests()
+        try:
+            states = group.wait_until_equal(120)
+        except StateDiverged:
+            states = group.digests()
+        by_shard[shard_number_of(group.name)] = states
     return by_shard
 
 
-def read_final_state() -> dict[str, Any]:
+def read_final_state(name: str = OBJECT_NAME) -> dict[str, Any]:
     """Return all items except the bulk data."""
-    with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
+    with rayraft.connect(name, timeout_s=60) as handle:
         return dict(handle.scan_range(end=BULK_PREFIX))
 
 
@@ -156,11 +183,45 @@ def _try_transfer(cluster: Cluster, node: int) -> bool:
     return True
 
 
-def find_damaged_blocks() -> list[str]:
-    """Read all bulk data from every node's own disk, and return the damaged blocks. The clients must have stopped."""
-    cluster, damaged = find_cluster(OBJECT_NAME), []
+def find_damaged_blocks(replica: int) -> list[str]:
+    """Make voter number ``replica`` of each group its leader, read all bulk data, and return the damaged blocks."""
+    leaders = []
+    for group in _groups():
+        voters = sorted(group.configuration().voters)
+        node = voters[replica % len(voters)]
+        wait_for(partial(_try_transfer, group, node), 60.0, f"node {node} of {group.name} did not become the leader")
+        leaders.append(f"node {node} of {group.name}")
     with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
-        for node in sorted(cluster.configuration().voters):
-            wait_for(partial(_try_transfer, cluster, node), 60.0, f"node {node} did not become the leader")
-            damaged += [f"{block} is damaged on node {node}" for block in damaged_blocks(handle)]
-    return damaged
+        return [f"{block} is damaged on {' or '.join(leaders)}" for block in damaged_blocks(handle)]
+
+
+def find_archive_damage(archive: Path) -> list[str]:
+    """Do the same as ``rayraft archive verify``, and describe each damaged or missing object."""
+    verdicts = map(verify_archive, find_chains(str(archive)))
+    return [f"{verdict.url}/{each.name} {each.problem}" for verdict in verdicts for each in verdict.damage]
+
+
+def compare_restored_copy(archive: Path, data: Path, on_disk: bool) -> list[str]:
+    """Restore the archive into a new object, and describe how that differs from the original."""
+    before = read_final_state()
+    _find_cluster().flush_archive()
+    try:
+        copy = rayraft.restore(
+            archive,
+            name=RESTORED_NAME,
+            nodes=1,
+            data_dir=data,
+            placement=selector([HEAD]),
+            supervise=False,
+            timeout_s=60,
+        )
+    except (DamagedArchive, WrongArchive) as error:
+        return [f"the archive cannot be restored: {error}"]
+    with copy:
+        keys = differing_keys(before, read_final_state(RESTORED_NAME), read_final_state())
+        return [f"{key} differs after a restore" for key in (*keys, *(damaged_blocks(copy) if on_disk else ()))]
+
+
+def differing_keys(before: Mapping[str, Any], copy: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    """Return the keys in which ``copy`` differs, except those that a timed-out command has changed in the meantime."""
+    return [key for key in sorted({*before, *copy}) if before.get(key) == after.get(key) != copy.get(key)]

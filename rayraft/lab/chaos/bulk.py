@@ -2,7 +2,7 @@
 
 The data consists of blocks of scattered keys. One command rewrites a block, together with a register that holds the
 token from which its values are derived. The history treats the whole block as that register, so the linearizability
-check detects a block that is stale, torn or damaged.
+check detects a block that is stale, torn or damaged. A hash tag keeps each block in one shard.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ DAMAGED_BLOCK: Final = "damaged"  # read in place of a token; no client writes i
 
 
 def block_register(block: int) -> str:
-    return f"block-{block}"
+    return f"block-{{{block}}}"
 
 
 def block_items(block: int, token: str | None) -> dict[str, Any]:
@@ -31,7 +31,8 @@ def block_items(block: int, token: str | None) -> dict[str, Any]:
 
 
 def _block_keys(block: int) -> list[str]:
-    return [BULK_PREFIX + sha256(f"{block}.{at}".encode()).hexdigest()[:16] for at in range(KEYS_PER_BLOCK)]
+    hashes = (sha256(f"{block}.{at}".encode()).hexdigest()[:16] for at in range(KEYS_PER_BLOCK))
+    return [f"{BULK_PREFIX}{each}{{{block}}}" for each in hashes]
 
 
 def read_block(store: Any, block: int) -> str | None:

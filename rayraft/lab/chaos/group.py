@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import secrets
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from rayraft.errors import RayraftError
-from rayraft.lab.chaos.admin import OBJECT_NAME, read_final_state, start_group, transfer_leadership
-from rayraft.lab.chaos.machines import HEAD, BedError, Machines, Process, selector, wait_for
+from rayraft.gateway.url import DEFAULT_PORT
+from rayraft.lab.chaos.admin import OBJECT_NAME, read_final_state, start_gateway, start_group, transfer_leadership
+from rayraft.lab.chaos.machines import HEAD, BedError, Driver, Machines, Process, selector, wait_for
 from rayraft.lab.chaos.records import (
     JournalReader,
     NodeObservation,
@@ -20,18 +22,20 @@ from rayraft.lab.chaos.records import (
     duplicated_commands,
     lost_commands,
 )
-from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, ClientPlan, Station, start_on_each_machine
-from rayraft.lab.chaos.work import find_worker_violations, finish_work, start_workers
+from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, ClientPlan, GatewayAccess, Station, start_on_each_machine
+from rayraft.lab.chaos.work import start_workers
 from rayraft.lab.history import Kind, Limits, Operation, Report, check
 from rayraft.lab.history import Verdict as Judgement
 from rayraft.lab.history.models import KeyValueEntry
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, shard_name
+from rayraft.ray.operate.deadlines import seconds_left
 from rayraft.ray.settings import Settings
 
 NODES: Final = 3  # per shard of a sharded object
 FRESH_SECONDS: Final = 1.0  # node reports older than this are ignored
 EVERYTHING_SECONDS: Final = 120.0  # the default timeout for waits; generous because the machines can be slow
 DRIVER_SECONDS: Final = 400.0  # the timeout for a driver that runs an admin operation
+POLL_SECONDS: Final = 0.05  # between the probes of a wait, which take CPU time from the machines
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +68,7 @@ class Group:
         *,
         by_label: bool = False,
         on_disk: bool = False,
+        archived: bool = False,
     ) -> None:
         """Place one node on each machine in ``homes``: node 1 on the first, and so on.
 
@@ -75,6 +80,10 @@ class Group:
         self._placement = selector(homes) if by_label else [machines.machines[home].name for home in homes]
         self.shards = shards
         self.on_disk = on_disk  # whether the object is a `DiskKeyValue`
+        # A link to the archive's directory. A dangling link is an outage.
+        self.archive = machines.shared / "archive" if archived else None
+        self._gateway: GatewayAccess | None = None
+        self._driver: Driver | None = None
         self.nodes = len(self.homes) if shards is None else NODES
         self.chosen = 0
         self.settings = settings
@@ -82,45 +91,57 @@ class Group:
         self.worked: list[WorkRecord] = []
         self.seen: list[NodeObservation] = []
         self._latest_reports: dict[tuple[int, int], NodeObservation] = {}  # by (shard, machine)
-        self._journal_directory = machines.shared / "journals"
-        self._journal_directory.mkdir(exist_ok=True)
+        self.journal_directory = machines.shared / "journals"
+        self.journal_directory.mkdir(exist_ok=True)
+        if self.archive is not None:
+            (machines.shared / "store").mkdir()
+            self.archive.symlink_to(machines.shared / "store")
         self._poll_lock = threading.Lock()  # the status line and the nemesis can call `poll` concurrently
-        self._journal_reader = JournalReader(self._journal_directory)
+        self._journal_reader = JournalReader(self.journal_directory)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def order(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run an admin operation: call ``function`` in a new driver on the head machine, as an operator would."""
+        if self._driver is not None:
+            return self._driver.call(function, *arguments)
         return self.machines.call(HEAD, function, *arguments, timeout_s=DRIVER_SECONDS)
+
+    @contextlib.contextmanager
+    def one_driver(self) -> Iterator[None]:
+        """Run all admin operations of the block in the same driver, because starting one takes seconds."""
+        try:
+            with Driver(self.machines, HEAD, DRIVER_SECONDS) as self._driver:
+                yield
+        finally:
+            self._driver = None
 
     def start(self) -> None:
         """Start the group, or resume it from the machines' disks."""
+        data = self.machines.data
         self.order(
-            start_group, self._placement, self.nodes, self.shards, self.machines.data, self.settings, self.on_disk
+            start_group, self._placement, self.nodes, self.shards, data, self.settings, self.on_disk, self.archive
         )
+
+    def start_gateway(self) -> None:
+        """Start a gateway on the head machine, whose address never changes. Half of the later clients use it."""
+        host, token, authority = self.machines.machines[HEAD].address, secrets.token_hex(32), self.machines.authority
+        self.order(start_gateway, host, token, *authority.issue(host))
+        self._gateway = GatewayAccess(f"{host}:{DEFAULT_PORT}", token, authority.certificate)
 
     def start_stations(self, plan: ClientPlan) -> None:
         """Start a station (clients and an observer) on every machine."""
-        self.order(
-            start_on_each_machine, sorted(self.machines.machines), Station, OBJECT_NAME, self._journal_directory, plan
-        )
-        wait_for(self.leader, EVERYTHING_SECONDS, "no observer reports a leader")
+        arguments = OBJECT_NAME, self.journal_directory, plan, self._gateway
+        self.order(start_on_each_machine, sorted(self.machines.machines), Station, *arguments)
+        self.wait_until(self.leader, "no observer reports a leader")
 
     def start_workers(self) -> None:
         """Start a Coordinator group, and one worker on every machine."""
-        self.order(start_workers, sorted(self.machines.machines), self.machines.data, self._journal_directory)
-
-    def finish_work(self) -> list[str]:
-        """Finish the remaining work, and return any violations. The stations must have stopped."""
-        try:
-            left = self.order(finish_work)
-        except (BedError, RayraftError) as error:
-            return [f"the remaining work could not be finished: {error}"]
-        self.poll()
-        return find_worker_violations(self.worked, left)
+        machines = self.machines
+        self.order(start_workers, sorted(machines.machines), machines.data, self.journal_directory, self._gateway)
 
     def stop_stations(self) -> None:
-        (self._journal_directory / STOP_SIGNAL_FILE).touch()
+        (self.journal_directory / STOP_SIGNAL_FILE).touch()
 
     # --- observation --------------------------------------------------------------------------------------------------
 
@@ -251,15 +272,20 @@ class Group:
     def verdict(self) -> Verdict:
         """Read the final state, and check the history for linearizability and for lost or duplicated commands."""
         begun = time.monotonic()
-        final = self.order(read_final_state)
-        ended = time.monotonic()
+        return self.check_history(self.order(read_final_state), begun)
+
+    def check_history(self, final: dict[str, Any] | None, read_at: float) -> Verdict:
+        """Check the history, and the ``final`` state if there is one. Its read began at ``read_at``."""
+        now = time.monotonic()
         self.poll()
-        history = self.books.history()
-        lost = lost_commands(history, final, begun)
-        for key in history.by_key():
-            history.operations.append(Operation("final", Kind.READ, key, None, final.get(key), begun, ended))
-        report = check(history, KeyValueEntry(), Limits(max_transitions=5_000_000))
-        return Verdict(len(self.books.acknowledged), report, lost, duplicated_commands(final))
+        history, lost = self.books.history(), []
+        if final is not None:
+            lost = lost_commands(history, final, read_at)
+            for key in history.by_key():
+                history.operations.append(Operation("final", Kind.READ, key, None, final.get(key), read_at, now))
+        limits = Limits(max_transitions=5_000_000, deadline=time.monotonic() + seconds_left())
+        report = check(history, KeyValueEntry(), limits)
+        return Verdict(len(self.books.acknowledged), report, lost, duplicated_commands(final or {}))
 
     def transfer_to(self, machine: int) -> NodeObservation:
         """Transfer leadership to the node on ``machine``, and return its report once it is leader."""
@@ -278,7 +304,7 @@ class Group:
             return condition()
 
         try:
-            return wait_for(probe, timeout_s, otherwise)
+            return wait_for(probe, timeout_s, otherwise, POLL_SECONDS)
         except BedError as error:
             raise BedError(f"{error}: {self.explain()}") from None
 

@@ -12,6 +12,8 @@ them. Faults have the same effects as on real machines:
 4. All processes on the machines terminate when this process exits for any reason. `close` also removes the bridge and
    the directories.
 
+Every wait also ends at the current `rayraft.ray.operate.deadlines.deadline`, with a BedError.
+
 With a `Delay` on a kernel without netem, the machines are connected to a `DelayLine` instead of the bridge.
 """
 
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import multiprocessing
 import os
 import secrets
 import shutil
@@ -37,11 +40,12 @@ import cloudpickle
 
 import rayraft
 from rayraft.lab.bench import round_trip
-from rayraft.lab.chaos import cpu_limits, sync_errors
+from rayraft.lab.chaos import certificates, cpu_limits, sync_errors
 from rayraft.lab.chaos.delay import NO_DELAY, Delay, has_netem, netem_command, tcp_buffers_command
 from rayraft.lab.chaos.delay_line import TUN_DEVICE, DelayLine
 from rayraft.lab.chaos.disks import LoopDisk
 from rayraft.lab.offline import mirror_home, offline_environment
+from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.placement import MACHINE_LABEL
 
 T = TypeVar("T")
@@ -60,8 +64,9 @@ SHUTDOWN_SECONDS: Final = 30.0  # the default grace period of a Kubernetes pod
 # Ray aborts its startup if one of its processes is not ready within 15 s, which can happen when all machines share the
 # same CPUs. Ray's processes therefore run at a higher priority until startup completes.
 START_NICENESS: Final = -10
-BEGUN: Final = ".begun"  # suffix of the file that a driver creates just before it calls its function
+CORES_PER_BOOT: Final = 2  # for the same reason, machines boot only a few at a time
 TOOLS: Final = ("ip", "iptables", "unshare", "nsenter", "setpriv", "mount", "umount")
+RAY_OPTIONAL_MODULES: Final = ("aiohttp", "grpc", "pydantic")  # without them, Ray starts no optional service
 _INIT_SCRIPT: Final = """
 import os, time
 while True:
@@ -161,6 +166,8 @@ class RayOptions:
     environment: Mapping[str, str] = field(default_factory=dict)
     # The CPU limit, in cores, for each machine except the head, applied after Ray starts. 0 means no limit.
     cores: float = 0.0
+    tls: bool = False  # each machine has its own certificate
+    minimal: bool = False  # hide Ray's optional dependencies, whose imports take half of a machine's boot time
 
 
 class Machines:
@@ -184,6 +191,8 @@ class Machines:
         delay.check(count)
         if reason := why_not() or (cpu_limits.unavailable_reason() if ray is not None and ray.cores else None):
             raise BedError(reason)
+        if ray is not None and ray.tls and (reason := certificates.why_not()):
+            raise BedError(reason)
         self._ray_options = ray
         self.delay = delay
         self._delay_line: DelayLine | None = None
@@ -194,7 +203,9 @@ class Machines:
         self.base = Path(tempfile.mkdtemp(prefix="rrbed-"))  # short, because socket paths are limited in length
         self.data = self.base / "data"
         self.shared = self.base / "shared"  # visible to all machines, and not on any machine's disk
+        self.authority = certificates.Authority(self.shared)
         self._ray_dir = self.base / "ray"
+        self._hidden_modules = self.base / "hidden"
         self._home = self.base / "home"
         self._home.mkdir()
         mirror_home(self._home)
@@ -237,8 +248,10 @@ class Machines:
         shutil.rmtree(self.base, ignore_errors=True)
 
     def _create_directories(self) -> None:
-        for directory in (self.data, self.shared, self._ray_dir):
+        for directory in (self.data, self.shared, self._ray_dir, self._hidden_modules):
             directory.mkdir()
+        for name in RAY_OPTIONAL_MODULES if self._ray_options is not None and self._ray_options.minimal else ():
+            (self._hidden_modules / f"{name}.py").write_text("raise ModuleNotFoundError(__name__, name=__name__)\n")
         for machine in (*self.machines.values(), self._machine_without_rayraft):
             machine.disk.mkdir(parents=True)
             (machine.room / "ray").mkdir()
@@ -261,9 +274,11 @@ class Machines:
 
     def start_machine(self, *indexes: int) -> None:
         """Power on these machines with their existing disks, and wait until a new Ray node is running on each."""
-        starting = {i: self._boot(self.machines[i]) for i in indexes}
-        for i, process in starting.items():
-            self._wait_for_ray(self.machines[i], process)
+        at_once = max(1, len(os.sched_getaffinity(0)) // CORES_PER_BOOT)
+        for first in range(0, len(indexes), at_once):
+            starting = {i: self._boot(self.machines[i]) for i in indexes[first : first + at_once]}
+            for i, process in starting.items():
+                self._wait_for_ray(self.machines[i], process)
 
     def kill_machine(self, i: int) -> None:
         """Power off the machine without a shutdown. Written data stays on its disk."""
@@ -426,8 +441,10 @@ class Machines:
         if process is None or self._ray_options is None:
             return
         try:
-            code = process.wait(START_SECONDS)
+            code = process.wait(seconds_left(START_SECONDS))
         except subprocess.TimeoutExpired:
+            if deadline_expired():
+                raise BedError(f"Ray is still starting on {machine.name}") from None
             process.kill()
             code = -1
         if code == 0:
@@ -448,7 +465,7 @@ class Machines:
     def environment(self) -> dict[str, str]:
         """Return the environment for processes on the machines, including rayraft's path and the cluster token."""
         root = str(Path(rayraft.__file__).resolve().parents[1])
-        path = [root, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+        path = [root, str(self._hidden_modules), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
         return {
             **os.environ,
             "PYTHONPATH": os.pathsep.join(dict.fromkeys(entry for entry in path if entry)),
@@ -475,8 +492,10 @@ class Machines:
         """Start a command on machine ``i``. If ``tied``, the command dies when the returned process is killed."""
         words = [*self.machines[i].enter(), *(("setpriv", "--pdeathsig", "KILL") if tied else ()), *command]
         variables = self.environment() | dict(environment or {})
+        if self._ray_options is not None and self._ray_options.tls:
+            variables |= self.authority.ray_environment(self.machines[i].address)
         if not self.machines[i].has_rayraft:
-            variables["PYTHONPATH"] = str(self.machines[i].room)
+            variables["PYTHONPATH"] = f"{self.machines[i].room}{os.pathsep}{self._hidden_modules}"
         with contextlib.ExitStack() as stack:
             if log is not None:
                 options |= {"stdout": stack.enter_context(log.open("ab")), "stderr": subprocess.STDOUT}
@@ -486,7 +505,7 @@ class Machines:
         """Run a command on machine ``i`` and return its output. Raise BedError if it fails or times out."""
         process = self.popen(i, command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         try:
-            stdout, stderr = process.communicate(timeout=timeout_s)
+            stdout, stderr = process.communicate(timeout=seconds_left(timeout_s))
         except subprocess.TimeoutExpired:
             process.kill()
             stdout, stderr = process.communicate()
@@ -504,24 +523,12 @@ class Machines:
 
         Raise BedError if the driver itself fails or times out.
         """
-        file = self.shared / f"call-{secrets.token_hex(4)}"
-        self.run(i, self._driver_command(file, function, arguments), timeout_s=timeout_s)
-        result, error = cloudpickle.loads(file.read_bytes())
-        if error is not None:
-            raise error
-        return result
+        with Driver(self, i, timeout_s) as driver:
+            return driver.call(function, *arguments)
 
     def begin_call(self, i: int, function: Callable[..., Any], *arguments: Any) -> subprocess.Popen[bytes]:
         """Start a `call` in the background, and return the driver's process just before it calls the function."""
-        file = self.shared / f"call-{secrets.token_hex(4)}"
-        process = self.popen(i, self._driver_command(file, function, arguments), log=file.with_suffix(".log"))
-        begun = file.with_suffix(BEGUN)
-        wait_for(lambda: begun.exists() or process.poll() is not None, 120.0, "the driver did not become ready")
-        return process
-
-    def _driver_command(self, file: Path, function: Callable[..., Any], arguments: tuple[Any, ...]) -> list[str]:
-        file.write_bytes(cloudpickle.dumps((function, arguments)))
-        return [sys.executable, "-m", "rayraft.lab.chaos.remote", str(file)]
+        return Driver(self, i).detach(function, *arguments)
 
     def round_trip_ms(self, a: int, b: int, samples: int = round_trip.SAMPLES) -> float:
         """Measure the median round-trip time from machine ``a`` to ``b``. Raise BedError if ``b`` is unreachable."""
@@ -608,6 +615,66 @@ class Machines:
         (self.machines[i].disk / "ballast").unlink(missing_ok=True)
 
 
+class Driver:
+    """A Ray driver on one of the machines, which calls one function at a time.
+
+    The end of a ``with`` block lets it exit normally. An exception or `close` kills it.
+    """
+
+    def __init__(self, machines: Machines, i: int, timeout_s: float = 120.0) -> None:
+        """``timeout_s`` applies to each call, and to the exit."""
+        self._machine, self._timeout_s = i, timeout_s
+        self._log = machines.shared / f"driver-{secrets.token_hex(4)}.log"
+        self._connection, far = multiprocessing.Pipe()
+        with far:
+            command = [sys.executable, "-m", "rayraft.lab.chaos.remote", str(far.fileno())]
+            self._process = machines.popen(i, command, log=self._log, pass_fds=[far.fileno()])
+
+    def __enter__(self) -> Driver:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None:
+            self.close()
+            return
+        self._connection.close()
+        try:
+            if code := self._process.wait(seconds_left(self._timeout_s)):
+                raise self._failure(f"exited with code {code}")
+        except subprocess.TimeoutExpired:
+            raise self._failure("did not exit in time") from None
+
+    def close(self) -> None:
+        self._connection.close()
+        self._process.kill()
+        self._process.wait()
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Return the function's result or raise its exception. Raise BedError if the driver fails or times out."""
+        name, timeout_s = getattr(function, "__name__", function), seconds_left(self._timeout_s)
+        try:
+            self._connection.send_bytes(cloudpickle.dumps((function, arguments)))
+            if not self._connection.poll(timeout_s):
+                raise self._failure(f"timed out after {timeout_s:.0f} s in {name}")
+            result, error = cloudpickle.loads(self._connection.recv_bytes())
+        except (EOFError, OSError):
+            raise self._failure(f"exited in {name}") from None
+        if error is not None:
+            raise error
+        return result
+
+    def detach(self, function: Callable[..., Any], *arguments: Any) -> subprocess.Popen[bytes]:
+        """Begin a last call once Ray is connected, and return the process without waiting for the result."""
+        self.call(os.getpid)
+        with self._connection:
+            self._connection.send_bytes(cloudpickle.dumps((function, arguments)))
+        return self._process
+
+    def _failure(self, what: str) -> BedError:
+        self.close()
+        return BedError(f"the driver on m{self._machine} {what}:\n{self._log.read_text(errors='replace')[-3000:]}")
+
+
 @contextlib.contextmanager
 def paused(process: Process) -> Iterator[None]:
     """Pause the process for the duration of the ``with`` block."""
@@ -630,10 +697,11 @@ def _has_stopped(process: Process) -> bool:
 
 def wait_for(probe: Callable[[], T | None], timeout_s: float, otherwise: str, every_s: float = 0.02) -> T:
     """Return the first truthy result of ``probe``. After ``timeout_s``, raise BedError with the text ``otherwise``."""
+    timeout_s = seconds_left(timeout_s)
     deadline = time.monotonic() + timeout_s
     while not (result := probe()):
         if time.monotonic() > deadline:
-            raise BedError(f"{otherwise} (waited {timeout_s:g} s)")
+            raise BedError(f"{otherwise} (waited {round(timeout_s, 1):g} s)")
         time.sleep(every_s)
     return result
 

@@ -19,10 +19,12 @@ from rayraft.lab.chaos import admin, disks, images
 from rayraft.lab.chaos.clones import run_clone
 from rayraft.lab.chaos.damage import Part, flip
 from rayraft.lab.chaos.group import FRESH_SECONDS, Group
+from rayraft.lab.chaos.load import LoadController
 from rayraft.lab.chaos.machines import HEAD, BedError, Direction, paused
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import DISK_LOSS_FAULTS, Fault, FaultKind
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX
+from rayraft.ray.operate.deadlines import FOREVER, deadline_expired, seconds_left
 from rayraft.storage.identity import read_identity
 
 T = TypeVar("T")
@@ -52,13 +54,15 @@ class Injection:
     missing: str = ""  # what was still wrong when the wait for a healthy group timed out
     recovery_error: str = ""
     refusal: str = ""  # how a foreign, rolled-back or cloned disk was refused
+    is_cut_short: bool = False  # the run's time was up before the group had recovered
 
     def __str__(self) -> str:
-        whole = (
-            f"healthy {self.whole - self.healed:.1f} s later"
-            if self.whole
-            else (f"NOT HEALTHY in time: {self.missing}")
-        )
+        if self.whole:
+            whole = f"healthy {self.whole - self.healed:.1f} s later"
+        else:
+            whole = (
+                "still recovering when the time was up" if self.is_cut_short else f"NOT HEALTHY in time: {self.missing}"
+            )
         problems = {"refused": self.refusal, "failed": self.failed, "INCORRECT RECOVERY": self.recovery_error}
         return "; ".join(
             [self.target or "no target", whole, *(f"{what}: {why}" for what, why in problems.items() if why)]
@@ -74,8 +78,9 @@ FaultGenerator: TypeAlias = Iterator[str]
 class Nemesis:
     """Injects faults into a group and its machines one at a time, and records them in `injections`."""
 
-    def __init__(self, group: Group) -> None:
-        self._group, self._machines = group, group.machines
+    def __init__(self, group: Group, load: LoadController | None = None, until: float = FOREVER) -> None:
+        """A fault with several rounds begins none after the time ``until``."""
+        self._group, self._machines, self._load, self._until = group, group.machines, load, until
         self.injections: list[Injection] = []
         self.current_injection: Injection | None = None
         self._target_selection_seed = 0  # selects the target of the current fault
@@ -113,6 +118,8 @@ class Nemesis:
             FaultKind.HOST_ACTOR_KILLED: self._kill_host_actor,
             FaultKind.RESHARDED: self._reshard,
             FaultKind.NODES_REBALANCED: self._rebalance,
+            FaultKind.ARCHIVE_OUTAGE: self._disconnect_archive,
+            FaultKind.GATEWAY_KILLED: self._kill_gateway,
         }
 
     def run_fault(self, fault: Fault) -> Injection:
@@ -121,12 +128,15 @@ class Nemesis:
         self._target_selection_seed = fault.target_selection_seed
         self._group.chosen = self._choose_target(self._group.numbers)
         injection = self._inject(fault.kind, fault.seconds, fault.overlapping_fault)
-        self._clean_up()
         try:
+            self._clean_up()
             self._group.wait_until_whole(RECOVERY_TIMEOUT_SECONDS)
             injection.whole = time.monotonic()
         except BedError as error:
-            injection.missing = str(error)
+            if deadline_expired():
+                injection.is_cut_short = True
+            else:
+                injection.missing = str(error)
         self.current_injection = None
         return injection
 
@@ -136,6 +146,8 @@ class Nemesis:
         try:
             if kind in DISK_LOSS_FAULTS:
                 self._group.wait_until_whole(LEADER_TIMEOUT_SECONDS)
+            if self._load is not None:
+                self._load.surge()
             with contextlib.contextmanager(self._injectors[kind])() as injection.target:
                 time.sleep(seconds / 2)
                 if companion is not None:
@@ -144,7 +156,10 @@ class Nemesis:
         except RecoveryError as error:
             injection.recovery_error = str(error)
         except Exception as error:  # an admin operation can fail during a fault; the run continues
-            injection.failed = f"{type(error).__name__}: {error}"
+            if deadline_expired() and injection.target:
+                injection.is_cut_short = True
+            else:
+                injection.failed = f"{type(error).__name__}: {error}"
         injection.healed = time.monotonic()
         return injection
 
@@ -223,11 +238,15 @@ class Nemesis:
         """Replace every machine in turn, including the head, as a Kubernetes node upgrade does."""
         self._rebalance_before_fault()
         order = random.Random(self._target_selection_seed).sample(self._machines.up, len(self._machines.up))
+        injection = self.injections[-1]
         yield _describe_machines(order)
-        for machine in order:
+        for count, machine in enumerate(order, 1):
             with self._expect_membership_unchanged(machine):
                 self._machines.stop_machine(machine)
                 self._machines.replace_machine(machine)
+            if time.monotonic() > self._until:
+                injection.target = _describe_machines(order[:count])
+                return
 
     def _rebalance_before_fault(self) -> None:
         """Rebalance the shards before a machine is replaced.
@@ -492,7 +511,7 @@ class Nemesis:
         yield f"from {before} to {shards} shards"
         self._group.shards = shards
         try:
-            operator.wait(admin.RESHARD_TIMEOUT_SECONDS + 60)
+            operator.wait(seconds_left(admin.RESHARD_TIMEOUT_SECONDS + 60))
         finally:
             operator.kill()
         self._group.order(admin.reshard, shards)  # in case the operator failed
@@ -500,6 +519,18 @@ class Nemesis:
     def _rebalance(self) -> FaultGenerator:
         """Rebalance the nodes, which earlier faults have concentrated on fewer machines."""
         yield f"{self._group.order(admin.rebalance)} nodes"
+
+    def _disconnect_archive(self) -> FaultGenerator:
+        assert self._group.archive is not None
+        store = self._group.archive.readlink()
+        hidden = store.rename(store.with_suffix(".hidden"))
+        yield "all machines"
+        hidden.rename(store)
+
+    def _kill_gateway(self) -> FaultGenerator:
+        gateway = self._choose_target(self._machines.processes(HEAD, "ray::GatewayActor"), "no gateway is running")
+        os.kill(gateway.id, signal.SIGKILL)
+        yield f"m{HEAD}"
 
 
 def check_refusal(reports: Sequence[NodeObservation], expected: type[StorageError]) -> str:
@@ -524,10 +555,12 @@ def check_refusal(reports: Sequence[NodeObservation], expected: type[StorageErro
 
 @contextlib.contextmanager
 def _timeout_as_recovery_error() -> Iterator[None]:
-    """Convert a timed-out wait into a RecoveryError."""
+    """Convert a timed-out wait into a RecoveryError, unless the end of the run has shortened it."""
     try:
         yield
     except BedError as error:
+        if deadline_expired():
+            raise
         raise RecoveryError(str(error)) from error
 
 

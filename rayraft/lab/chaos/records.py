@@ -86,7 +86,7 @@ class JournalReader:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._offsets: dict[Path, int] = {}
+        self._offsets: dict[str, int] = {}
         self._deferred_records: list[Record] = []
 
     def poll(self) -> Iterator[Record]:
@@ -104,8 +104,11 @@ class JournalReader:
                 self._deferred_records.append(record)
 
     def _read(self) -> Iterator[Record]:
-        for path in sorted(self._directory.glob("*.jsonl")):
-            with path.open("rb") as file:
+        for name in sorted(os.listdir(self._directory)):
+            path = f"{self._directory}/{name}"  # `Path` is too slow: every crashed process leaves a journal
+            if not name.endswith(".jsonl") or os.stat(path).st_size == self._offsets.get(path, 0):
+                continue
+            with open(path, "rb") as file:
                 file.seek(self._offsets.get(path, 0))
                 data = file.read()
             end = data.rfind(b"\n") + 1

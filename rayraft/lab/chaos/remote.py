@@ -1,28 +1,31 @@
-"""The remote side of `Machines.call`: a Ray driver that calls one function and stores its result or exception."""
+"""The remote side of `Driver`: a Ray driver that calls the functions that it receives, until its connection closes."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import sys
-from pathlib import Path
+from multiprocessing.connection import Connection
 
 import cloudpickle
 import ray
 
-from rayraft.lab.chaos.machines import BEGUN
+
+def main(connection: Connection) -> None:
+    with contextlib.suppress(EOFError, ConnectionError):
+        while True:
+            connection.send_bytes(cloudpickle.dumps(_call(connection.recv_bytes())))
 
 
-def main(file: Path) -> None:
-    function, arguments = cloudpickle.loads(file.read_bytes())
-    outcome: tuple[object, BaseException | None]
+def _call(request: bytes) -> tuple[object, Exception | None]:
+    function, arguments = cloudpickle.loads(request)
     try:
-        ray.init(address="auto", log_to_driver=False, logging_level=logging.ERROR)
-        file.with_suffix(BEGUN).touch()
-        outcome = (function(*arguments), None)
+        if not ray.is_initialized():
+            ray.init(address="auto", log_to_driver=False, logging_level=logging.ERROR)
+        return function(*arguments), None
     except Exception as error:
-        outcome = (None, error)
-    file.write_bytes(cloudpickle.dumps(outcome))
+        return None, error
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Connection(int(sys.argv[1])))

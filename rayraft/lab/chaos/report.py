@@ -24,6 +24,7 @@ from rayraft.lab.bench.report.plots import (
     style_axes,
 )
 from rayraft.lab.bench.report.stats import percentile
+from rayraft.lab.chaos.final_check import ARCHIVE, BLOCKS, FINAL_STATE, HISTORY, REPLICAS, WORK
 from rayraft.lab.chaos.run import Outcome, describe_round_trips
 from rayraft.lab.chaos.schedule import FaultKind
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 _PLOT_WIDTH_INCHES: Final = 13.0
 _PLOT_ROW_HEIGHT_INCHES: Final = 0.24  # inches per machine and per fault kind
+_UNFINISHED: Final = "[yellow]unfinished[/]"
 _MAX_TERM_LABELS: Final = 60  # with more terms than this, the labels are omitted
 
 
@@ -42,10 +44,11 @@ def report(outcome: Outcome, console: Console) -> None:
     write_json(outcome, record)
     console.print(summary_table(outcome))
     console.print(outage_table(outcome))
-    problems = outcome.lost, outcome.repeated, outcome.wrong_work, outcome.recovery_errors, outcome.damaged_blocks
-    for line in (*(line for lines in problems for line in lines[:5]), outcome.violation):
+    for line in (*(line for lines in outcome.problems for line in lines[:5]), outcome.violation):
         if line:
             console.print(f"[red]{escape(line)}[/]", highlight=False)
+    for name, reason in outcome.unfinished.items():
+        console.print(f"[yellow]The check of the {name} is unfinished: {escape(reason)}[/]", highlight=False)
     try:
         draw_timeline(outcome, plot)
         console.print(f"Timeline: {plot}; results: {record}")
@@ -54,21 +57,32 @@ def report(outcome: Outcome, console: Console) -> None:
 
 
 def write_json(outcome: Outcome, path: Path) -> None:
-    record = {"surroundings": describe_environment(), **asdict(outcome), "by_kind": outcome.by_kind}
+    record = {"surroundings": describe_environment(), **asdict(outcome)}
+    record |= {"by_kind": outcome.by_kind, "result": outcome.result}
     text = json.dumps(record, indent=1, default=lambda each: each.value if isinstance(each, FaultKind) else str(each))
     path.write_text(text + "\n")
 
 
 def summary_table(outcome: Outcome) -> Table:
+    def result_of(check: str, is_violated: bool, text: str) -> str:
+        return (
+            _UNFINISHED if check in outcome.unfinished and not is_violated else _colored_result(not is_violated, text)
+        )
+
+    def count_of(check: str, violations: list[str]) -> str:
+        return result_of(check, bool(violations), f"{len(violations)}")
+
     summary = make_table("", "", "value")
+    diverged = bool(outcome.digests) and not outcome.replicas_agree
     rows = {
+        "result": _UNFINISHED if outcome.result == "unfinished" else _colored_result(outcome.passed, outcome.result),
         "duration": format_duration(outcome.seconds),
         "commands acknowledged": f"{outcome.commands:,}",
         "operations checked": f"{outcome.operations:,}",
-        "acknowledged commands lost": _colored_result(not outcome.lost, f"{len(outcome.lost)}"),
-        "commands applied twice": _colored_result(not outcome.repeated, f"{len(outcome.repeated)}"),
-        "linearizable": _colored_result(outcome.linearizable == "yes", outcome.linearizable),
-        "replica states": _colored_result(outcome.replicas_agree, f"{len(outcome.digests)} compared"),
+        "acknowledged commands lost": count_of(FINAL_STATE, outcome.lost),
+        "commands applied twice": count_of(FINAL_STATE, outcome.repeated),
+        "linearizable": result_of(HISTORY, outcome.linearizable == "no", outcome.linearizable),
+        "replica states": result_of(REPLICAS, diverged, f"{len(outcome.digests)} compared"),
         "terms": f"{len(outcome.leaders)}",
         "longest outage": f"{format_duration(outcome.longest_gap)}, at {outcome.longest_gap_at:.0f} s",
         **{name: f"{count:,}" for name, count in outcome.work.items()},
@@ -81,10 +95,14 @@ def summary_table(outcome: Outcome) -> Table:
     if refused := sum(bool(each.refusal) for each in outcome.injections):
         rows["wrong disks refused"] = f"{refused}"
     if outcome.work:
-        rows["work lost or done twice"] = _colored_result(not outcome.wrong_work, f"{len(outcome.wrong_work)}")
+        rows["work lost or done twice"] = count_of(WORK, outcome.wrong_work)
     if outcome.plan.disk:
         rows |= {name: f"{count:,}" for name, count in outcome.disk_activity.items()}
-        rows["damaged blocks"] = _colored_result(not outcome.damaged_blocks, f"{len(outcome.damaged_blocks)}")
+        rows["damaged blocks"] = count_of(BLOCKS, outcome.damaged_blocks)
+    if outcome.plan.archive:
+        rows["archive errors"] = count_of(ARCHIVE, outcome.archive_errors)
+    if outcome.plan.features:
+        rows["features"] = " ".join(outcome.plan.features)
     if outcome.plan.delay:
         rows["network delay"] = str(outcome.plan.delay)
     if outcome.round_trips_ms:

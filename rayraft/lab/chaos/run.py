@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import random
 import threading
 import time
 from bisect import bisect_left, bisect_right
@@ -10,22 +11,23 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import combinations, pairwise, takewhile
+from itertools import combinations, pairwise
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from rich.console import Console
 from rich.markup import escape
 
 from rayraft.console import format_duration
-from rayraft.errors import RayraftError
 from rayraft.lab.bench.report import stats
-from rayraft.lab.chaos import disks, sync_errors
-from rayraft.lab.chaos.admin import digests, find_damaged_blocks, load_bulk_data
+from rayraft.lab.chaos import certificates, disks, sync_errors
+from rayraft.lab.chaos.admin import load_bulk_data
 from rayraft.lab.chaos.delay import NO_DELAY, Delay
+from rayraft.lab.chaos.final_check import FinalCheck, Findings
 from rayraft.lab.chaos.group import Group
+from rayraft.lab.chaos.load import LoadController
 from rayraft.lab.chaos.machines import HEAD, BedError, Machines, RayOptions
-from rayraft.lab.chaos.nemesis import Injection, Nemesis
+from rayraft.lab.chaos.nemesis import MAX_SHARDS, Injection, Nemesis
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import (
     POWER_FAULTS,
@@ -37,6 +39,7 @@ from rayraft.lab.chaos.schedule import (
 )
 from rayraft.lab.chaos.station import BULK_CLIENT_SUFFIX, ClientPlan, start_daemon_thread
 from rayraft.lab.chaos.work import count_worker_actions
+from rayraft.ray.operate.deadlines import FOREVER, deadline
 from rayraft.ray.settings import Settings
 
 SMALL_DISK_BYTES: Final = 256 << 20
@@ -49,7 +52,18 @@ RAY_ENVIRONMENT: Final = {
     "RAY_health_check_period_ms": "1000",
     "RAY_health_check_timeout_ms": "1500",
     "RAY_health_check_failure_threshold": "25",
+    # Nothing reads these reports, which cost CPU time on every machine.
+    "RAY_task_events_report_interval_ms": "0",
+    "RAY_enable_timeline": "0",
+    "RAY_event_stats": "0",
+    "RAY_enable_metrics_collection": "0",
+    "RAY_raylet_report_resources_period_milliseconds": "1000",
 }
+# How long after `ChaosPlan.minutes` the last recovery and the final check may end. The rest of two minutes is for
+# starting Python, removing the machines and writing the report.
+RECOVERY_OVERTIME_SECONDS: Final = 60.0
+CHECK_OVERTIME_SECONDS: Final = 100.0
+MIN_MIXED_FEATURES: Final = 2
 WARM_UP_SECONDS: Final = 2.0
 ROUND_TRIP_SAMPLES: Final = 5  # per pair of machines
 JOURNAL_POLL_SECONDS: Final = 0.25
@@ -72,6 +86,24 @@ class ChaosPlan:
     shards: int | None = None  # the initial shard count; None for an unsharded object
     delay: Delay = NO_DELAY
     disk: bool = False  # whether the object is a `DiskKeyValue` with bulk data
+    archive: bool = False  # whether the object has an archive
+    tls: bool = False  # whether Ray and the links use TLS
+    gateway: bool = False  # whether half of the clients connect through a gateway
+    saturate: bool = False  # whether the clients keep their full load when no CPU is idle
+
+    def mixed(self) -> ChaosPlan:
+        """Return this plan with additional features, which the seed chooses. It leaves ``kinds`` unchanged."""
+        rng, chosen = random.Random(f"features {self.seed}"), list[str]()
+        while len(chosen) < MIN_MIXED_FEATURES:
+            chosen = [name for name in ("shards", "disk", "archive", "tls", "gateway") if rng.random() < 0.5]
+        values: dict[str, Any] = {name: rng.randint(1, MAX_SHARDS) if name == "shards" else True for name in chosen}
+        return replace(self, **{name: getattr(self, name) or value for name, value in values.items()})
+
+    @property
+    def features(self) -> list[str]:
+        """The command-line options that select this plan's features, each with its value if it takes one."""
+        flags = {"--disk": self.disk, "--archive": self.archive, "--tls": self.tls, "--gateway": self.gateway}
+        return [*([f"--shards {self.shards}"] if self.shards else []), *(name for name, on in flags.items() if on)]
 
     def faults(self) -> Iterable[Fault]:
         return (
@@ -110,24 +142,31 @@ class ChaosPlan:
         return self.repeats is None and self.shards is None and not self.disk
 
     @property
+    def adapts_load(self) -> bool:
+        """Whether the clients rest when no CPU is idle. In a measurement, a rest would count as an outage."""
+        return self.repeats is None and not self.saturate
+
+    @property
     def client_plan(self) -> ClientPlan:
         """The client workload. A run that measures outage times uses two clients, so that one survives any fault.
 
         The two clients run on separate machines. More clients would compete with the nodes for the shared CPUs.
         """
         if self.repeats is not None:
-            return ClientPlan(clients=1, pause_s=self.pause_s, machines=CLIENT_MACHINES)
-        return ClientPlan(pause_s=self.pause_s, bulk=self.disk)
+            return ClientPlan(clients=1, pause_s=self.pause_s, machines=CLIENT_MACHINES, archive=self.archive)
+        return ClientPlan(pause_s=self.pause_s, bulk=self.disk, archive=self.archive)
 
     def make_machines(self) -> Machines:
         """Return the machines for this plan, with the disks that its faults require."""
+        if self.gateway and (reason := certificates.why_not()):
+            raise BedError(reason)
         small_bytes = SMALL_DISK_BYTES_FOR_BULK_DATA if self.disk else SMALL_DISK_BYTES
         small = {self.machines: small_bytes} if FaultKind.DISK_FULL in self.kinds else {}
         others = [i for i in range(1, self.machines + 1) if i != HEAD and i not in small]
         loops = any(kind in self.kinds and kind not in self.unavailable_faults() for kind in POWER_FAULTS)
         return Machines(
             self.machines,
-            ray=RayOptions(environment=RAY_ENVIRONMENT),
+            ray=RayOptions(environment=RAY_ENVIRONMENT, tls=self.tls, minimal=True),
             disk_bytes=small,
             loop_disks=others if loops else (),
             delay=self.delay,
@@ -160,13 +199,32 @@ class Outcome:
     round_trips_ms: dict[str, float] = field(default_factory=dict)  # measured before the faults, by pair: "m1-m2"
     disk_activity: dict[str, int] = field(default_factory=dict)  # see `count_disk_activity`
     damaged_blocks: list[str] = field(default_factory=list)
+    archive_errors: list[str] = field(default_factory=list)
+    unfinished: dict[str, str] = field(default_factory=dict)  # why a check did not complete, by its name
 
     @property
     def passed(self) -> bool:
-        right = self.linearizable == "yes" and self.replicas_agree
-        return right and not (
-            self.lost or self.repeated or self.wrong_work or self.recovery_errors or self.damaged_blocks
+        return self.result == "passed"
+
+    @property
+    def result(self) -> str:
+        """Whether the run has ``failed`` with a violation, or else is ``unfinished`` or has ``passed``."""
+        if self.problems or self.linearizable == "no" or (self.digests and not self.replicas_agree):
+            return "failed"
+        return "passed" if self.linearizable == "yes" and self.digests and not self.unfinished else "unfinished"
+
+    @property
+    def problems(self) -> list[list[str]]:
+        """The descriptions of the violations, with one list for each check that found any."""
+        found = (
+            self.lost,
+            self.repeated,
+            self.wrong_work,
+            self.recovery_errors,
+            self.damaged_blocks,
+            self.archive_errors,
         )
+        return [lines for lines in found if lines]
 
     @property
     def recovery_errors(self) -> list[str]:
@@ -189,6 +247,7 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
     """Execute the plan and print its progress. Raise BedError if the machines or the group fail to start."""
     say = partial(console.print, highlight=False, soft_wrap=True)
     faults = plan.injectable_faults()
+    until = time.monotonic() + plan.minutes * 60 if plan.repeats is None else FOREVER
     for kind, reason in plan.unavailable_faults().items():
         say(f"[yellow]skipping {kind.value!r}: {reason}[/]")
     with plan.make_machines() as machines:
@@ -196,27 +255,61 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
         round_trips = _measure_round_trips(machines)
         if plan.delay:
             say(f"network delay: {plan.delay}; measured: {describe_round_trips(round_trips)}")
-        group = Group(machines, sorted(machines.machines), plan.settings, plan.shards, by_label=True, on_disk=plan.disk)
-        group.start()
-        if plan.disk:
-            say("loading the bulk data")
-            group.order(load_bulk_data)
-        group.start_stations(plan.client_plan)
-        if plan.has_workers:
-            group.start_workers()
-        group.wait_until_whole()
-        nemesis, origin = Nemesis(group), time.monotonic()
-        if plan.repeats is None:
-            faults = takewhile(lambda _: time.monotonic() - origin < plan.minutes * 60, faults)
-        with _poll_journals_in_background(group, console, lambda: _status_line(plan, group, nemesis, origin)):
+        homes = sorted(machines.machines)
+        group = Group(
+            machines, homes, plan.settings, plan.shards, by_label=True, on_disk=plan.disk, archived=plan.archive
+        )
+        load = LoadController(group.journal_directory) if plan.adapts_load else None
+        _start_group_and_clients(plan, group, say)
+        origin = time.monotonic()
+        until = max(until, origin)
+        nemesis = Nemesis(group, load, until)
+        with (
+            _poll_journals_in_background(group, console, lambda: _status_line(group, nemesis, origin, until)),
+            load.adapting() if load is not None else contextlib.nullcontext(),
+            deadline(until + RECOVERY_OVERTIME_SECONDS - origin),
+        ):
             time.sleep(WARM_UP_SECONDS)
-            for fault in faults:
+            for fault in faults_until(faults, until):
                 say(f"[dim]{fault}[/]")
                 say(f"   {escape(str(nemesis.run_fault(fault)))}")
             end = time.monotonic()
         group.stop_stations()
-        say("reading the final state and checking linearizability")
-        return replace(_build_outcome(plan, group, nemesis.injections, origin, end), round_trips_ms=round_trips)
+        say("the clients have stopped; running the final check")
+        with deadline(until + CHECK_OVERTIME_SECONDS - time.monotonic()):
+            findings = FinalCheck(group, plan.has_workers, lambda line: say(f"   {escape(line)}")).run()
+        outcome = _build_outcome(plan, group, nemesis.injections, findings, origin, end)
+        return replace(outcome, round_trips_ms=round_trips)
+
+
+def _start_group_and_clients(plan: ChaosPlan, group: Group, say: Callable[[str], None]) -> None:
+    with group.one_driver():
+        group.start()
+        if plan.disk:
+            say("loading the bulk data")
+            group.order(load_bulk_data)
+        if plan.gateway:
+            group.start_gateway()
+        group.start_stations(plan.client_plan)
+        if plan.has_workers:
+            group.start_workers()
+    group.wait_until_whole()
+
+
+def faults_until(faults: Iterable[Fault], until: float, clock: Callable[[], float] = time.monotonic) -> Iterator[Fault]:
+    """Yield at least one fault, and stop at the time ``until``.
+
+    If recoveries are slow, stop up to `RECOVERY_OVERTIME_SECONDS` earlier, so that the last one leaves time for the
+    final check.
+    """
+    slowest = 0.0
+    for fault in faults:
+        began = clock()
+        yield fault
+        if fault.kind is not FaultKind.ALL_MACHINES_REPLACED:  # it ends early by itself
+            slowest = max(slowest, clock() - began)
+        if clock() + min(max(0.0, slowest - RECOVERY_OVERTIME_SECONDS / 2), RECOVERY_OVERTIME_SECONDS) >= until:
+            return
 
 
 def _measure_round_trips(machines: Machines) -> dict[str, float]:
@@ -249,9 +342,9 @@ def _poll_journals_in_background(group: Group, console: Console, line: Callable[
             thread.join()
 
 
-def _status_line(plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float) -> str:
+def _status_line(group: Group, nemesis: Nemesis, origin: float, until: float) -> str:
     now, acknowledged, fault = time.monotonic(), group.books.acknowledged, nemesis.current_injection
-    total = "" if plan.repeats is not None else f" of {plan.minutes * 60:.0f}"
+    total = "" if until == FOREVER else f" of {until - origin:.0f}"
     recent = (
         sum(1 for at, _ in acknowledged[-10_000:] if at > now - THROUGHPUT_WINDOW_SECONDS) / THROUGHPUT_WINDOW_SECONDS
     )
@@ -265,11 +358,10 @@ def _status_line(plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float)
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
-def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: float, end: float) -> Outcome:
-    """Check the client history and the final state, and return the run's results. The clients must have stopped."""
-    verdict = group.verdict()
-    wrong_work = group.finish_work() if plan.has_workers else []
-    states, leaders = group.order(digests), _leader_timeline(group, origin)
+def _build_outcome(
+    plan: ChaosPlan, group: Group, done: Sequence[Injection], findings: Findings, origin: float, end: float
+) -> Outcome:
+    verdict = findings.verdict
     times = sorted(at for at, _ in group.books.acknowledged if origin <= at <= end)
     gap, gap_at = longest_gap(times, origin, end)
     relative = [
@@ -290,18 +382,20 @@ def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], ori
         longest_gap=gap,
         longest_gap_at=gap_at - origin,
         gaps=outages_by_fault_kind(times, done),
-        leaders=leaders,
+        leaders=_leader_timeline(group, origin),
         throughput=stats.rates_per_bucket([*times, end], origin, 1.0)[:-1],
         digests={
             f"{node}" if plan.shards is None else f"{number}.{node}": state
-            for number, nodes in states.items()
+            for number, nodes in findings.digests.items()
             for node, state in nodes.items()
         },
         not_whole=sum(bool(each.missing) for each in done),
         work=count_worker_actions(group.worked) if plan.has_workers else {},
-        wrong_work=wrong_work,
+        wrong_work=findings.wrong_work,
         disk_activity=count_disk_activity(group.seen, _count_block_writes(group)) if plan.disk else {},
-        damaged_blocks=_check_bulk_data(group) if plan.disk else [],
+        damaged_blocks=findings.damaged_blocks,
+        archive_errors=findings.archive_errors,
+        unfinished=findings.unfinished,
     )
 
 
@@ -309,21 +403,13 @@ def _count_block_writes(group: Group) -> int:
     return sum(str(client).endswith(BULK_CLIENT_SUFFIX) for _, client in group.books.acknowledged)
 
 
-def _check_bulk_data(group: Group) -> list[str]:
-    try:
-        damaged: list[str] = group.order(find_damaged_blocks)
-    except (BedError, RayraftError) as error:
-        return [f"the bulk data could not be read: {error}"]
-    return damaged
-
-
 def count_disk_activity(seen: Sequence[NodeObservation], blocks_written: int) -> dict[str, int]:
     """Return how much the run exercised the state on disk. A node's counters start at 0 in each process."""
     taken = installed = 0
-    previous: dict[int, NodeObservation] = {}
+    previous: dict[tuple[int, int], NodeObservation] = {}
     for now in sorted((each for each in seen if each.role), key=lambda each: each.at):
-        before = previous.get(now.node, now)
-        previous[now.node] = now
+        before = previous.get((now.group, now.node), now)
+        previous[now.group, now.node] = now
         is_new = before is now or before.pid != now.pid or now.snapshots < before.snapshots
         taken += now.snapshots - (0 if is_new else before.snapshots)
         installed += max(0, now.snapshots_installed - (0 if is_new else before.snapshots_installed))

@@ -60,6 +60,8 @@ class FaultKind(enum.Enum):
     FOREIGN_DISK = "foreign disk", 1, 3
     ROLLED_BACK_DISK = "rolled-back disk", 1, 3
     CLONED_DISK = "cloned disk", 1, 3
+    ARCHIVE_OUTAGE = "archive unreachable", 3, 12
+    GATEWAY_KILLED = "gateway killed", 1, 3
 
     @property
     def label(self) -> str:
@@ -82,7 +84,16 @@ _FAULT_NAME_EXPLANATIONS: Final = {
 SHARDED_FAULTS: Final = (FaultKind.HOST_ACTOR_KILLED, FaultKind.RESHARDED, FaultKind.NODES_REBALANCED)
 # Only a run with ``--disk`` has this fault, which makes a majority rebuild its state from checkpoints at once.
 DISK_STATE_FAULTS: Final = (FaultKind.BLACKOUT,)
-UNSHARDED_FAULTS: Final = tuple(kind for kind in FaultKind if kind not in (*SHARDED_FAULTS, *DISK_STATE_FAULTS))
+ARCHIVE_FAULTS: Final = (FaultKind.ARCHIVE_OUTAGE,)
+GATEWAY_FAULTS: Final = (FaultKind.GATEWAY_KILLED,)
+# The faults that require a feature, by its command-line option.
+FEATURE_FAULTS: Final = {
+    "--shards": SHARDED_FAULTS,
+    "--disk": DISK_STATE_FAULTS,
+    "--archive": ARCHIVE_FAULTS,
+    "--gateway": GATEWAY_FAULTS,
+}
+UNSHARDED_FAULTS: Final = tuple(kind for kind in FaultKind if all(kind not in each for each in FEATURE_FAULTS.values()))
 POWER_FAULTS: Final = (FaultKind.POWER_LOST, FaultKind.BLACKOUT)
 # Each of these costs a node its disk until the node is rebuilt, so it requires a healthy group and is never the second
 # of two overlapping faults.

@@ -20,6 +20,7 @@ import ray
 import rayraft
 from rayraft.errors import CommandTimeout, NoSuchGroup, Overloaded, TooStale
 from rayraft.lab.chaos.bulk import BLOCK_COUNT, block_items, block_register, read_block
+from rayraft.lab.chaos.load import Throttle
 from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Call, Journal, NodeObservation
 from rayraft.lab.history import Kind, Operation
@@ -30,15 +31,24 @@ from rayraft.ray.spread.cluster import groups_of
 
 STOP_SIGNAL_FILE: Final = "stop"  # the clients stop when a file with this name exists
 ACTIVE_KEYS_PER_VALUE_TYPE: Final = 3  # keys of each type in use at a time
-KEY_ROTATION_SECONDS: Final = (
-    2.0  # how long a key is used; histories are checked per key, and long ones are slow to check
-)
-NODE_REPORT_INTERVAL_SECONDS: Final = 0.1  # the interval between node reports
+# How long a key is used. Histories are checked per key, and long ones are slow to check.
+KEY_ROTATION_SECONDS: Final = 2.0
+NODE_REPORT_INTERVAL_SECONDS: Final = 0.1, 0.3  # between node reports, under full and under minimal load
 NODE_LOOKUP_INTERVAL_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
 RETRY_DELAY_SECONDS: Final = 0.1  # the delay after a failed call
 BULK_CLIENT_SUFFIX: Final = "-bulk"
 BULK_PAUSE_SECONDS: Final = 0.2  # between the blocks that one machine rewrites
 GROUP_LOOKUP_BACKOFF: Final = 0.1, 1.0  # the initial and maximum backoff between lookups of the group at the Ray head
+ARCHIVE_DURABILITY_PROBABILITY: Final = 0.1  # that a command waits for the archive
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayAccess:
+    """What a client needs to connect through the gateway."""
+
+    address: str
+    token: str
+    ca_file: Path
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +60,7 @@ class ClientPlan:
     pause_s: float = 0.0  # between calls
     machines: frozenset[int] | None = None  # the machines that run clients; None means all
     bulk: bool = False  # whether each machine with clients also rewrites blocks of `rayraft.lab.chaos.bulk`
+    archive: bool = False  # whether some commands use ``durability="archive"``
 
     def clients_on(self, machine: int) -> int:
         return self.clients if self.machines is None or machine in self.machines else 0
@@ -68,12 +79,20 @@ def start_on_each_machine(machines: Sequence[int], kind: type, *arguments: Any) 
     ray.get([each.__ray_ready__.remote() for each in started], timeout=300)
 
 
-def connect(group: str, timeout_s: float) -> rayraft.Handle:
+def gateway_for(gateway: GatewayAccess | None, machine: int, client: int = 0) -> GatewayAccess | None:
+    """Return the gateway for every other client, so that each kind of client also connects directly."""
+    return None if (machine + client) % 2 else gateway
+
+
+def connect(group: str, timeout_s: float, gateway: GatewayAccess | None = None) -> rayraft.Handle:
     """Connect to a group, retrying until the Ray head and the group respond."""
     waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
     while True:
         try:
-            return rayraft.connect(group, timeout_s=timeout_s)
+            if gateway is None:
+                return rayraft.connect(group, timeout_s=timeout_s)
+            url = f"rayraft://{gateway.address}/{group}"
+            return rayraft.connect(url, timeout_s=timeout_s, token=gateway.token, ca_file=gateway.ca_file)
         except Exception:
             time.sleep(next(waits))
 
@@ -90,42 +109,45 @@ class Station:
     A restarted machine gets new clients.
     """
 
-    def __init__(self, machine: int, group: str, directory: Path, plan: ClientPlan) -> None:
-        self._group, self._machine, self._stop_signal_file, self._plan = (
-            group,
-            machine,
-            directory / STOP_SIGNAL_FILE,
-            plan,
-        )
+    def __init__(
+        self, machine: int, group: str, directory: Path, plan: ClientPlan, gateway: GatewayAccess | None
+    ) -> None:
+        self._group, self._machine, self._plan = group, machine, plan
+        self._stop_signal_file, self._throttle = directory / STOP_SIGNAL_FILE, Throttle(directory)
         name = f"m{machine}-{secrets.token_hex(3)}"
         self._journal = Journal(directory / f"{name}.jsonl")
         for index in range(plan.clients_on(machine)):
-            start_daemon_thread(self._run_client, f"{name}-{index}", bool(index % 2))
+            start_daemon_thread(
+                self._run_client, f"{name}-{index}", bool(index % 2), gateway_for(gateway, machine, index)
+            )
         if plan.bulk and plan.clients_on(machine):
-            start_daemon_thread(self._rewrite_blocks, name + BULK_CLIENT_SUFFIX)
+            start_daemon_thread(self._rewrite_blocks, name + BULK_CLIENT_SUFFIX, gateway_for(gateway, machine))
         start_daemon_thread(self._observe_local_nodes)
 
     # --- clients ------------------------------------------------------------------------------------------------------
 
-    def _run_client(self, client: str, reads: bool) -> None:
+    def _run_client(self, client: str, reads: bool, gateway: GatewayAccess | None) -> None:
         """Make sequential calls until the `STOP_SIGNAL_FILE` exists. Unless ``reads`` is set, send only commands."""
         rng, numbers = random.Random(client), count(1)
-        with connect(self._group, self._plan.timeout_s) as handle:
+        with connect(self._group, self._plan.timeout_s, gateway) as handle:
+            durable = handle.options(durability="archive") if self._plan.archive else handle
             while not self._stop_signal_file.exists():
-                self._call_and_record(client, *_choose_call(handle, f"{client}.{next(numbers)}", rng, reads))
+                chosen = durable if rng.random() < ARCHIVE_DURABILITY_PROBABILITY else handle
+                self._call_and_record(client, *_choose_call(handle, chosen, f"{client}.{next(numbers)}", rng, reads))
                 time.sleep(self._plan.pause_s)
+                self._throttle.rest()
 
-    def _rewrite_blocks(self, client: str) -> None:
+    def _rewrite_blocks(self, client: str, gateway: GatewayAccess | None) -> None:
         """Read each block before rewriting it, because the rewrite would hide any damage."""
         rng, numbers = random.Random(client), count(1)
-        with connect(self._group, self._plan.timeout_s) as handle:
+        with connect(self._group, self._plan.timeout_s, gateway) as handle:
             while not self._stop_signal_file.exists():
                 block, token = rng.randrange(BLOCK_COUNT), f"{client}.{next(numbers)}"
                 key, reader = block_register(block), handle.options(read=rng.choice(("linearizable", "follower")))
                 self._call_and_record(client, Kind.READ, key, None, partial(read_block, reader, block))
                 write = partial(handle.put_many, block_items(block, token))
                 self._call_and_record(client, Kind.WRITE, key, token, write)
-                time.sleep(BULK_PAUSE_SECONDS)
+                time.sleep(self._throttle.stretch(BULK_PAUSE_SECONDS))
 
     def _call_and_record(self, client: str, kind: Kind, key: str, given: Any, call: Callable[[], Any]) -> None:
         begun = time.monotonic()
@@ -166,7 +188,8 @@ class Station:
                 report = ray.get(actor.report.remote(), timeout=2.0)
                 self._journal.write(_to_observation(report, self._machine, shard_number_of(group)))
                 waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
-                time.sleep(max(0.0, NODE_REPORT_INTERVAL_SECONDS - (time.monotonic() - started)))
+                interval = self._throttle.stretch(*NODE_REPORT_INTERVAL_SECONDS)
+                time.sleep(max(0.0, interval - (time.monotonic() - started)))
             except NoSuchGroup:
                 return
             except Exception:  # the node is dead, stalled or missing; look it up again
@@ -195,7 +218,7 @@ def _to_observation(report: NodeReport, machine: int, group: int) -> NodeObserva
 
 
 def _choose_call(
-    handle: rayraft.Handle, token: str, rng: random.Random, reads: bool
+    handle: rayraft.Handle, writer: rayraft.Handle, token: str, rng: random.Random, reads: bool
 ) -> tuple[Kind, str, Any, Callable[[], Any]]:
     """Choose a random operation on one of the keys in use. All clients switch to fresh keys at the same time."""
     epoch = int(time.monotonic() / KEY_ROTATION_SECONDS)
@@ -203,16 +226,16 @@ def _choose_call(
     register, number, items = f"register-{which}", f"number-{which}", f"list-{which}"
     match rng.choices(("append", "increment", "put", "swap", "read"), (4, 2, 1, reads, 3 * reads))[0]:
         case "append":
-            return Kind.APPEND, items, token, lambda: handle.append(items, token)
+            return Kind.APPEND, items, token, lambda: writer.append(items, token)
         case "increment":
-            return Kind.INCREMENT, number, 1, lambda: handle.increment(number)
+            return Kind.INCREMENT, number, 1, lambda: writer.increment(number)
         case "put":
-            return Kind.WRITE, register, token, lambda: handle.put(register, token)
+            return Kind.WRITE, register, token, lambda: writer.put(register, token)
         case "swap":
             stale, expected = handle.options(read="stale", max_staleness_s=60.0), None
             with contextlib.suppress(Exception):
                 expected = stale.get(register)
-            return Kind.CAS, register, [expected, token], lambda: handle.compare_and_swap(register, expected, token)
+            return Kind.CAS, register, [expected, token], lambda: writer.compare_and_swap(register, expected, token)
         case _:
             key = rng.choice((register, number, items))
             reader = handle.options(read=rng.choice(("linearizable", "follower")))

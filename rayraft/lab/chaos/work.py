@@ -22,19 +22,25 @@ from typing import Any, Final
 
 import rayraft
 from rayraft.errors import CommandTimeout, RayraftError
+from rayraft.lab.chaos.load import Throttle
 from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Journal, WorkRecord
-from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, connect, start_daemon_thread, start_on_each_machine
+from rayraft.lab.chaos.station import (
+    STOP_SIGNAL_FILE,
+    GatewayAccess,
+    connect,
+    gateway_for,
+    start_daemon_thread,
+    start_on_each_machine,
+)
 
 COORDINATOR_GROUP_NAME: Final = "chaos-coordinator"
 COORDINATOR_NODE_COUNT: Final = 3
 LOCK_NAME, QUEUE_NAME, BATCH_JOB_NAME = "one", "jobs", "ledger"
 PARTS_PER_BATCH: Final = 20  # batch parts registered at a time
 CRASH_PROBABILITY: Final = 0.01  # the probability that a worker crashes in the middle of a task
-STEPS_PER_WORKFLOW, WORKFLOW_START_INTERVAL_SECONDS = (
-    4,
-    5.0,
-)  # steps per run, and seconds between the runs that a worker starts
+STEPS_PER_WORKFLOW: Final = 4
+WORKFLOW_START_INTERVAL_SECONDS: Final = 5.0, 30.0  # between a worker's runs, under full and under minimal load
 LOCK_AND_JOB_TTL_SECONDS: Final = 20.0  # keeps a powered-off machine from blocking all the others
 PAUSE_BETWEEN_ACTIONS_SECONDS: Final = 0.05
 TIMEOUT_SECONDS: Final = 10.0
@@ -72,7 +78,8 @@ def run_steps(name: str, directory: Path) -> None:
 class Worker:
     """Acquires locks and processes jobs on one machine, and occasionally crashes."""
 
-    def __init__(self, machine: int, directory: Path) -> None:
+    def __init__(self, machine: int, directory: Path, gateway: GatewayAccess | None) -> None:
+        self._gateway, self._throttle = gateway_for(gateway, machine), Throttle(directory)
         self._name = f"work-m{machine}-{secrets.token_hex(3)}"
         self._journal, self._stop_signal_file = Journal(directory / f"{self._name}.jsonl"), directory / STOP_SIGNAL_FILE
         self._rng = random.Random(self._name)
@@ -80,7 +87,7 @@ class Worker:
         start_daemon_thread(self._work)
 
     def _work(self) -> None:
-        coord = connect(COORDINATOR_GROUP_NAME, TIMEOUT_SECONDS)
+        coord = connect(COORDINATOR_GROUP_NAME, TIMEOUT_SECONDS, self._gateway)
         deeds: list[Callable[[rayraft.Handle], None]] = [
             self._acquire_and_release_lock,
             self._enqueue_job,
@@ -93,7 +100,7 @@ class Worker:
                 self._rng.choice(deeds)(coord)
             except (RayraftError, queue.Empty) as error:
                 self._record("error", type(error).__name__)
-            time.sleep(PAUSE_BETWEEN_ACTIONS_SECONDS)
+            time.sleep(self._throttle.stretch(PAUSE_BETWEEN_ACTIONS_SECONDS))
 
     def _record(self, deed: str, what: str = "", token: int = 0, began: float = 0.0) -> None:
         self._journal.write(WorkRecord(time.monotonic(), self._name, deed, what, token, began))
@@ -140,10 +147,8 @@ class Worker:
 
     def _start_workflow_run(self, coord: rayraft.Handle) -> None:
         if time.monotonic() >= self._next_workflow_start_at:
-            self._job_and_run_counter, self._next_workflow_start_at = (
-                self._job_and_run_counter + 1,
-                time.monotonic() + WORKFLOW_START_INTERVAL_SECONDS,
-            )
+            self._job_and_run_counter += 1
+            self._next_workflow_start_at = time.monotonic() + self._throttle.stretch(*WORKFLOW_START_INTERVAL_SECONDS)
             name = f"{self._name}.{self._job_and_run_counter}"
             rayraft.Flow(coord, name, run_steps, name, self._stop_signal_file.parent).start()
             self._record("started", name)
@@ -162,26 +167,25 @@ def count_worker_actions(records: Sequence[WorkRecord]) -> dict[str, int]:
     return {name: counts[deed] for deed, name in ACTION_LABELS.items()}
 
 
-def find_worker_violations(records: Sequence[WorkRecord], remaining: Sequence[str]) -> list[str]:
+def find_worker_violations(records: Sequence[WorkRecord], remaining: Sequence[str] | None) -> list[str]:
     """Describe each lock, queue or workflow guarantee that the workers' ``records`` show to be violated.
 
-    ``remaining`` lists the jobs that were still queued when the workers stopped.
+    ``remaining`` lists the jobs that were still queued when the workers stopped. It is None if the remaining work was
+    not finished, so that a missing job or result proves nothing.
     """
     deeds = defaultdict[str, list[str]](list)
     for record in records:
         deeds[record.deed].append(record.what)
     done, finishing = Counter(deeds["done"]), set(deeds["finishes"])
     problems = [f"{what} was acknowledged {times} times" for what, times in done.items() if times > 1]
-    problems += [f"job {job} was done but still in the queue" for job in remaining if done[f"job {job}"]]
-    lost = {f"job {job}" for job in deeds["put"]} - finishing - {f"job {job}" for job in remaining}
-    problems += [f"{job} was lost" for job in sorted(lost)]
     results = Counter(what for what, _ in {(each.what, each.token) for each in records if each.deed == "saw"})
     problems += [f"{what} had {count} results" for what, count in results.items() if count > 1]
-    problems += [
-        f"run {run} did not finish"
-        for run in deeds["started"]
-        if not results[f"step {STEPS_PER_WORKFLOW - 1} of {run}"]
-    ]
+    if remaining is not None:
+        problems += [f"job {job} was done but still in the queue" for job in remaining if done[f"job {job}"]]
+        lost = {f"job {job}" for job in deeds["put"]} - finishing - {f"job {job}" for job in remaining}
+        problems += [f"{job} was lost" for job in sorted(lost)]
+        last_step = f"step {STEPS_PER_WORKFLOW - 1}"
+        problems += [f"run {run} did not finish" for run in deeds["started"] if not results[f"{last_step} of {run}"]]
     locked = sorted((record for record in records if record.deed == "locked"), key=lambda each: each.token)
     for earlier, later in pairwise(locked):
         if earlier.token == later.token or earlier.at > later.began:
@@ -192,7 +196,7 @@ def find_worker_violations(records: Sequence[WorkRecord], remaining: Sequence[st
 # --- functions that run on a machine ----------------------------------------------------------------------------------
 
 
-def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
+def start_workers(machines: Sequence[int], data: Path, directory: Path, gateway: GatewayAccess | None) -> None:
     rayraft.start(
         rayraft.Coordinator,
         name=COORDINATOR_GROUP_NAME,
@@ -202,7 +206,7 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
         settings=rayraft.Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
         start_timeout_s=300,
     ).close()
-    start_on_each_machine(machines, Worker, directory)
+    start_on_each_machine(machines, Worker, directory, gateway)
 
 
 def finish_work() -> list[str]:

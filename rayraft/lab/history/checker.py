@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import enum
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -35,6 +36,7 @@ from rayraft.lab.history.zones import check_zones
 
 MAX_SHOWN_LINEARIZED_OPERATIONS: Final = 8  # trailing operations of the longest prefix that an explanation shows
 MAX_SHOWN_VIOLATIONS: Final = 3
+MAX_SHOWN_UNDECIDED_KEYS: Final = 10
 MAX_SHOWN_EXPECTED_OUTPUTS: Final = 6  # maximum number of expected outputs in an explanation
 RELEASE_STATES_ABOVE_BYTES: Final = 16 << 20
 MAX_SCANNED_CONFIGURATIONS: Final = 100_000  # maximum number of configurations scanned for those outputs
@@ -53,6 +55,7 @@ class Limits:
     max_transitions: int = 1_000_000  # operations tried on a state
     max_configurations: int = 500_000  # kept in memory
     max_state_bytes: int = 1 << 30  # of those configurations together; appends make each state larger than the last
+    deadline: float | None = None  # on the monotonic clock, for all keys together
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +110,10 @@ class Report:
         lines = [str(violation) for violation in self.violations[:MAX_SHOWN_VIOLATIONS]]
         if len(self.violations) > len(lines):
             lines.append(f"and {len(self.violations) - len(lines)} more keys that are not linearizable")
-        lines += (f"key {key!r}: undecided because the search reached its limits" for key in self.undecided_keys)
+        shown = self.undecided_keys[:MAX_SHOWN_UNDECIDED_KEYS]
+        lines += (f"key {key!r}: undecided because the search reached its limits" for key in shown)
+        if len(self.undecided_keys) > len(shown):
+            lines.append(f"and {len(self.undecided_keys) - len(shown)} more undecided keys")
         return "\n".join(lines)
 
 
@@ -173,7 +179,7 @@ class _Search:
                 continue
             if here.parent is not None and here.state is not here.parent.state:
                 self._state_bytes += sys.getsizeof(here.state)
-            if self._state_bytes > limits.max_state_bytes:
+            if self._state_bytes > limits.max_state_bytes or (limits.deadline and time.monotonic() > limits.deadline):
                 return Verdict.UNDECIDED
             if self.transitions_tried >= limits.max_transitions or self._cache_size >= limits.max_configurations:
                 return Verdict.UNDECIDED

@@ -1,0 +1,70 @@
+"""`rayraft chaos --mixed`, and the features that it combines."""
+
+from __future__ import annotations
+
+import re
+from itertools import combinations
+
+import pytest
+from rich.console import Console
+from typer.testing import CliRunner
+
+from rayraft.cli import app
+from rayraft.lab.chaos.run import ChaosPlan, run_chaos
+from rayraft.lab.chaos.schedule import FaultKind
+from rayraft.lab.chaos.station import GatewayAccess, gateway_for
+from tests.chaos.test_run import EachKindOnce
+from tests.machines.support import need_machines
+
+OPTIONS = "--shards", "--disk", "--archive", "--tls", "--gateway"
+
+
+def schedule(*options: str) -> list[str]:
+    result = CliRunner().invoke(app, ["chaos", "--plan", *options])
+    assert result.exit_code == 0, result.output
+    return result.output.splitlines()
+
+
+def test_seeds_choose_every_combination_of_two_or_more_features() -> None:
+    chosen = {tuple(each.split()[0] for each in ChaosPlan(seed=seed).mixed().features) for seed in range(300)}
+    assert chosen == {each for size in range(2, 6) for each in combinations(OPTIONS, size)}
+
+
+def test_given_features_are_kept() -> None:
+    plans = [ChaosPlan(seed=seed, shards=3, tls=True).mixed() for seed in range(30)]
+    assert {(plan.shards, plan.tls) for plan in plans} == {(3, True)}
+
+
+@pytest.mark.parametrize("seed", ["1", "5", "13"])
+def test_printed_options_reproduce_a_mixed_run(seed: str) -> None:
+    announcement, *faults = schedule("--mixed", "--seed", seed)
+    assert schedule("--seed", seed, *announcement.partition(" selects ")[2].split()) == faults
+
+
+@pytest.mark.parametrize(
+    ("options", "fault"), [("--archive --tls", "archive unreachable"), ("--gateway", "gateway killed")]
+)
+def test_feature_adds_its_fault(options: str, fault: str) -> None:
+    assert any(re.search(f": {fault} for", line) for line in schedule(*options.split()))
+    assert not any(fault in line for line in schedule("--tls"))
+
+
+def test_readers_and_writers_connect_both_ways() -> None:
+    gateway = GatewayAccess("host:1", "token", ChaosPlan().out)
+    for client in (0, 1):
+        assert {gateway_for(gateway, machine, client) for machine in (1, 2, 3)} == {gateway, None}
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.timeout(1500)
+def test_all_features_work_together() -> None:
+    need_machines()
+    kinds = FaultKind.ARCHIVE_OUTAGE, FaultKind.GATEWAY_KILLED, FaultKind.RESHARDED
+    plan = EachKindOnce(
+        seed=1, minutes=20, machines=3, kinds=kinds, shards=2, disk=True, archive=True, tls=True, gateway=True
+    )
+    outcome = run_chaos(plan, Console())
+    assert outcome.passed, outcome.problems or outcome.violation or outcome.unfinished
+    assert set(outcome.by_kind) >= {kind.value for kind in kinds}, outcome.injections
+    assert outcome.disk_activity["blocks rewritten"]
