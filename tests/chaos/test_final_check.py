@@ -37,6 +37,24 @@ GOOD_REPLIES: dict[str, Any] = {
 }
 
 
+class ScriptedDriver:
+    """Like a real driver, it is gone after a BedError."""
+
+    def __init__(self, replies: dict[str, Any]) -> None:
+        self._replies, self.is_closed = replies, False
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        assert not self.is_closed
+        reply = self._replies[function.__name__]
+        if isinstance(reply := reply(*arguments) if callable(reply) else reply, Exception):
+            self.is_closed = isinstance(reply, BedError)
+            raise reply
+        return reply
+
+    def close(self) -> None:
+        self.is_closed = True
+
+
 class ScriptedRun:
     """A group with every check and one acknowledged append, whose drivers give scripted replies."""
 
@@ -47,15 +65,6 @@ class ScriptedRun:
         self.replies = dict(GOOD_REPLIES)
         self.progress: list[str] = []
 
-    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        reply = self.replies[function.__name__]
-        if isinstance(reply := reply(*arguments) if callable(reply) else reply, Exception):
-            raise reply
-        return reply
-
-    def close(self) -> None:
-        pass
-
     def outcome(self, **replies: Any) -> Outcome:
         self.replies |= replies
         findings = FinalCheck(self.group, True, self.progress.append).run()
@@ -65,7 +74,7 @@ class ScriptedRun:
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptedRun:
     scripted = ScriptedRun(tmp_path)
-    monkeypatch.setattr(final_check, "Driver", lambda *_: scripted)
+    monkeypatch.setattr("rayraft.lab.chaos.group.Driver", lambda *_: ScriptedDriver(scripted.replies))
     return scripted
 
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from rayraft.errors import RayraftError
 from rayraft.lab.chaos import admin
-from rayraft.lab.chaos.group import DRIVER_SECONDS, Group, Verdict
-from rayraft.lab.chaos.machines import HEAD, BedError, Driver
+from rayraft.lab.chaos.group import Group, Verdict
+from rayraft.lab.chaos.machines import BedError
 from rayraft.lab.chaos.work import find_worker_violations, finish_work
 from rayraft.ray.operate.deadlines import deadline, deadline_expired, seconds_left
 
@@ -81,34 +81,34 @@ class FinalCheck:
 
     def _check_object(self) -> None:
         group, findings = self._group, self._findings
-        with contextlib.closing(Driver(group.machines, HEAD, DRIVER_SECONDS)) as driver:
+        with group.one_driver():
             final: dict[str, Any] | None = None
             begun = time.monotonic()
             with self._check(FINAL_STATE), deadline(seconds_left() - HISTORY_SECONDS):
-                final = driver.call(admin.read_final_state)
+                final = group.order(admin.read_final_state)
             with self._check(HISTORY):
                 findings.verdict = group.check_history(final, begun)
                 if undecided := findings.verdict.history.undecided_keys:
                     raise BedError(f"the search reached its limits on {len(undecided)} keys")
             with self._check(REPLICAS):
-                findings.digests = driver.call(admin.digests)
+                findings.digests = group.order(admin.digests)
             if group.archive is not None:
                 with self._check(ARCHIVE):
                     copy = group.machines.shared / "restored"
-                    findings.archive_errors += driver.call(admin.find_archive_damage, group.archive)
+                    findings.archive_errors += group.order(admin.find_archive_damage, group.archive)
                     self._running[ARCHIVE] = f"{ARCHIVE} (restoring it)"
-                    findings.archive_errors += driver.call(
+                    findings.archive_errors += group.order(
                         admin.compare_restored_copy, group.archive, copy, group.on_disk
                     )
             if group.on_disk:
                 with self._check(BLOCKS):
                     for replica in range(group.nodes):
                         self._running[BLOCKS] = f"{BLOCKS} (replica {replica + 1} of {group.nodes})"
-                        findings.damaged_blocks += driver.call(admin.find_damaged_blocks, replica)
+                        findings.damaged_blocks += group.order(admin.find_damaged_blocks, replica)
 
     def _check_work(self) -> None:
         group, remaining = self._group, None
-        with self._check(WORK), contextlib.closing(Driver(group.machines, HEAD, DRIVER_SECONDS)) as driver:
-            remaining = driver.call(finish_work)
+        with self._check(WORK):
+            remaining = group.order(finish_work)
         group.poll()
         self._findings.wrong_work = find_worker_violations(group.worked, remaining)

@@ -83,7 +83,7 @@ class Group:
         # A link to the archive's directory. A dangling link is an outage.
         self.archive = machines.shared / "archive" if archived else None
         self._gateway: GatewayAccess | None = None
-        self._driver: Driver | None = None
+        self._drivers: dict[int, Driver] = {}  # by thread; see `one_driver`
         self.nodes = len(self.homes) if shards is None else NODES
         self.chosen = 0
         self.settings = settings
@@ -103,18 +103,20 @@ class Group:
 
     def order(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run an admin operation: call ``function`` in a new driver on the head machine, as an operator would."""
-        if self._driver is not None:
-            return self._driver.call(function, *arguments)
-        return self.machines.call(HEAD, function, *arguments, timeout_s=DRIVER_SECONDS)
+        thread = threading.get_ident()
+        with contextlib.nullcontext() if thread in self._drivers else self.one_driver():
+            if self._drivers[thread].is_closed:  # the previous operation has timed out
+                self._drivers[thread] = Driver(self.machines, HEAD, DRIVER_SECONDS)
+            return self._drivers[thread].call(function, *arguments)
 
     @contextlib.contextmanager
     def one_driver(self) -> Iterator[None]:
-        """Run all admin operations of the block in the same driver, because starting one takes seconds."""
+        """Run this thread's admin operations in the same driver, because starting one takes seconds."""
+        self._drivers[threading.get_ident()] = Driver(self.machines, HEAD, DRIVER_SECONDS)
         try:
-            with Driver(self.machines, HEAD, DRIVER_SECONDS) as self._driver:
-                yield
+            yield
         finally:
-            self._driver = None
+            self._drivers.pop(threading.get_ident()).close()
 
     def start(self) -> None:
         """Start the group, or resume it from the machines' disks."""

@@ -644,6 +644,10 @@ class Driver:
         except subprocess.TimeoutExpired:
             raise self._failure("did not exit in time") from None
 
+    @property
+    def is_closed(self) -> bool:
+        return self._connection.closed
+
     def close(self) -> None:
         self._connection.close()
         self._process.kill()
