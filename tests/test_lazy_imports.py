@@ -161,3 +161,20 @@ def test_every_module_can_be_imported_first() -> None:
     modules = [".".join(file.parts).removesuffix(".__init__") for file in files if file.name != "__main__"]
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         list(pool.map(run, [f"import {module}" for module in modules]))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="raising a priority requires root")
+@pytest.mark.parametrize("is_worker", [True, False])
+def test_only_a_ray_worker_imports_at_the_priority_of_its_raylet(is_worker: bool) -> None:
+    run(f"""
+        import os, ray
+        raylet, seen = os.nice(0), []
+        worker = os.nice(1)
+        os.environ.pop("RAY_RAYLET_PID", None)
+        if {is_worker}:
+            os.environ["RAY_RAYLET_PID"] = str(os.getppid())
+        sys.addaudithook(lambda event, args: event == "import" and args[0] == "rocksdict" and seen.append(os.nice(0)))
+        import rayraft
+        assert seen == [raylet if {is_worker} else worker], seen
+        assert os.nice(0) == worker
+        """)
