@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
+from rayraft.ray import starting
+from rayraft.ray.flows import resume_workers
 from tests.releases.calls import HERE, keys_of, shown
 from tests.releases.support import Sample, samples, users_code
 
@@ -43,6 +46,11 @@ def test_a_stored_group_starts(
     found, data_dir = sample.found, sample.unpack(tmp_path)
     options = {"nodes": len(found["voters"]), "args": args, "kwargs": kwargs}
     name, _, shard = found["group"].partition("#")
+    # Workers and due schedules change the state, so they resume only after it has been compared.
+    deferred: list[Callable[[], None]] = []
+    monkeypatch.setattr(
+        starting, "resume_workers", lambda *args, **kwargs: deferred.append(partial(resume_workers, *args, **kwargs))
+    )
     if shard:  # the only group of a spread object
         start_group(cls, name, shards=1, data_dir=data_dir.resolve().parent, **options)
         start_group.names[:] = [found["group"]]  # type: ignore[attr-defined]
@@ -52,6 +60,8 @@ def test_a_stored_group_starts(
     check(handle, found)
     members = handle.cluster.configuration()
     assert (list(members.voters), list(members.learners)) == (found["voters"], found["learners"])
+    for resume in deferred:
+        resume()
 
 
 @pytest.mark.parametrize("sample", samples(backups=True)[-1:])
