@@ -6,6 +6,7 @@ Nothing is lost or applied twice.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -108,8 +109,10 @@ def test_processes_are_replaced_under_load_the_leader_last(start_group: Start) -
     assert [node for node in before if after[node] == before[node]] == [], "a process was not replaced"
     assert sorted(text.split()[2] for text in said if text.startswith("restarting")) == ["1", "2", "3"], said
     for text, following in pairwise(said):  # on a busy machine leadership may also move by itself
-        if "transferring leadership" in text:
-            assert following.startswith(f"restarting node {text.split()[1]} "), said
+        if not text.startswith("restarting"):
+            transfer = re.fullmatch(r"transferring leadership from node (\d) to node \d", text)
+            assert transfer is not None, said
+            assert following.startswith(f"restarting node {transfer[1]} "), said
     wait_until(lambda: handle.cluster.leader() == leader, what="the preferred leader leads again")
     check_after(marker, handle)
     assert versions(handle) == {1}
@@ -185,7 +188,7 @@ def test_an_upgraded_group_resumes_with_the_class_in_its_log(
     assert handle.cluster.add_node() == 4
     handle.cluster.shutdown()
     again = start_group(Ledger, "resumes", timeout_s=60)
-    assert "keeps running its class Register (version 1), not with Ledger" in caplog.text
+    assert "keeps running its class Register (version 1), not Ledger" in caplog.text
     assert again.by_version() == (1, 1)
     assert_equal_states(again)
     assert again.cluster.upgrade(Ledger) == 2
