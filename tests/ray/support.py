@@ -15,6 +15,7 @@ from rayraft.ray.spec import NodeReport
 from tests.ray.recorded import Recorded
 
 READ_EVERY = 5  # tokens at first, and a fiftieth of all later: a read brings all of them
+PAUSE_SECONDS = 0.1  # between a marker's calls, for each unit of `slowdown` above 1
 
 
 class Ledger:
@@ -45,17 +46,23 @@ class Ledger:
         return dict(self.tokens)
 
 
+def slowdown() -> float:
+    """Estimate how many times longer work takes than usual: 1 up to three runnable threads per core, and at most 10."""
+    return min(max(os.getloadavg()[0] / (3 * (os.cpu_count() or 1)), 1.0), 10.0)
+
+
 def wait_until(condition: Callable[[], Any], timeout_s: float = 60.0, what: str = "the condition") -> Any:
     """Call ``condition()`` until it returns something true, and return that.
 
-    Raise AssertionError after ``timeout_s`` seconds.
+    Raise AssertionError after ``timeout_s`` seconds. The limit only detects a hang, so an overloaded machine gets more.
     """
-    deadline, pause = time.monotonic() + timeout_s, 0.01
+    began, timeout, pause = time.monotonic(), timeout_s, 0.01
     while True:
         value = condition()
         if value:
             return value
-        assert time.monotonic() < deadline, f"{what} did not come true within {timeout_s} s"
+        timeout = max(timeout, timeout_s * slowdown())
+        assert time.monotonic() - began < timeout, f"{what} did not come true within {timeout:.0f} s"
         time.sleep(pause)
         pause = min(1.5 * pause, 0.2)  # each question takes a processor from the nodes that are starting
 
@@ -91,6 +98,9 @@ class Marker:
 
     It sometimes reads their number, and records all its calls. Two markers of one ledger may share a recording. When
     the marker that began the recording ends, the history must be linearizable.
+
+    On an overloaded machine it pauses between calls, unless the test is waiting for them. Nodes have a higher priority
+    than processes that are starting, so an unpaced load would starve those.
     """
 
     def __init__(self, handle: rayraft.Handle, prefix: str, recording: Recording | None = None) -> None:
@@ -103,6 +113,7 @@ class Marker:
         self._progress = threading.Condition()
         self.acknowledged: list[str] = []
         self.errors: list[BaseException] = []
+        self._goal = 0
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     @property
@@ -135,12 +146,16 @@ class Marker:
             with self._progress:
                 self.acknowledged.append(token)
                 self._progress.notify_all()
+                if (pause := PAUSE_SECONDS * (slowdown() - 1)) > 0:
+                    self._progress.wait_for(lambda: len(self.acknowledged) < self._goal, pause)
 
     def wait_for_more(self, count: int, timeout_s: float = 60.0) -> None:
         """Wait until ``count`` more tokens are acknowledged."""
         with self._progress:
-            goal = len(self.acknowledged) + count
-            assert self._progress.wait_for(lambda: len(self.acknowledged) >= goal, timeout_s), "no progress"
+            self._goal = goal = len(self.acknowledged) + count
+            self._progress.notify_all()
+            has_progressed = self._progress.wait_for(lambda: len(self.acknowledged) >= goal, timeout_s * slowdown())
+            assert has_progressed, "no progress"
 
     def assert_exactly_once(self) -> None:
         """Assert that each acknowledged token is there, that none was applied twice, and that the history allows it."""
