@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 
 from rayraft.cli import all_commands, app
 from tests.docs.pages import PAGES, ROOT, blocks, commands, prose
+from tests.machines.support import need_machines
 
 GROUP = all_commands()
 NAMES = {name for group in (GROUP, *GROUP.commands.values()) for name in getattr(group, "commands", {})}
@@ -53,29 +54,46 @@ def test_a_command_line_is_right(page: Path, line: str) -> None:
         assert (ROOT / words[1]).exists()
 
 
+# Options that are appended to a line, and so override its own.
 SMALL = {
     "demo": "--seconds 2 --records 200",
-    "bench": "--seconds 0.3 --commands 40 --kills 1 --records 200 --callers 4 --repeats 1 --processes 1,2 --batch 50 "
-    "--value-sizes 256 --group-sizes 1,3 --offered 0.5 --snapshot-keys 1000 --recovery-commands 1000 --workload put "
-    "--memory-commands 1000",
-    "chaos": "--minutes 0.1 --faults 'leader process'",
+    "bench": "--seconds 0.3 --commands 40 --kills 1 --records 200 --callers 4 --processes 1,2 --batch 50 --runs 5 "
+    "--outstanding 64 --value-sizes 256 --group-sizes 1,3 --offered 0.5 --snapshot-keys 1000 --recovery-commands 1000 "
+    "--memory-commands 1000 --shards 2 --archive-gb 0.001 --archive-records 100 --disk-gb 0.002",
+    "chaos": "--minutes 0.1 --seed 7",
     "simulate": "--seeds 2",
 }
 LONG = sorted({line for _, line in TYPED if line.startswith(tuple(f"rayraft {name}" for name in SMALL))})
 ALONE = ("--address", "--machines", " bench compare", " bench quick", "FILE", "NAME")
+WORKLOAD = "recordcount=200\noperationcount=200\nreadproportion=0.5\nupdateproportion=0.5\n"
+
+
+def scaled_down(line: str) -> list[str]:
+    """Return the arguments of a line, with small sizes. Options that select what the command does are kept."""
+    line = re.sub(r"--repeats \d+", "--repeats 1", line)
+    line = re.sub(r"operationcount=\d+", "operationcount=200", line)
+    words = shlex.split(line)[1:]
+    if words[0] == "chaos" and not {"--faults", "--archive"} & set(words):
+        words += ["--faults", "leader process"]
+    return words + shlex.split(SMALL[words[0]])
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("line", [line for line in LONG if not any(word in line for word in ALONE)])
-def test_a_long_command_runs_in_small(line: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("line", [line for line in LONG if not any(word in line for word in ALONE)], ids=str)
+def test_a_long_command_runs_in_small(line: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """What needs machines or files of its own has tests in `tests/machines` and `tests/test_cli.py`."""
-    words = shlex.split(line)[1:]
-    if words[0] == "chaos" and os.geteuid() != 0:
-        pytest.skip("needs root, for namespaces")
-    command = [sys.executable, "-m", "rayraft.cli", *words, *shlex.split(SMALL[words[0]])]
-    command += ["--repeats", "1"] if "--repeats" in words else []
+    assert set(re.findall(r"(\w+)://", line)) <= {"s3"}, "this URL needs a local server, or it reaches a real service"
+    if "s3://" in line:
+        line = re.sub(r"s3://[^/ ]+", request.getfixturevalue("s3").url(), line)
+    for name in re.findall(r"workloads/\w+", line):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(WORKLOAD)
+    words = scaled_down(line)
+    if words[0] == "chaos" and not {"--archive", "--plan"} & set(words):
+        need_machines()
+    command = [sys.executable, "-m", "rayraft.cli", *words]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(
         command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
