@@ -35,7 +35,7 @@ NODES: Final = 3  # per shard of a sharded object
 FRESH_SECONDS: Final = 1.0  # node reports older than this are ignored
 EVERYTHING_SECONDS: Final = 120.0  # the default timeout for waits; generous because the machines can be slow
 DRIVER_SECONDS: Final = 400.0  # the timeout for a driver that runs an admin operation
-POLL_SECONDS: Final = 0.05  # between the probes of a wait, which take CPU time from the machines
+POLL_SECONDS: Final = 0.1  # between the probes of a wait, which take CPU time from the machines
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +190,7 @@ class Group:
 
     def wait_for_leader(self, among: list[int] | None = None, timeout_s: float = EVERYTHING_SECONDS) -> NodeObservation:
         where = f" on machines {among}" if among else ""
-        return wait_for(lambda: self.leader(among), timeout_s, f"no leader is serving{where}")
+        return wait_for(lambda: self.leader(among), timeout_s, f"no leader is serving{where}", POLL_SECONDS)
 
     def wait_until_whole(self, timeout_s: float = EVERYTHING_SECONDS) -> None:
         """Wait until the group is healthy.
@@ -232,7 +232,7 @@ class Group:
             voters = {group: sorted(leader.voters) for group, leader in leaders.items() if leader is not None}
             return voters if len(voters) == len(leaders) else None
 
-        return wait_for(find, EVERYTHING_SECONDS, "a group has no leader")
+        return wait_for(find, EVERYTHING_SECONDS, "a group has no leader", POLL_SECONDS)
 
     def disk_of(self, seen: NodeObservation) -> Path:
         """Return a node's data directory, as seen from this process."""
@@ -267,7 +267,7 @@ class Group:
                 return None
             return next((each for each in self.machines.processes(machine) if each.inner_id == seen.pid), None)
 
-        return wait_for(find, EVERYTHING_SECONDS, f"no node is running on m{machine}")
+        return wait_for(find, EVERYTHING_SECONDS, f"no node is running on m{machine}", POLL_SECONDS)
 
     # --- verdict ------------------------------------------------------------------------------------------------------
 

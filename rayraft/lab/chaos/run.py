@@ -66,7 +66,7 @@ CHECK_OVERTIME_SECONDS: Final = 100.0
 MIN_MIXED_FEATURES: Final = 2
 WARM_UP_SECONDS: Final = 2.0
 ROUND_TRIP_SAMPLES: Final = 5  # per pair of machines
-JOURNAL_POLL_SECONDS: Final = 0.25
+JOURNAL_POLL_SECONDS: Final = 0.5
 THROUGHPUT_WINDOW_SECONDS: Final = 5.0  # the window for the throughput in the status line
 CLIENT_MACHINES: Final = frozenset({1, 2})  # the machines that run clients in a measurement; no fault affects both
 NO_FAULT_LABEL: Final = "no fault"  # the key in `Outcome.gaps` for the intervals between faults
@@ -326,12 +326,13 @@ def describe_round_trips(round_trips_ms: Mapping[str, float]) -> str:
 @contextlib.contextmanager
 def _poll_journals_in_background(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
     """Poll the clients' and nodes' records in a background thread. On a terminal, show ``line()`` as a live status."""
-    stop, status = threading.Event(), console.status("Starting")
+    stop, status = threading.Event(), console.status("Starting", refresh_per_second=1 / JOURNAL_POLL_SECONDS)
 
     def poll() -> None:
         while not stop.wait(JOURNAL_POLL_SECONDS):
             group.poll()
-            status.update(line())
+            if console.is_terminal:
+                status.update(line())
 
     with status if console.is_terminal else contextlib.nullcontext():
         thread = start_daemon_thread(poll)

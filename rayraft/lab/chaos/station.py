@@ -33,7 +33,7 @@ STOP_SIGNAL_FILE: Final = "stop"  # the clients stop when a file with this name 
 ACTIVE_KEYS_PER_VALUE_TYPE: Final = 3  # keys of each type in use at a time
 # How long a key is used. Histories are checked per key, and long ones are slow to check.
 KEY_ROTATION_SECONDS: Final = 2.0
-NODE_REPORT_INTERVAL_SECONDS: Final = 0.1, 0.3  # between node reports, under full and under minimal load
+NODE_REPORT_INTERVAL_SECONDS: Final = 0.1, 0.5  # between node reports, under full and under minimal load
 NODE_LOOKUP_INTERVAL_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
 RETRY_DELAY_SECONDS: Final = 0.1  # the delay after a failed call
 BULK_CLIENT_SUFFIX: Final = "-bulk"
