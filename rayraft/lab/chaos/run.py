@@ -44,14 +44,14 @@ from rayraft.ray.settings import Settings
 
 SMALL_DISK_BYTES: Final = 256 << 20
 SMALL_DISK_BYTES_FOR_BULK_DATA: Final = 1 << 30
-# How long Ray nodes keep running without the head, and how long they can miss health checks before the head declares
-# them dead. The second timeout exceeds the longest partition plus Ray's reconnect time, but only slightly, because a
-# restarted machine gets its node back only after Ray has declared the previous Ray node dead.
+# How long Ray nodes keep running without the head, and when the head declares them dead. A restarted machine gets its
+# node back only after that. It refuses the health checks at once, so they take 4 s. Those of a partitioned machine
+# time out and take 37 s, which exceeds the longest partition plus TCP's next retransmission.
 RAY_ENVIRONMENT: Final = {
     "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
-    "RAY_health_check_period_ms": "1000",
-    "RAY_health_check_timeout_ms": "1500",
-    "RAY_health_check_failure_threshold": "25",
+    "RAY_health_check_period_ms": "400",
+    "RAY_health_check_timeout_ms": "3000",
+    "RAY_health_check_failure_threshold": "11",
     # Nothing reads these reports, which cost CPU time on every machine.
     "RAY_task_events_report_interval_ms": "0",
     "RAY_enable_timeline": "0",
@@ -62,7 +62,7 @@ RAY_ENVIRONMENT: Final = {
 # How long after `ChaosPlan.minutes` the last recovery and the final check may end. The rest of two minutes is for
 # starting Python, removing the machines and writing the report.
 RECOVERY_OVERTIME_SECONDS: Final = 60.0
-CHECK_OVERTIME_SECONDS: Final = 100.0
+CHECK_OVERTIME_SECONDS: Final = 95.0
 MIN_MIXED_FEATURES: Final = 2
 WARM_UP_SECONDS: Final = 2.0
 ROUND_TRIP_SAMPLES: Final = 5  # per pair of machines

@@ -152,7 +152,7 @@ def random_schedule(seed: int, kinds: Sequence[FaultKind] = UNSHARDED_FAULTS) ->
     numbers = count(1)
     while True:
         for kind in rng.sample(kinds, len(kinds)):
-            rest, seconds, pick = rng.uniform(1, 4), rng.uniform(*kind.duration_range), rng.randrange(1 << 30)
+            rest, seconds, pick = rng.uniform(0.5, 2), rng.uniform(*kind.duration_range), rng.randrange(1 << 30)
             accompanied = rng.random() < OVERLAP_PROBABILITY
             companion = rng.choice(OVERLAPPING_FAULTS)
             chosen = companion if accompanied and kind not in NON_OVERLAPPING_FAULTS else None
