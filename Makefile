@@ -41,10 +41,9 @@ demo: $(STAMP)-plot
 	$(BIN)/rayraft demo
 
 test: $(STAMP)
-	$(BIN)/python -m pytest -m 'not slow and not long and not cluster' -n $(WORKERS) --dist loadscope
-	$(BIN)/python -m pytest -m 'not slow and not long and cluster' -n 2 --dist loadfile
+	$(BIN)/python -m pytest -m 'not slow and not long' -n $(WORKERS) --dist worksteal --overlap
 
-# Tests that would push `make test` past eight minutes on two cores.
+# Tests that would push `make test` past six minutes on two cores.
 test-long: $(STAMP)
 	$(BIN)/python -m pytest -m 'long and not slow' -n 2 --dist load
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import logging
 import os
@@ -15,11 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import typer.testing
 from hypothesis import settings
 
 from rayraft.lab.offline import offline_environment
 
-pytest_plugins = ["tests.s3", "tests.azurite", "tests.parts"]
+pytest_plugins = ["tests.s3", "tests.azurite", "tests.parts", "tests.overlap"]
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -37,6 +39,7 @@ LIGHT_RAY = {
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_raylet_report_resources_period_milliseconds": "1000",
 }
+WORKER_SITE = Path(__file__).with_name("worker_site")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -64,16 +67,44 @@ def with_links(pytestconfig: pytest.Config) -> None:
         pytest.skip("it is about links")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _build_the_cli_once() -> Iterator[None]:
+    """`CliRunner.invoke` would build all commands from their signatures each time, which takes 0.1 s."""
+    build = getattr(typer.testing, "_get_command", None)
+    cached = functools.cache(lambda app, *registered: build(app))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            typer.testing,
+            "_get_command",
+            lambda app: cached(app, len(app.registered_commands), len(app.registered_groups)),
+            raising=False,
+        )
+        yield
+
+
 @pytest.fixture(scope="session")
 def ray_cluster() -> Iterator[None]:
     import ray
 
-    os.environ.update(LIGHT_RAY)
-    ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
-    with contextlib.suppress(AttributeError):  # it opens the logs of all past workers ten times a second, for nobody
-        ray._private.worker._global_node.kill_log_monitor()
-    yield
-    ray.shutdown()
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in LIGHT_RAY.items():
+            patch.setenv(name, value)
+        with pytest.MonkeyPatch.context() as starting_ray:
+            starting_ray.setenv("PYTHONPATH", str(WORKER_SITE), prepend=os.pathsep)
+            # Run Ray's agents as they run without `ray[default]`: they start sooner, and collect no statistics.
+            starting_ray.setattr(ray._private.utils, "get_dashboard_dependency_error", ImportError, raising=False)
+            ray.init(
+                address="local",
+                num_cpus=4,
+                include_dashboard=False,
+                log_to_driver=False,
+                logging_level=logging.ERROR,
+                _system_config={"enable_metrics_collection": False},
+            )
+        with contextlib.suppress(AttributeError):  # it opens the logs of all past workers ten times a second
+            ray._private.worker._global_node.kill_log_monitor()
+        yield
+        ray.shutdown()
 
 
 @pytest.fixture

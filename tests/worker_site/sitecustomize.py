@@ -1,0 +1,38 @@
+"""Halves the start-up cost of the workers of the tests' shared Ray cluster. Other processes are left alone.
+
+Every node is a new worker, and Ray has each worker import packages that no node uses. If Ray moves these imports, the
+tests only get slower.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+
+
+def defer_import(name: str) -> None:
+    """Make ``import name`` free, and import the package when one of its attributes is first used."""
+    if (spec := find_spec(name)) is None:
+        return
+
+    def load(attribute: str) -> object:
+        if attribute.startswith("__") and attribute not in ("__path__", "__version__"):
+            raise AttributeError(attribute)  # `inspect` probes every module
+        if sys.modules.get(name) is placeholder:
+            sys.modules.pop(name, None)
+        return getattr(import_module(name), attribute)
+
+    placeholder = sys.modules[name] = ModuleType(name)
+    vars(placeholder).update(__spec__=spec, __getattr__=load)
+
+
+if any(word.endswith("default_worker.py") for word in sys.orig_argv):
+    # It imports pydantic, Starlette, PyArrow and NumPy if they are installed, to register serializers for them.
+    addons = sys.modules["ray.util.serialization_addons"] = ModuleType("ray.util.serialization_addons")
+    vars(addons)["apply"] = lambda context: None
+    defer_import("requests")
+    defer_import("wcwidth")
+    gc.set_threshold(100_000)  # imports make no garbage, and a node sets its own threshold
