@@ -86,6 +86,8 @@ def _build_the_cli_once() -> Iterator[None]:
 def ray_cluster() -> Iterator[None]:
     import ray
 
+    from tests.ray.machines import patiently
+
     with pytest.MonkeyPatch.context() as patch:
         for name, value in LIGHT_RAY.items():
             patch.setenv(name, value)
@@ -93,14 +95,9 @@ def ray_cluster() -> Iterator[None]:
             starting_ray.setenv("PYTHONPATH", str(WORKER_SITE), prepend=os.pathsep)
             # Run Ray's agents as they run without `ray[default]`: they start sooner, and collect no statistics.
             starting_ray.setattr(ray._private.utils, "get_dashboard_dependency_error", ImportError, raising=False)
-            ray.init(
-                address="local",
-                num_cpus=4,
-                include_dashboard=False,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-                _system_config={"enable_metrics_collection": False},
-            )
+            quiet = {"include_dashboard": False, "log_to_driver": False, "logging_level": logging.ERROR}
+            no_metrics = {"enable_metrics_collection": False}
+            patiently(lambda: ray.init("local", num_cpus=4, _system_config=no_metrics, **quiet))
         with contextlib.suppress(AttributeError):  # it opens the logs of all past workers ten times a second
             ray._private.worker._global_node.kill_log_monitor()
         yield

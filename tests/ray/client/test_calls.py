@@ -114,6 +114,14 @@ def box(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     handle.cluster.shutdown()
 
 
+@pytest.fixture
+def unshared_box(start_group: Start) -> rayraft.Handle:
+    """Return a group for counting entries and sessions. In `box`, sessions of earlier tests may end at any time."""
+    handle = start_group(Box, "unshared", nodes=1, settings=rayraft.Settings(digest_entries=0))
+    handle.add("opens the session")
+    return handle
+
+
 def test_a_command_that_raises_gives_its_exception_and_the_node_goes_on(box: rayraft.Handle) -> None:
     before = box.size()
     with pytest.raises(Refused) as caught:
@@ -180,7 +188,8 @@ def test_an_argument_that_no_node_can_open_changes_nothing(box: rayraft.Handle) 
     box.cluster.wait_until_equal()
 
 
-def test_a_batch_is_one_record_with_results_in_order(box: rayraft.Handle) -> None:
+def test_a_batch_is_one_record_with_results_in_order(unshared_box: rayraft.Handle) -> None:
+    box = unshared_box
     entries = {node: found.replica.last_index for node, found in box.cluster.reports().items()}
     start = box.size()
     with box.batch() as batch:
@@ -273,9 +282,10 @@ def test_a_process_that_runs_many_tasks_is_one_client(box: rayraft.Handle) -> No
     assert sessions_of(box) - before <= len({pid for pid, _ in came})
 
 
-def test_a_handle_that_is_dropped_ends_its_session(box: rayraft.Handle) -> None:
+def test_a_handle_that_is_dropped_ends_its_session(unshared_box: rayraft.Handle) -> None:
+    box = unshared_box
     before = sessions_of(box)
-    handle = rayraft.connect("box")
+    handle = rayraft.connect("unshared")
     handle.add("brief")
     assert sessions_of(box) == before + 1
     del handle
