@@ -37,12 +37,13 @@ LINES = TYPED + [
 
 
 @pytest.mark.parametrize(("page", "line"), LINES, ids=[f"{page.stem}: {line}" for page, line in LINES])
-def test_a_command_line_is_right(page: Path, line: str) -> None:
+def test_a_command_line_is_right(page: Path, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its commands and options exist; `test_examples.py` runs it, unless it takes minutes or changes the machine."""
     words = shlex.split(line)
     if words[0] == "rayraft":
         names = list(takewhile(lambda word: word in NAMES, words[1:]))
         options = words[1 + len(names) :]
+        monkeypatch.setattr("typer.rich_utils.rich_format_help", lambda **_: None)  # slow; test_cli.py renders it
         result = CliRunner().invoke(app, [*names, "--help", *options], env={"TERM": "dumb"})  # so nothing is run
         assert result.exit_code == 0 or "requires an argument" in result.output, result.output
         assert names or options[0].startswith("-"), f"no such command: {line}"

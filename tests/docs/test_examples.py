@@ -14,7 +14,7 @@ from tests.docs.session import matches, program, run
 
 PROGRAMS = {page.stem: text for page in PAGES if (text := program(page)).split("\n", 1)[1].strip()}
 
-SHORT = {"README", "calls", "monitoring", "settings"}
+SHORT = {"calls", "monitoring", "settings"}  # these use the shared Ray cluster, and start few nodes
 
 
 @pytest.fixture

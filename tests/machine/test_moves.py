@@ -124,7 +124,9 @@ def staying_user(shards: Shards) -> str:
 
 
 @for_both_mails
-@pytest.mark.parametrize("then", ["resume", "go back", "abort"])
+@pytest.mark.parametrize(
+    "then", ["resume", *(pytest.param(then, marks=pytest.mark.long) for then in ("go back", "abort"))]
+)
 def test_a_reshard_can_be_interrupted_at_every_step(cls: type, then: str) -> None:
     for steps in count(1):
         shards = filled(cls)

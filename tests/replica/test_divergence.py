@@ -136,7 +136,9 @@ def test_without_digests_no_entry_is_spent_on_them() -> None:
     assert all(replica.status().snapshot > 0 for replica in group.replicas.values())
 
 
-@pytest.mark.parametrize("seed", range(300, 316))
+@pytest.mark.parametrize(
+    "seed", [*range(300, 304), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(304, 316))]
+)
 def test_with_any_trouble_a_healthy_group_reports_no_divergence(seed: int) -> None:
     check_simulated(seed)
 

@@ -67,6 +67,7 @@ def test_what_has_failed_has_buttons_and_stays_text(body: Callable[..., str]) ->
     assert "<button" not in body(group(failed=[job]), buttons=False).partition("<main")[2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("answers", [1, 1000])
 def test_it_says_that_it_is_old(answers: int, body: Callable[..., str]) -> None:
     page = body(group(), answers=answers, milliseconds=6000)
@@ -75,6 +76,7 @@ def test_it_says_that_it_is_old(answers: int, body: Callable[..., str]) -> None:
     assert ('class="stale"' in page) == (answers == 1)
 
 
+@pytest.mark.long
 def test_a_tab_is_green_only_if_all_nodes_are_well(body: Callable[..., str]) -> None:
     down = [node | {"well": node["node"] != 3} for node in group()["nodes"]]
     page = body(
@@ -93,6 +95,7 @@ def test_a_tab_is_green_only_if_all_nodes_are_well(body: Callable[..., str]) -> 
         assert tab in page
 
 
+@pytest.mark.long
 def test_figures_are_as_people_write_them(body: Callable[..., str]) -> None:
     idle = [[90.0, 0.0, 0.0, None, None], [91.0, 0.0, 0.0, None, None]]
     page = body(group(points=idle))
@@ -107,6 +110,7 @@ def test_figures_are_as_people_write_them(body: Callable[..., str]) -> None:
     assert "e+" not in page.partition("<main")[2]
 
 
+@pytest.mark.long
 def test_every_chart_has_axes_with_ticks_and_units(body: Callable[..., str]) -> None:
     breakdown = [{"who": "leader", "steps": [["fsync", 0.0004], ["apply", 0.0001]]}]
     page = body(group(points=[[90.0, 1234.5, 1.0, 0.002, 0.017]], steps=breakdown))
@@ -118,6 +122,7 @@ def test_every_chart_has_axes_with_ticks_and_units(body: Callable[..., str]) -> 
     ]
 
 
+@pytest.mark.long
 def test_runs_are_shown_with_their_step(body: Callable[..., str]) -> None:
     run = {
         "run": "<i>",
@@ -159,6 +164,7 @@ def test_a_stuck_run_shows_its_steps_as_text_and_can_be_cancelled(tmp_path: Path
     assert actions == [CancelAction("kv", '"a"')]
 
 
+@pytest.mark.long
 def test_a_fenced_shard_and_its_archive_are_shown_as_text(body: Callable[..., str]) -> None:
     lines = [{"text": "archive /mnt/<b>: fenced", "level": "bad"}]
     page = body(group("kv#0", archive=lines, fenced=True), group("kv#1"))

@@ -87,6 +87,7 @@ def ray_client(ray_cluster: None) -> Iterator[str]:
 
 
 @pytest.mark.cluster
+@pytest.mark.long  # Ray Client starts a server process for each connection
 def test_a_script_over_ray_client_loses_nothing_either(counter: rayraft.Handle, ray_client: str) -> None:
     again = "ray.shutdown(); ray.init(sys.argv[1], log_to_driver=False)"
     run_scripts(counter, ray_client, dict.fromkeys(["pass", "with context: pass", again], 0))

@@ -29,7 +29,7 @@ class Archive(rayraft.KeyValue):
         return self.count()
 
 
-@pytest.mark.parametrize("links", [True, False])
+@pytest.mark.parametrize("links", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_large_and_slow_queries_leave_the_group_serving(
     start_group: Callable[..., rayraft.Handle], links: bool, tmp_path: Path
 ) -> None:
