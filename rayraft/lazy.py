@@ -80,7 +80,7 @@ def _raylet_priority() -> Iterator[None]:
     """In a Ray worker, run the block at the priority of its raylet, if permitted.
 
     A worker imports Ray at that priority, and then drops to a niceness of 15, where it gets 3% of a busy core. A node
-    can set its own priority only after the imports, which would thus delay every restart by half a minute.
+    can set its own priority only after the imports, which would thus delay a restart by half a minute.
     """
     own = None
     with suppress(KeyError, ValueError, OSError):
@@ -90,6 +90,9 @@ def _raylet_priority() -> Iterator[None]:
             own = niceness
     try:
         yield
+        if own is not None and (ray := sys.modules["ray"]).is_initialized():
+            # This changes nothing, but makes Ray import its serializers now instead of for the task's arguments.
+            ray.util.deregister_serializer(type("Unused", (), {}))
     finally:
         if own is not None:
             os.setpriority(os.PRIO_PROCESS, 0, own)

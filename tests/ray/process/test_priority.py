@@ -114,3 +114,29 @@ def test_nodes_go_before_the_workers_of_ray(start_group: Start) -> None:
     left_alone = start_group(rayraft.KeyValue, "left", nodes=1, settings=rayraft.Settings(niceness=None))
     assert niceness_of(left_alone) == [ray.get(ray.remote(num_cpus=0)(lambda: os.nice(0)).remote())]
     assert niceness_of(start_group(rayraft.KeyValue, "before", nodes=1)) == [NICENESS]
+
+
+@pytest.mark.cluster
+@pytest.mark.skipif(os.geteuid() != 0, reason="raising a priority requires root")
+def test_worker_imports_nothing_at_low_priority_between_rayraft_and_the_constructor(ray_cluster: None) -> None:
+    class Probe:
+        """Pickled by value, so the worker imports rayraft while it loads the class, as it does for a node."""
+
+        _loaded = set_niceness, RunWhenUnpickled("set(__import__('sys').modules)")
+
+        def __init__(self, _: object) -> None:
+            self._late = set(sys.modules) - self._loaded[1]
+
+        def late_imports(self) -> set[str]:
+            return self._late
+
+    probe = ray.remote(num_cpus=0, runtime_env={"env_vars": {"NEW_WORKER": "1"}})(Probe).remote([])
+    assert ray.get(probe.late_imports.remote()) == set()
+
+
+class RunWhenUnpickled:
+    def __init__(self, expression: str) -> None:
+        self._expression = expression
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return eval, (self._expression,)
