@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
-ALWAYS = {"errors", "lazy", "versions"}
+ALWAYS = {"backoff", "errors", "lazy", "versions"}
 OLD_PLACES = {  # for stored pickles
     "client/sharded.py",
     "machine/attributes.py",
@@ -26,6 +26,8 @@ OLD_PLACES = {  # for stored pickles
     "ray/sharding.py",
 }
 MAY_IMPORT = {
+    "backoff": set[str](),
+    "procfs": set[str](),
     "errors": set[str](),
     "lazy": set[str](),
     "versions": set[str](),
@@ -35,7 +37,7 @@ MAY_IMPORT = {
     "machine": {"raft"},
     "archive": {"raft", "storage", "machine"},
     "replica": {"raft", "storage", "machine", "archive"},
-    "client": {"raft", "machine"},
+    "client": {"raft", "machine", "procfs"},
     "coordination": {"storage", "machine", "archive", "client"},
     "spread": {"machine", "client"},
     "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "spread"},
@@ -44,7 +46,7 @@ MAY_IMPORT = {
     "lab": set[str](),
     "chaos": {"lab"},  # an old place, for the tests of users
 }
-MAY_IMPORT["ray"] |= {"gateway"}
+MAY_IMPORT["ray"] |= {"gateway", "procfs"}
 MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
 MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
 MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "console", "rayraft"}

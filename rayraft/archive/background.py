@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from math import inf
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
+from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveError
 
 T = TypeVar("T")
@@ -32,14 +32,13 @@ class BackgroundLane:
     def __init__(
         self, run: RunInBackground, clock: Callable[[], float], min_backoff: float, max_backoff: float
     ) -> None:
-        self._run, self._clock, self._min_backoff, self._max_backoff = run, clock, min_backoff, max_backoff
+        self._run, self._clock, self._backoff = run, clock, Backoff(min_backoff, max_backoff)
         self._running: RunningTask | None = None
-        self._backoff, self._retry_at = 0.0, -inf
         self.error = ""  # why the last task failed
 
     @property
     def is_ready(self) -> bool:
-        return self._running is None and self._clock() >= self._retry_at
+        return self._running is None and self._clock() >= self._backoff.retry_at
 
     def start(self, task: Callable[[], T], on_success: Callable[[T], None]) -> None:
         assert self._running is None
@@ -62,8 +61,8 @@ class BackgroundLane:
         try:
             result = outcome.result()
         except ArchiveError as error:
-            self._backoff = min(self._max_backoff, max(self._min_backoff, 2 * self._backoff))
-            self._retry_at, self.error = self._clock() + self._backoff, str(error)
+            self._backoff.postpone(self._clock())
+            self.error = str(error)
             return error
         self.error = ""
         on_success(result)
@@ -71,4 +70,5 @@ class BackgroundLane:
 
     def reset_backoff(self) -> None:
         """Call this once a whole job has succeeded, because its first tasks may succeed at every attempt."""
-        self._backoff, self.error = 0.0, ""
+        self._backoff.reset()
+        self.error = ""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import random
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -15,6 +14,7 @@ from typing import Any
 
 from rayraft.archive.bucket import StoredObject, StoreFailure, unavailable_error
 from rayraft.archive.cloud_errors import classify_failure, describe_failure, is_denied, is_missing_bucket
+from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveUnavailable, BadConfiguration
 
 S3_SCHEMES = ("s3", "s3a")
@@ -26,7 +26,7 @@ RESPONSE_TIMEOUT_SECONDS = 8.0  # until the response starts, and between two rea
 RETRY_SECONDS = 3.0  # no retry starts later than this after the first attempt
 MAX_RETRIES = 4
 MIN_UPLOAD_BYTES_PER_SECOND = 256 * 1024
-CONFLICT_ATTEMPTS = 5
+CONFLICT_ATTEMPTS, CONFLICT_BACKOFF = 5, (0.05, 0.8)
 PAGE_SIZE = 1000
 DELETE_BATCH_SIZE = 256  # the limit of an Azure batch
 PART_BYTES = 16 * 1024 * 1024
@@ -60,8 +60,8 @@ class CloudBucket:
 
     def create(self, name: str, data: bytes) -> bool:
         with self._translate_errors("write", name):
-            store = self._store(upload_bytes=len(data))
-            for attempt in range(CONFLICT_ATTEMPTS):
+            store, backoff = self._store(upload_bytes=len(data)), Backoff(*CONFLICT_BACKOFF)
+            for _ in range(CONFLICT_ATTEMPTS):
                 try:
                     store.put(name, data, mode="create", use_multipart=False)
                     return True
@@ -70,7 +70,7 @@ class CloudBucket:
                     with _ignore_missing_object():
                         self._store().head(name)
                         return False
-                time.sleep(random.uniform(0.025, 0.05) * 2**attempt)
+                time.sleep(backoff.next_jittered())
         raise ArchiveUnavailable(f"cannot write {self.url}/{name}: the store keeps reporting a conflicting request")
 
     def read(self, name: str, length: int | None = None) -> bytes | None:

@@ -9,6 +9,7 @@ from itertools import dropwhile
 from typing import TypeVar
 
 from rayraft.archive.bucket import Bucket, StoredObject, StoreFailure, failure_of
+from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveUnavailable
 
 T = TypeVar("T")
@@ -67,7 +68,7 @@ class RetryingBucket:
 
     def retry(self, request: Callable[[], T]) -> T:
         """Return the result of an idempotent request to this store. Raises its last ArchiveUnavailable."""
-        failed_at, backoff = None, FIRST_BACKOFF_SECONDS
+        failed_at, backoff = None, Backoff(FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         while True:
             try:
                 result = request()
@@ -79,8 +80,7 @@ class RetryingBucket:
             else:
                 self._has_responded = True
                 return result
-            self._sleep(min(seconds_left, backoff * self._rng.uniform(0.5, 1.0)))
-            backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+            self._sleep(min(seconds_left, backoff.next_jittered(self._rng)))
 
     def _patience_for(self, failure: StoreFailure) -> float:
         if failure is StoreFailure.PERMANENT:

@@ -35,6 +35,7 @@ from rayraft.archive.snapshot_upload import ReadSnapshot, SnapshotUpload
 from rayraft.archive.source import LogPosition, LogSource, UploadProgress
 from rayraft.archive.timeline import Timeline, log_time_of, reading_of
 from rayraft.archive.tuning import WriterTuning
+from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveError, BadConfiguration, DamagedArchive
 from rayraft.machine.archive_state import branch_at
 from rayraft.raft.types import Entry, EntryKind, total_entry_size
@@ -71,14 +72,14 @@ class ArchiveWriter:
         self.nonce = rng.getrandbits(63)
         self._open_bucket = open_bucket
         self._session: WriterSession | None = None
-        self._backoff, self._retry_at = 0.0, -inf
+        self._backoff = Backoff(self.tuning.min_backoff, self.tuning.max_backoff)
 
     def step(self) -> float:
         """Do the most urgent piece of work, and return the seconds until the next step. An earlier step is harmless.
 
         The writer remains usable after any exception.
         """
-        if (wait := self._retry_at - self.clock()) > 0:
+        if (wait := self._backoff.retry_at - self.clock()) > 0:
             return wait
         position = self.source.position()
         if self._session is not None and (position is None or not self._session.is_for(position)):
@@ -94,14 +95,12 @@ class ArchiveWriter:
         except (ArchiveError, BadConfiguration) as error:
             self.source.pin_snapshot(None)  # an outage must not keep more log than the limit allows
             self.source.record_error(str(error))
-            self._backoff = min(self.tuning.max_backoff, max(self.tuning.min_backoff, 2 * self._backoff))
-            self._retry_at = self.clock() + self._backoff
-            return self._backoff
+            return self._backoff.postpone(self.clock())
         except Exception:
             self._session = None
             self.source.pin_snapshot(None)
             raise
-        self._backoff = 0.0
+        self._backoff.reset()
         return wait
 
 

@@ -12,9 +12,10 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
+from rayraft.procfs import read_stat
+
 _HAS_PROC = sys.platform == "linux"
 _MACHINE_ID_DIGITS = 8  # hex digits that identify one boot of a machine and a container on it
-_STATE_FIELD, _THREADS_FIELD, _START_TIME_FIELD = 0, 17, 19  # fields of /proc/PID/stat after the program name
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _pid_and_name: tuple[int, str] = (0, "")  # this process's PID and name; the PID differs after a fork
 _name_callbacks: list[Callable[[], None]] = []
@@ -108,12 +109,10 @@ def _start_time(process: int) -> int | None:
     if not _HAS_PROC:
         return _start_time_from_ps(process)
     try:
-        fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+        stat = read_stat(process)
     except OSError:
         return None
-    # Otherwise only its main thread has exited.
-    has_ended = fields[_STATE_FIELD] == "Z" and int(fields[_THREADS_FIELD]) <= 1
-    return 0 if has_ended else int(fields[_START_TIME_FIELD])
+    return 0 if stat.state == "Z" and stat.threads <= 1 else stat.start_ticks  # a zombie's other threads may still run
 
 
 def _start_time_from_ps(process: int) -> int | None:

@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
+from rayraft.backoff import Backoff
 from rayraft.client.endpoints import Endpoints
 from rayraft.machine.requests import Status, decode_leader_hint
 from rayraft.raft.types import NO_NODE, NodeId
@@ -60,7 +61,7 @@ class LeaderTracker:
         self._nodes: Sequence[NodeId] = ()
         self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
         self._watched_since: dict[NodeId, float] = {}
-        self._declined_watches: dict[NodeId, int] = {}  # consecutive watches that each node declined
+        self._declined_watches: dict[NodeId, Backoff] = {}  # the nodes that declined their last watch
         self._round_robin = 0
         self._choose_watched_nodes()
 
@@ -166,9 +167,10 @@ class LeaderTracker:
 
     def _watch_backoff(self, node: NodeId, now: float) -> float:
         """Return a delay that doubles with each immediate response, since hundreds of clients may be polling."""
-        at_once = now - self._watched_since.get(node, 0.0) < IMMEDIATE_RESPONSE_SECONDS
-        times = self._declined_watches[node] = self._declined_watches.get(node, 0) + 1 if at_once else 0
-        return min(WATCH_RETRY_SECONDS * 2.0**times, MAX_WATCH_BACKOFF)
+        if now - self._watched_since.get(node, 0.0) >= IMMEDIATE_RESPONSE_SECONDS:
+            self._declined_watches.pop(node, None)
+            return WATCH_RETRY_SECONDS
+        return self._declined_watches.setdefault(node, Backoff(2 * WATCH_RETRY_SECONDS, MAX_WATCH_BACKOFF)).next_delay()
 
     def _schedule_watch(self, node: NodeId, due: float) -> None:
         if node in self._watch_due:  # otherwise the membership has changed

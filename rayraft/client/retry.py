@@ -6,6 +6,7 @@ import time
 
 from msgspec import Struct
 
+from rayraft.backoff import Backoff
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import Download
 from rayraft.machine.pieces import decode_reply_chunk
@@ -18,7 +19,7 @@ class RetryState(Struct, eq=False, kw_only=True):
     node: NodeId = NO_NODE  # the node whose reply is outstanding
     attempt: int = 0
     next_attempt_at: float = 0.0  # when to send or resend
-    backoff: float = 0.0
+    backoff: Backoff | None = None  # created at the first retry
     download: Download | None = None  # set once a node defers the reply; attempts then fetch chunks from it
 
     def on_chunk(self, node: NodeId, reply: bytes) -> list[bytes] | None:
@@ -32,5 +33,5 @@ class RetryState(Struct, eq=False, kw_only=True):
     def back_off(self, config: ClientConfig) -> None:
         """Schedule the next attempt with exponential backoff."""
         self.node = NO_NODE
-        self.backoff = min(self.backoff * 2 or config.backoff, config.max_backoff)
-        self.next_attempt_at = time.monotonic() + self.backoff
+        self.backoff = self.backoff or Backoff(config.backoff, config.max_backoff)
+        self.next_attempt_at = time.monotonic() + self.backoff.next_delay()

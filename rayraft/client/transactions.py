@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import random
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
+from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle
 from rayraft.client.identity import this_process
 from rayraft.errors import BadCall, CommandTimeout
@@ -17,7 +17,6 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.001, 0.2  # seconds before a retry; doubles each time
 _MISSING = object()
-_JITTER_RNG = random.Random()
 
 
 class transaction(Generic[Arguments, Value]):
@@ -58,7 +57,7 @@ class transaction(Generic[Arguments, Value]):
                 "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
                 "rayraft.connect(...) again"
             )
-        deadline, pause = time.monotonic() + kv._timeout_s, INITIAL_BACKOFF
+        deadline, backoff = time.monotonic() + kv._timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             view = TransactionView(kv)
             try:
@@ -75,8 +74,7 @@ class transaction(Generic[Arguments, Value]):
                     "its logic into a command of your own class, since commands run one at a time",
                     outcome_known=True,
                 )
-            time.sleep(_JITTER_RNG.uniform(0, pause))
-            pause = min(2 * pause, MAX_BACKOFF)
+            time.sleep(backoff.next_jittered(lowest=0.0))
 
     def remote(self, kv: Handle, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that runs the function in a thread."""

@@ -13,6 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TypeVar
 
+from rayraft.backoff import Backoff
 from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.interrupts import wait_for
 from rayraft.client.node_errors import copy_error
@@ -52,7 +53,7 @@ class GatewayConnection:
         self.last_received = 0  # the number of the last call that the gateway has received over the link
         self._round_trips: deque[float] = deque(maxlen=ROUND_TRIP_SAMPLES)
         self._silent_checks = self._checks = 0
-        self._backoff = INITIAL_BACKOFF
+        self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         self._wakeup = threading.Event()
         self._changed = threading.Condition()  # notified after each attempt to connect
         self._attempts = 0
@@ -129,11 +130,12 @@ class GatewayConnection:
         """Check or replace the link, and return the seconds until the next step."""
         link = self.link
         if link is None or link.lost:
-            pause, self._backoff = _RNG.uniform(self._backoff / 2, self._backoff), min(2 * self._backoff, MAX_BACKOFF)
+            pause = self._backoff.next_jittered()
             return protocol.HEARTBEAT_SECONDS if self._dial() else pause
         # Checks are counted instead of seconds, so that a stall of this process is not taken for silence.
         self._silent_checks = 0 if link.was_active else self._silent_checks + 1
-        link.was_active, self._backoff, self._checks = False, INITIAL_BACKOFF, self._checks + 1
+        link.was_active, self._checks = False, self._checks + 1
+        self._backoff.reset()
         if self._silent_checks >= MAX_SILENT_CHECKS:
             link.close(LinkLost("no heartbeat"))
         elif self._checks % CHECKS_PER_PING == 0:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from rayraft.procfs import read_stat
 from rayraft.versions import between_versions, pickled_as
 
 _WORKING_DIR_PARTS = (
@@ -162,7 +163,7 @@ def ray_cluster_of(process: str) -> DirectoryUser | None:
 
 def ancestor_arguments(process: str) -> Iterator[list[str]]:
     """Yield the command line of each ancestor of ``process``, nearest first. Yield nothing without /proc."""
-    with contextlib.suppress(OSError, ValueError, IndexError):
+    with contextlib.suppress(OSError, ValueError):
         while int(process) > 1:
-            process = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1]
+            process = str(read_stat(int(process)).parent)
             yield Path(f"/proc/{process}/cmdline").read_text().split("\0")

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import random
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import wait
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import ray
 from ray.actor import ActorHandle
@@ -29,7 +28,6 @@ _SHARD_NAME_PATTERN = re.compile(r"(.+)#(\d+)")
 _GROUP_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 _HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name
 HOST_TIMEOUT_SECONDS = 1.0  # timeout for a host to list its nodes
-_RNG: Final = random.Random()  # private, because the application may seed the global generator
 
 
 def check_group_name(name: str, *, of_shard: bool = False) -> None:
@@ -100,18 +98,6 @@ def worker_names(group: str) -> list[str]:
 def is_worker_of(group: str, actor: str) -> bool:
     """Return whether ``actor`` names an actor that serves the workflows of ``group``."""
     return actor.startswith(f"{group}:worker-")
-
-
-def backoff_delays(first_s: float, max_s: float) -> Iterator[float]:
-    """Yield exponentially growing delays for retrying requests to the Ray head.
-
-    The delays are jittered, because all processes lose the head at the same time and must not all retry at once when it
-    returns.
-    """
-    pause = first_s
-    while True:
-        yield _RNG.uniform(pause / 2, pause)
-        pause = min(2 * pause, max_s)
 
 
 @honors_deadline

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from rayraft.backoff import Backoff
+
 log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.1, 5.0  # seconds between lookups while calls keep failing
 
@@ -25,7 +27,7 @@ class ActorResolver:
         self._find, self._on_change = find, on_change
         self._lock = threading.Lock()
         self._lookup_running = self._lookup_requested = False
-        self._next_lookup, self._backoff = 0.0, INITIAL_BACKOFF
+        self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
 
     def update(self, handle: Any) -> None:
         """Use ``handle`` from now on."""
@@ -36,16 +38,16 @@ class ActorResolver:
     def on_call_failed(self) -> None:
         """Look up the actor after a failed call, with exponential backoff."""
         now = time.monotonic()
-        if now < self._next_lookup:
+        if now < self._backoff.retry_at:
             return
-        if now > self._next_lookup + MAX_BACKOFF:  # a new series of failures
-            self._backoff = INITIAL_BACKOFF
-        self._next_lookup, self._backoff = now + self._backoff, min(2 * self._backoff, MAX_BACKOFF)
+        if now > self._backoff.retry_at + MAX_BACKOFF:  # a new series of failures
+            self._backoff.reset()
+        self._backoff.postpone(now)
         self._request_lookup()
 
     def refresh(self) -> None:
         """Look up the actor immediately, because it is known to have a new process."""
-        self._next_lookup, self._backoff = 0.0, INITIAL_BACKOFF
+        self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         self._request_lookup()
 
     def _request_lookup(self) -> None:

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from rayraft.backoff import Backoff
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, NodeId
 
@@ -64,11 +65,9 @@ class UnresponsivePeriod:
 
     def restart_delay(self, rules: Rules) -> float | None:
         """Return the delay before killing the process. It doubles each time, in case the node is slow to start."""
-        return (
-            None
-            if rules.restart_after is None
-            else rules.restart_after * min(2**self.kill_count, MAX_RESTART_BACKOFF_FACTOR)
-        )
+        if (initial := rules.restart_after) is None:
+            return None
+        return Backoff(initial, MAX_RESTART_BACKOFF_FACTOR * initial, self.kill_count).delay
 
 
 @dataclass(frozen=True, slots=True)

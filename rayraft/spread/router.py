@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias
 
+from rayraft.backoff import Backoff
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
 from rayraft.client.handle import Handle
@@ -182,7 +183,7 @@ class Router:
 
     def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float) -> Table:
         """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
-        deadline, pause = time.monotonic() + timeout_s, INITIAL_BACKOFF
+        deadline, backoff = time.monotonic() + timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while not condition(table := self.fetch_table()):
             if time.monotonic() > deadline:
                 raise CommandTimeout(
@@ -190,14 +191,13 @@ class Router:
                     f"{timeout_s} s",
                     outcome_known=True,
                 )
-            time.sleep(pause)
-            pause = min(2 * pause, MAX_BACKOFF)
+            time.sleep(backoff.next_delay())
         return table
 
     # --- the router thread --------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        settled, seen, pause = False, 0, INITIAL_BACKOFF
+        settled, seen, backoff = False, 0, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             with self._routing_changed:
                 if settled and seen == self._wakeups:
@@ -216,8 +216,8 @@ class Router:
                     self._calls_awaiting_move or self._halted_clients or self._unsent_packets or self._waiters
                 )
             if not settled:
-                pause = min(2 * pause, MAX_BACKOFF) if self.table.version == version else INITIAL_BACKOFF
-                time.sleep(pause)
+                backoff.attempts = backoff.attempts + 1 if self.table.version == version else 0
+                time.sleep(backoff.delay)
 
     def _apply_table(self, table: Table) -> bool:
         """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""

@@ -85,11 +85,13 @@ def test_a_node_without_room_for_a_watch_is_asked_less_and_less() -> None:
     view, pauses = View(3, NODES[1], NODES).encode(), []
     found.on_watch_response(NODES[0], view, now=0.0)  # it reports the leader
     now = 1000.1  # of a machine that has run for a while
-    for _ in range(8):
+    for _ in range(1100):  # a float overflows after 1,024 doublings
         send_watch(now)
         found.on_watch_response(NODES[0], view, now)
         pauses.append(found._watch_due[NODES[0]] - now)
-    assert pauses == pytest.approx([min(WATCH_RETRY_SECONDS * 2**times, MAX_WATCH_BACKOFF) for times in range(1, 9)])
+    assert pauses == pytest.approx(
+        [WATCH_RETRY_SECONDS * 2**times for times in range(1, 6)] + [MAX_WATCH_BACKOFF] * 1095
+    )
     send_watch(now)
     found.on_watch_response(NODES[0], view, now + 30.0)  # it had room, but nothing to report in this time
     assert found._watch_due[NODES[0]] == pytest.approx(now + 30.0 + WATCH_RETRY_SECONDS)

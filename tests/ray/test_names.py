@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import islice
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,7 +10,7 @@ import ray
 
 from rayraft.errors import NoSuchGroup
 from rayraft.ray import names
-from rayraft.ray.names import NAMESPACE, backoff_delays, find_nodes
+from rayraft.ray.names import NAMESPACE, find_nodes
 
 
 @pytest.fixture
@@ -30,16 +29,6 @@ def head(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     monkeypatch.setattr(ray.util, "list_named_actors", list_named_actors)
     monkeypatch.setattr(names.ray, "get_actor", get_actor)
     return head
-
-
-def test_the_head_is_asked_less_and_less_and_never_by_all_at_once() -> None:
-    waits = [list(islice(backoff_delays(0.05, 2.0), 12)) for _ in range(20)]
-    for each in waits:
-        assert all(
-            most / 2 <= pause <= most for pause, most in zip(each, [0.05, 0.1, 0.2, 0.4, 0.8, 1.6], strict=False)
-        )
-        assert all(1.0 <= pause <= 2.0 for pause in each[6:])
-    assert len({each[-1] for each in waits}) > 1
 
 
 def test_a_node_that_ends_while_the_group_is_looked_up_is_left_out(head: SimpleNamespace) -> None:

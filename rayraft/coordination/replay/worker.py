@@ -9,6 +9,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
+from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import WaitGenerator, current_task_or_thread, run_in_thread
 from rayraft.client.waiting import wait as take_steps
@@ -38,7 +39,7 @@ from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RUNS
 
 log = logging.getLogger("rayraft")
 # How long a cancelled run waits for a child before it checks which children still clean up. The interval doubles.
-FIRST_CLEANUP_CHECK_SECONDS, LONGEST_CLEANUP_CHECK_SECONDS = 0.1, 5.0
+CLEANUP_CHECK_BACKOFF = 0.1, 5.0
 
 
 class ContinueAsNew(BaseException):
@@ -244,16 +245,17 @@ def _await_children(run: RunExecution) -> None:
     def cancelled_children() -> deque[str]:
         return deque(take_steps(run.recorder.call_with_retries(group.cancelled_children, run.name)))
 
-    pending, seconds = cancelled_children(), FIRST_CLEANUP_CHECK_SECONDS
+    pending, backoff = cancelled_children(), Backoff(*CLEANUP_CHECK_BACKOFF)
     while pending:
         run.raise_if_stopped()
         joined = None
         with suppress(LockLost, FlowStopped):
-            joined = take_steps(acquire_run(group, pending.popleft(), seconds))
+            joined = take_steps(acquire_run(group, pending.popleft(), backoff.delay))
             if isinstance(joined, RunExecution) and joined.cancellation.reason:
                 # Not in this thread: it may be running the parent's event loop, and the child may need its own.
                 run_in_thread(partial(execute_run, joined, on_worker=False)).with_timeout(None).result()
             elif isinstance(joined, RunExecution):
                 joined.abandon()
         if joined is not False:  # a retry may have resumed the child, and only its cleanup is awaited
-            pending, seconds = cancelled_children(), min(2 * seconds, LONGEST_CLEANUP_CHECK_SECONDS)
+            pending = cancelled_children()
+            backoff.attempts += 1

@@ -45,6 +45,7 @@ from rayraft.lab.chaos.delay import NO_DELAY, Delay, has_netem, netem_command, t
 from rayraft.lab.chaos.delay_line import TUN_DEVICE, DelayLine
 from rayraft.lab.chaos.disks import LoopDisk
 from rayraft.lab.offline import mirror_home, offline_environment
+from rayraft.procfs import read_stat
 from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.placement import MACHINE_LABEL
 
@@ -694,7 +695,7 @@ def paused(process: Process) -> Iterator[None]:
 def _has_stopped(process: Process) -> bool:
     """A signal takes effect only once the process is scheduled."""
     try:
-        return Path(f"/proc/{process.id}/stat").read_text().rpartition(")")[2].split()[0] in "TtZ"
+        return read_stat(process.id).state in "TtZ"
     except OSError:  # it has exited
         return True
 

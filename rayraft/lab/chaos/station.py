@@ -18,6 +18,7 @@ from typing import Any, Final
 import ray
 
 import rayraft
+from rayraft.backoff import Backoff
 from rayraft.errors import CommandTimeout, NoSuchGroup, Overloaded, TooStale
 from rayraft.lab.chaos.bulk import BLOCK_COUNT, block_items, block_register, read_block
 from rayraft.lab.chaos.load import Throttle
@@ -25,7 +26,7 @@ from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Call, Journal, NodeObservation
 from rayraft.lab.history import Kind, Operation
 from rayraft.ray.cluster import find_cluster
-from rayraft.ray.names import backoff_delays, shard_number_of
+from rayraft.ray.names import shard_number_of
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import groups_of
 
@@ -86,7 +87,7 @@ def gateway_for(gateway: GatewayAccess | None, machine: int, client: int = 0) ->
 
 def connect(group: str, timeout_s: float, gateway: GatewayAccess | None = None) -> rayraft.Handle:
     """Connect to a group, retrying until the Ray head and the group respond."""
-    waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
+    backoff = Backoff(*GROUP_LOOKUP_BACKOFF)
     while True:
         try:
             if gateway is None:
@@ -94,7 +95,7 @@ def connect(group: str, timeout_s: float, gateway: GatewayAccess | None = None) 
             url = f"rayraft://{gateway.address}/{group}"
             return rayraft.connect(url, timeout_s=timeout_s, token=gateway.token, ca_file=gateway.ca_file)
         except Exception:
-            time.sleep(next(waits))
+            time.sleep(backoff.next_jittered())
 
 
 def start_daemon_thread(target: Callable[..., None], *arguments: Any) -> threading.Thread:
@@ -177,24 +178,24 @@ class Station:
 
     def _observe_node(self, group: str) -> None:
         actor: Any = None
-        waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
+        backoff = Backoff(*GROUP_LOOKUP_BACKOFF)
         while not self._stop_signal_file.exists():
             started = time.monotonic()
             try:
                 actor = actor or _find_local_node(group)
                 if actor is None:
-                    time.sleep(NODE_LOOKUP_INTERVAL_SECONDS if "#" in group else next(waits))
+                    time.sleep(NODE_LOOKUP_INTERVAL_SECONDS if "#" in group else backoff.next_jittered())
                     continue
                 report = ray.get(actor.report.remote(), timeout=2.0)
                 self._journal.write(_to_observation(report, self._machine, shard_number_of(group)))
-                waits = backoff_delays(*GROUP_LOOKUP_BACKOFF)
+                backoff.reset()
                 interval = self._throttle.stretch(*NODE_REPORT_INTERVAL_SECONDS)
                 time.sleep(max(0.0, interval - (time.monotonic() - started)))
             except NoSuchGroup:
                 return
             except Exception:  # the node is dead, stalled or missing; look it up again
                 actor = None
-                time.sleep(next(waits))
+                time.sleep(backoff.next_jittered())
 
 
 def _find_local_node(group: str) -> Any:

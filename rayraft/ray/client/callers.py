@@ -12,6 +12,7 @@ from typing import Any
 
 from ray.actor import ActorHandle
 
+from rayraft.backoff import Backoff
 from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.leader import View
 from rayraft.errors import CommandFailed
@@ -41,7 +42,7 @@ class NodeCaller:
         self._on_link, self._on_failure = on_link, on_failure
         self.link: Link | None = None
         self._link_opening_lock = threading.Lock()
-        self._next_connect_at, self._backoff = 0.0, INITIAL_BACKOFF
+        self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         self._closed = False
 
     def call_through_ray(self, kind: Kind, data: bytes, done: ReplyCallback) -> PendingReply | None:
@@ -75,11 +76,11 @@ class NodeCaller:
     def open_link(self) -> None:
         """Start opening a link in the background, unless backing off. Requires a running Ray."""
         now, actor = time.monotonic(), getattr(self.handle, "host", self.handle)
-        if self._closed or not ray_is_up() or now < self._next_connect_at or not isinstance(actor, ActorHandle):
+        if self._closed or not ray_is_up() or now < self._backoff.retry_at or not isinstance(actor, ActorHandle):
             return
         if self._link_opening_lock.acquire(blocking=False):
             try:
-                self._next_connect_at, self._backoff = now + self._backoff, min(2 * self._backoff, MAX_BACKOFF)
+                self._backoff.postpone(now)
                 PendingCall(self.handle.offer_link.remote(), self._on_link_endpoint).detach()
             except BaseException:
                 self._link_opening_lock.release()
@@ -98,7 +99,7 @@ class NodeCaller:
         try:
             sock, _ = offer.connect()
             self.link = Link(sock, self._on_link_closed, link_lost_error)
-            self._backoff = INITIAL_BACKOFF
+            self._backoff.reset()
             if self._closed:  # closed while connecting
                 self.close()
             else:
@@ -109,7 +110,7 @@ class NodeCaller:
             self._link_opening_lock.release()
 
     def _on_link_closed(self, _: LinkLost) -> None:
-        self._next_connect_at = 0.0
+        self._backoff.retry_at = 0.0
 
     def close(self) -> None:
         """Close the link and stop opening new ones."""

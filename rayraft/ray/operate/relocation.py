@@ -19,6 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from rayraft.backoff import Backoff
 from rayraft.errors import LostDisk, NotEnoughMachines, WrongDirectory
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import Groups, find_nodes, list_groups, shard_number_of
@@ -135,7 +136,7 @@ class DiskFinder:
         # Keyed by a machine's Ray nodes; None if rayraft is not installed there.
         self._survey_results: dict[tuple[str, ...], Answer | None] = {}
         self._stranded_nodes: Collection[NodeId] = ()
-        self._backoff = self._next_survey_at = 0.0
+        self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
 
     def is_searching(self, node: NodeId) -> bool:
         """Return whether a machine may still report the disk of ``node``. Unresponsive machines eventually time out."""
@@ -149,10 +150,10 @@ class DiskFinder:
         """Survey the candidate machines and return the result of `plan_moves`."""
         now, template = time.monotonic(), group.template
         if stranded != self._stranded_nodes:
-            self._responded_machines = set()
-        if stranded != self._stranded_nodes or now >= self._next_survey_at:
-            self._backoff = INITIAL_BACKOFF if stranded != self._stranded_nodes else min(2 * self._backoff, MAX_BACKOFF)
-            self._survey_results, self._stranded_nodes, self._next_survey_at = {}, stranded, now + self._backoff
+            self._responded_machines, self._backoff = set(), Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        if now >= self._backoff.retry_at:
+            self._survey_results, self._stranded_nodes = {}, stranded
+            self._backoff.postpone(now)
         staying = [home for node, home in group.places.items() if node not in stranded]
         homes = [machine for machine in up if any(machine.is_at(group.places[node]) for node in stranded)]
         free = free_machines(up, template.placement, staying) if stranded else []

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from rayraft.backoff import Backoff
 from rayraft.client.identity import has_exited
 from rayraft.links.hub import Connection
 from rayraft.replica import Replica
@@ -26,7 +27,7 @@ PROBE_PAUSE_MULTIPLIER = 50  # the pause after a probe is at least this multiple
 class DisconnectedProcess:
     """A disconnected process that may have exited."""
 
-    backoff: float = INITIAL_BACKOFF
+    backoff: Backoff = field(default_factory=lambda: Backoff(INITIAL_BACKOFF, MAX_BACKOFF))
     query_count: int = 0  # queries sent to other machines since it disconnected
     queried_at: float = float("-inf")
     confirmed_alive_at: float = float("-inf")  # when its machine last reported it alive
@@ -70,14 +71,8 @@ class FailureDetector:
         exited = {name: has_exited(name) for name in names}
         self._replica.processes_ended([name for name, ended in exited.items() if ended])
         self._probe_other_machines([name for name, ended in exited.items() if ended is None], now)
-        self.next_probe = now + max(self._backoff(), PROBE_PAUSE_MULTIPLIER * (time.monotonic() - begun))
-
-    def _backoff(self) -> float:
-        backoff = MAX_BACKOFF
-        for suspect in self.suspects.values():
-            backoff = min(backoff, suspect.backoff)
-            suspect.backoff = min(2 * suspect.backoff, MAX_BACKOFF)
-        return backoff
+        delay = min((suspect.backoff.next_delay() for suspect in self.suspects.values()), default=MAX_BACKOFF)
+        self.next_probe = now + max(delay, PROBE_PAUSE_MULTIPLIER * (time.monotonic() - begun))
 
     def _probe_other_machines(self, names: Collection[str], now: float) -> None:
         liveness = self._replica.liveness

@@ -20,6 +20,7 @@ from msgspec import structs
 from rayraft.archive.chain import Chain
 from rayraft.archive.restoring import restore_to_disk
 from rayraft.archive.urls import download_bucket
+from rayraft.backoff import Backoff
 from rayraft.client.identity import has_exited
 from rayraft.errors import (
     ClassNotLoadable,
@@ -222,15 +223,15 @@ class Lifecycle:
         return self._state is NodeState.FAILED and isinstance(self._error, (DiskFailed, DirectoryInUse))
 
     def _open_again(self) -> None:
-        delay = EXIT_AFTER_FAILURE_SECONDS
+        backoff = Backoff(EXIT_AFTER_FAILURE_SECONDS, MAX_DISK_REOPEN_DELAY_SECONDS)
         with DiskOutageMetrics(self._spec, self._runtime):
             while self._may_recover():
-                time.sleep(delay)
+                time.sleep(backoff.delay)
                 with self._transition_lock, contextlib.suppress(DiskFailed):
                     if self._may_recover():  # it may have been stopped or removed meanwhile
                         self._make_room()
                         self._open()
-                        delay = min(2 * delay, MAX_DISK_REOPEN_DELAY_SECONDS)
+                        backoff.attempts += 1
 
     def _make_room(self) -> None:
         """Delete the backup and partial snapshots if there is too little free space to open the log.

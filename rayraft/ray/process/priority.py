@@ -15,6 +15,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from rayraft.procfs import read_stat
+
 NICENESS: Final = -5  # a slightly higher priority than Ray's own processes
 M_ARENA_MAX = -8
 MAX_MALLOC_ARENAS = 4
@@ -46,7 +48,7 @@ def lower_oom_score() -> None:
             if (lower := int(Path(f"/proc/{process}/oom_score_adj").read_text())) < score:
                 own.write_text(str(lower))
                 return
-            process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
+            process = read_stat(process).parent
 
 
 def request_short_time_slices() -> None:

@@ -6,10 +6,11 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle
 from rayraft.coordination.outcomes import pack_error
 from rayraft.errors import FlowStopped
@@ -28,8 +29,8 @@ log = logging.getLogger("rayraft")
 CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, pool, generation and runtime_env
 
 MAX_CONCURRENT_LAUNCHES = 4  # the number of pools whose workers are created concurrently
-MAX_ATTEMPTS, BACKOFF_SECONDS = 3, 2.0  # failed launches before the runs fail, and the initial backoff
-MAX_BACKOFF_SECONDS = 60.0
+MAX_ATTEMPTS = 3  # failed launches before the runs fail
+INITIAL_BACKOFF, MAX_BACKOFF = 2.0, 60.0  # seconds between launches
 CLIENT_LAUNCH_GRACE_SECONDS = 10.0  # time for the client that opens a pool to create its workers
 NO_WORKERS_MESSAGE = (
     "no worker can be started in the runtime environment of this run: {}. Call start() on rayraft.Flow(coordinator, "
@@ -46,8 +47,7 @@ class LaunchAttempts:
     """The attempts to create a pool's workers since they were last all seen serving."""
 
     latest_launch: Future[None] | None = None
-    count: int = 0
-    next_attempt_at: float = 0.0
+    backoff: Backoff = field(default_factory=lambda: Backoff(INITIAL_BACKOFF, MAX_BACKOFF))
 
 
 class PoolReconciler:
@@ -86,14 +86,14 @@ class PoolReconciler:
 
     def _launch(self, key: str, *, has_actors: bool) -> None:
         launches = self._launch_attempts_by_pool.setdefault(key, LaunchAttempts())
-        if time.monotonic() < launches.next_attempt_at or (
+        if time.monotonic() < launches.backoff.retry_at or (
             launches.latest_launch and not launches.latest_launch.done()
         ):
             return
         if launches.latest_launch and (error := launches.latest_launch.exception()):
             log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
         environment = find_environment(self._group, key)
-        if launches.count >= MAX_ATTEMPTS and not has_actors:
+        if launches.backoff.attempts >= MAX_ATTEMPTS and not has_actors:
             reason = NO_WORKERS_MESSAGE.format(
                 ENVIRONMENT_LOST_REASON if environment is None else ENVIRONMENT_BROKEN_REASON
             )
@@ -101,10 +101,7 @@ class PoolReconciler:
                 del self._launch_attempts_by_pool[key]
                 return
         generation = self._coordinator.open_pool(key, time.time())
-        launches.next_attempt_at = time.monotonic() + min(
-            MAX_BACKOFF_SECONDS, BACKOFF_SECONDS * 2 ** min(launches.count, 10)
-        )
-        launches.count += 1
+        launches.backoff.postpone(time.monotonic())
         if environment is not None:
             create = partial(self._create_workers, self._group, key, generation)
             launches.latest_launch = self._launch_executor.submit(create_in_environment, environment, create)

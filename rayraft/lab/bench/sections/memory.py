@@ -23,6 +23,7 @@ from rayraft.lab.bench.report.metrics import count_metric, fraction_metric, late
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.sharding import SHARDED_TIMEOUTS
 from rayraft.lab.bench.session import call_on_node_host, node_reports, submit_task_on_machine
+from rayraft.procfs import read_stat
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 from rayraft.ray.spec import NodeReport
@@ -210,7 +211,7 @@ def _process_chain(process: int) -> set[int]:
     """Return the node's process and its ancestors up to the actor's process."""
     chain = {process}
     while process > 1 and not _cmdline(process).startswith(ACTOR_PROCESS_TITLES):
-        process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
+        process = read_stat(process).parent
         chain.add(process)
     return chain
 

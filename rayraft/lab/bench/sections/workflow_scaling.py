@@ -7,7 +7,6 @@ import os
 import secrets
 import time
 from contextlib import suppress
-from pathlib import Path
 from statistics import median
 from typing import Final
 
@@ -18,6 +17,7 @@ from rayraft.lab.bench.report.metrics import count_metric, duration_metric, late
 from rayraft.lab.bench.report.results import Row
 from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.session import call_on_node_host, node_reports
+from rayraft.procfs import read_stat
 
 GROWTH: Final = 10  # the ratio between the two sizes of each measurement
 AGENT_ROUNDS: Final = 3
@@ -62,10 +62,9 @@ def waiting_parent(coord: Handle, name: str, count: int) -> None:
 
 def process_cpu_seconds(pid: int) -> float:
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return read_stat(pid).cpu_ticks / os.sysconf("SC_CLK_TCK")
     except OSError:
         return math.nan
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _time_cancellation(coord: Handle, count: int) -> tuple[float, int]:

@@ -19,6 +19,7 @@ import msgspec
 from rayraft.errors import RayraftError
 from rayraft.lab.chaos.archive import driver
 from rayraft.lab.chaos.archive.journal import RESTORED_FILE, RestoredState, read_replies
+from rayraft.procfs import read_stat
 
 POLL_SECONDS: Final = 0.01
 START_TIMEOUT_SECONDS: Final = 240.0
@@ -107,6 +108,6 @@ class DisposableCluster:
 
 def _is_running_in(pid: int, session: int) -> bool:
     try:
-        return os.getsid(pid) == session and Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+        return os.getsid(pid) == session and read_stat(pid).state != "Z"
     except OSError:
         return False
