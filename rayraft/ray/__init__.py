@@ -18,6 +18,7 @@ The layers, from top to bottom:
 | `node`, `founding`, `leases`, `process/` | the node process |
 | `spec`, `reports`, `offers`, `placement`, `settings`, `names`, `wire` | inter-process records and user settings |
 | `session`, `context`, `pending` | this process's connection to Ray, and its in-flight calls |
+| `private` | every use of Ray's private API, each with a fallback |
 
 Stored pickles and other versions of rayraft refer to modules in this package by name. `tests/releases/test_names.py`
 lists them.

@@ -7,7 +7,6 @@ they exit with the process that created them.
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import secrets
 import threading
@@ -17,8 +16,8 @@ from typing import Any, NamedTuple
 
 import ray
 
-from rayraft.ray.context import is_ray_client
 from rayraft.ray.placement import HEAD_RESOURCE, NODE_GROUP_LABEL, NODE_ID_LABEL
+from rayraft.ray.private import is_ray_client, read_autoscaler
 
 log = logging.getLogger("rayraft")
 AUTOSCALER_STATUS_TIMEOUT_SECONDS = 5.0
@@ -50,29 +49,8 @@ def autoscaler_status() -> AutoscalerStatus:
 
 def _read_status() -> AutoscalerStatus | None:
     """Read the status from the Ray head. Return None if the autoscaler has not reported yet."""
-    from ray.autoscaler.v2.utils import is_autoscaler_v2
-    from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
-
-    gcs = ray._private.worker.global_worker.gcs_client
-    reply = GetClusterStatusReply.FromString(gcs.get_cluster_status(timeout_s=AUTOSCALER_STATUS_TIMEOUT_SECONDS))
-    is_launched = any(node.instance_id for node in reply.cluster_resource_state.node_states)
-    if is_autoscaler_v2(fetch_from_server=True):
-        names = [
-            name for each in reply.autoscaling_state.infeasible_resource_requests for name in each.resources_bundle
-        ]
-        return AutoscalerStatus(2 * is_launched, {name: names.count(name) for name in names})
-    status = json.loads(gcs.internal_kv_get(b"__autoscaling_status", None, AUTOSCALER_STATUS_TIMEOUT_SECONDS) or "{}")
-    report = status.get("autoscaler_report")
-    if not report or not report["active_nodes"]:
-        return AutoscalerStatus(1) if is_launched else None
-    # A manually started cluster reports each machine as its own node type, named after its ID.
-    if all(kind.startswith("node_") and len(kind) > 50 for kind in report["active_nodes"]):
-        return AutoscalerStatus(0)
-    if report["pending_nodes"] or report["pending_launches"]:
-        return AutoscalerStatus(1)
-    demand = status["load_metrics_report"]["resource_demand"]
-    active = sum(report["active_nodes"].values())
-    return AutoscalerStatus(1, {name: count - active for bundle, count in demand for name in bundle if count > active})
+    status = read_autoscaler(AUTOSCALER_STATUS_TIMEOUT_SECONDS)
+    return None if status is None else AutoscalerStatus(*status)
 
 
 def live_ray_node_ids() -> set[str]:

@@ -36,7 +36,7 @@ from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client import values
 from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
-from rayraft.ray.context import is_ray_client, ray_is_up
+from rayraft.ray.context import ray_is_up
 from rayraft.ray.names import (
     NAMESPACE,
     Groups,
@@ -58,6 +58,7 @@ from rayraft.ray.operate.group import GroupActors, new_client, newest_class_repo
 from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.rolling import Progress, ignore_progress
 from rayraft.ray.placement import Place
+from rayraft.ray.private import is_ray_client
 from rayraft.ray.registry import forget_records
 from rayraft.ray.session import connect_to_ray, remember_parent_ray_address
 from rayraft.ray.spec import NodeReport

@@ -11,6 +11,7 @@ from rayraft.client.client import FORKED_MESSAGE
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.lazy import was_forked_from_ray
 from rayraft.ray.client.connection import current_connection, disconnected_error, has_used_ray_client
+from rayraft.ray.private import is_ray_client, uses_default_connection
 
 REACHABILITY_TIMEOUT_SECONDS = 5.0
 
@@ -22,11 +23,6 @@ def check_not_forked() -> None:
     """Raise ClientClosed in a forked child of a process that used Ray, since the connections are the parent's."""
     if _forked:
         raise ClientClosed(FORKED_MESSAGE)
-
-
-def is_ray_client() -> bool:
-    """Return whether this process uses Ray Client (``ray://``), and so has no raylet or Ray shared memory."""
-    return bool(ray.util.client.ray.is_connected())
 
 
 def ray_is_up() -> bool:
@@ -42,7 +38,7 @@ def ray_is_up() -> bool:
 
 def can_launch_steps() -> bool:
     """Return whether remote steps can run as Ray tasks. Raises BadCall if they would reach the wrong cluster."""
-    if not ray.util.client.ray.is_default():  # the thread that launches them uses the default connection
+    if not uses_default_connection():  # the thread that launches them uses the default connection
         raise BadCall(
             "remote steps cannot be launched through a Ray Client connection with allow_multiple=True. Call "
             "Flow.start() to execute the run in the cluster, or connect without allow_multiple"

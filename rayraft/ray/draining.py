@@ -7,7 +7,7 @@ import math
 
 import ray
 
-from rayraft.ray.context import is_ray_client
+from rayraft.ray.private import drain_deadlines_ms, is_ray_client
 
 log = logging.getLogger("rayraft")
 REPLY_TIMEOUT_SECONDS = 5.0
@@ -24,11 +24,7 @@ def draining_ray_nodes() -> dict[str, float]:
             task = ray.remote(num_cpus=0, scheduling_strategy="DEFAULT")(draining_ray_nodes)
             deadlines: dict[str, float] = ray.get(task.remote(), timeout=REPLY_TIMEOUT_SECONDS)
             return deadlines
-        head = ray._private.worker.global_worker.gcs_client
-        if hasattr(head, "get_draining_nodes"):
-            drained = head.get_draining_nodes(timeout=REPLY_TIMEOUT_SECONDS)
-        else:  # before Ray 2.60; has no timeout
-            drained = ray._private.state.state.get_draining_nodes()
+        drained = drain_deadlines_ms(REPLY_TIMEOUT_SECONDS)
         return {str(node): deadline / 1000 if deadline else math.inf for node, deadline in drained.items()}
     except Exception as error:
         log.debug("cannot list the draining Ray nodes: %s", error)

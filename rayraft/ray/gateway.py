@@ -42,6 +42,7 @@ from rayraft.ray.operate.actors import DETACHED_OPTIONS
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.group import newest_class_report
 from rayraft.ray.placement import Place
+from rayraft.ray.private import is_ray_worker
 from rayraft.ray.spec import explain_no_reply
 from rayraft.ray.spread.cluster import ShardedCluster
 from rayraft.ray.workflows.actors import was_restarted
@@ -164,7 +165,7 @@ def local_client(target: Target, config: ClientConfig, timeout_s: float) -> tupl
 
 def drain_after_tasks() -> None:
     """In a Ray worker, which runs no exit handlers, make each task wait for its commands."""
-    if ray.get_runtime_context().worker.mode == ray.WORKER_MODE:
+    if is_ray_worker():
         install_drain_hooks()
 
 

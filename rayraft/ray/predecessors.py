@@ -10,9 +10,11 @@ import logging
 from collections.abc import Iterable, Iterator
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 from rayraft.errors import StorageError
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, object_name_of, shard_name
+from rayraft.ray.private import try_kv_store
 from rayraft.ray.registry import find_record
 from rayraft.storage.identity import IDENTITY_FILE, cluster_creation_time, read_identity
 
@@ -33,26 +35,17 @@ def newest_predecessor_time(groups: Iterable[str], data_dir: str) -> int:
 
 def record_restore(cluster_id: str) -> None:
     """Let later restores in this Ray cluster find ``cluster_id``, even if its group is forgotten or replaced."""
-    with _optional_kv_store():
-        from ray.experimental import internal_kv
-
-        internal_kv._internal_kv_put(cluster_id.encode(), b"", namespace=KV_NAMESPACE)
+    _call_kv_store("put", cluster_id.encode(), b"")
 
 
-def _restored_ids() -> Iterator[str]:
-    with _optional_kv_store():
-        from ray.experimental import internal_kv
-
-        yield from (key.decode() for key in internal_kv._internal_kv_list(b"", namespace=KV_NAMESPACE))
+def _restored_ids() -> list[str]:
+    return [key.decode() for key in _call_kv_store("list", b"") or ()]
 
 
-@contextlib.contextmanager
-def _optional_kv_store() -> Iterator[None]:
-    """The API is private, and a restore is the wrong moment to depend on it."""
-    try:
-        yield
-    except Exception as error:
-        log.warning("Ray's key-value store is not available, so fencing tokens ignore other restores: %s", error)
+def _call_kv_store(operation: str, *arguments: bytes) -> Any:
+    if (result := try_kv_store(operation, *arguments, namespace=KV_NAMESPACE)) is None:
+        log.warning("Ray's key-value store is not available, so fencing tokens ignore other restores")
+    return result
 
 
 def _recorded_ids(names: Iterable[str]) -> Iterator[str]:

@@ -6,21 +6,21 @@ rely on the nodes and their disks alone.
 
 from __future__ import annotations
 
-import logging
 import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import partial
 
 from rayraft.errors import StorageError
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.names import NAMESPACE, object_name_of
 from rayraft.ray.placement import Machine, Place
+from rayraft.ray.private import try_kv_store
 from rayraft.ray.spec import NodeSpec
 from rayraft.storage.identity import read_identity
 from rayraft.versions import between_versions
 
-log = logging.getLogger("rayraft")
+_call_kv_store = partial(try_kv_store, namespace=NAMESPACE)
 
 
 @between_versions
@@ -98,13 +98,3 @@ def forget_records(name: str) -> int:
 
 def _key(group: str, data_dir: str) -> bytes:
     return f"{group}:{data_dir}".encode(errors="backslashreplace")
-
-
-def _call_kv_store(operation: str, *arguments: bytes) -> Any:
-    try:
-        from ray.experimental import internal_kv
-
-        return getattr(internal_kv, f"_internal_kv_{operation}")(*arguments, namespace=NAMESPACE)
-    except Exception as error:
-        log.debug("Ray's key-value store is not available: %s", error)
-        return None

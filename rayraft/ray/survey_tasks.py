@@ -14,8 +14,8 @@ from ray.exceptions import RayError
 
 from rayraft.errors import NoQuorum, StorageError
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.context import is_ray_client
 from rayraft.ray.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place
+from rayraft.ray.private import is_ray_client
 from rayraft.ray.survey import Answer, DiskSurvey, _read_membership, _retire, _set_aside, examine_machine
 
 MACHINE_LIVENESS_CHECK_SECONDS = 1.0  # between checks for which machines are up

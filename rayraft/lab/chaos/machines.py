@@ -48,6 +48,7 @@ from rayraft.lab.offline import mirror_home, offline_environment
 from rayraft.procfs import read_stat
 from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.placement import MACHINE_LABEL
+from rayraft.ray.private import ray_command
 
 T = TypeVar("T")
 
@@ -418,7 +419,7 @@ class Machines:
     def _start_ray(self, machine: Machine, options: RayOptions) -> subprocess.Popen[bytes]:
         command = [
             *("nice", "-n", str(START_NICENESS)),
-            *(sys.executable, "-m", "ray.scripts.scripts", "start"),
+            *(*ray_command(), "start"),
             f"--node-ip-address={machine.address}",
             "--num-cpus=1",
             f"--object-store-memory={OBJECT_STORE_BYTES}",

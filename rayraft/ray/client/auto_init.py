@@ -9,7 +9,7 @@ import sys
 import traceback
 from collections.abc import Callable
 
-from ray._private import auto_init_hook
+from rayraft.ray.private import wrap_auto_init_flag
 
 
 class AutoInitGuard:
@@ -29,6 +29,4 @@ class AutoInitGuard:
 
 def guard_auto_init(allows: Callable[[], bool | None], error: Callable[[], Exception]) -> None:
     """Let Ray connect by itself only if ``allows`` returns True. On None, rayraft's calls raise ``error``."""
-    flag = getattr(auto_init_hook, "enable_auto_connect", True)
-    if not isinstance(flag, AutoInitGuard):
-        auto_init_hook.enable_auto_connect = AutoInitGuard(flag, allows, error)
+    wrap_auto_init_flag(lambda flag: flag if isinstance(flag, AutoInitGuard) else AutoInitGuard(flag, allows, error))

@@ -22,6 +22,7 @@ from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.ray.client.auto_init import guard_auto_init
 from rayraft.ray.operate.deadlines import FOREVER, seconds_left
+from rayraft.ray.private import CLIENT_WORKER_MODULE, ClientWorker, attach_to_client_worker, has_other_connections
 
 if TYPE_CHECKING:
     from rayraft.client.handle import Handle
@@ -30,7 +31,6 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-WORKER_MODULE = "ray.util.client.worker"  # Ray imports it when it first opens a Ray Client connection
 PING_TIMEOUT_SECONDS = 1.0  # after a deadline, a server that is silent for this long counts as unreachable
 CLOSE_TIMEOUT_SECONDS = 3.0  # time for the server to acknowledge a disconnect
 LOOKUP_TIMEOUT_SECONDS = 30.0  # for lookups outside any deadline
@@ -43,7 +43,6 @@ class _ThreadState(threading.local):
 
 
 _thread = _ThreadState()
-_creation_lock = threading.RLock()
 _is_superseded = False  # whether this process has joined a cluster directly since it last used Ray Client
 
 
@@ -55,13 +54,11 @@ class RayClientConnection:
     3. Work that is bound to this connection never uses another, even one that replaces it after it has closed.
     """
 
-    def __init__(self, context: Any) -> None:
-        """``context`` is Ray's object for the connection, which Ray reuses for the next `ray.init`."""
-        self._worker, self._context = context.client_worker, type(context)()
-        vars(self._context).update(vars(context))
+    def __init__(self, worker: ClientWorker) -> None:
+        self._worker = worker
         self._lock = threading.RLock()  # keeps calls from being queued behind the end of the queue
         self._closing, self._closed = threading.Event(), threading.Event()
-        self._close_worker, self._worker.close = self._worker.close, self._close
+        worker.replace_close(self._close)
         # The stages of a call. Each has its own thread, so that calls are pipelined and callbacks cannot stall Ray.
         self._unsent, self._sent, self._answered = (SimpleQueue[Callable[[], None] | None]() for _ in range(3))
         threads: dict[str, Callable[[], None]] = {
@@ -76,8 +73,7 @@ class RayClientConnection:
     @property
     def is_open(self) -> bool:
         """False once the connection is closed or Ray has given up reconnecting. True during a shorter outage."""
-        has_failed = getattr(self._worker.data_client, "_in_shutdown", False)  # the worker notices at the next call
-        return not (has_failed or self._closing.is_set()) and bool(self._worker.is_connected())
+        return not self._closing.is_set() and self._worker.is_connected()
 
     def require_open(self) -> None:
         """Raise ClientClosed unless the connection is open."""
@@ -124,13 +120,13 @@ class RayClientConnection:
     @contextlib.contextmanager
     def _selected(self, may_block: bool) -> Iterator[None]:
         before = _thread.connection, _thread.may_block
-        context = ray.util.client.ray.set_context(self._context)
+        context = self._worker.select_context(self._worker.context)
         _thread.connection, _thread.may_block = self, may_block
         try:
             yield
         finally:
             _thread.connection, _thread.may_block = before
-            ray.util.client.ray.set_context(context)
+            self._worker.select_context(context)
 
     def run(self, work: Callable[[], Value], timeout_s: float) -> Value:
         """Return the result of ``work``, which may block in Ray Client. Raises ClientClosed.
@@ -159,9 +155,8 @@ class RayClientConnection:
         return outcome.result()  # type: ignore[no-any-return]
 
     def _check_reachable(self, timeout_s: float) -> None:
-        with contextlib.suppress(Exception):  # gRPC's errors
-            if self._worker.ping_server(timeout=PING_TIMEOUT_SECONDS):
-                return
+        if self._worker.ping(PING_TIMEOUT_SECONDS):
+            return
         self.require_open()
         raise NoQuorum(
             f"the Ray Client server (ray://) did not respond within {max(timeout_s, PING_TIMEOUT_SECONDS):.3g} s. "
@@ -173,7 +168,7 @@ class RayClientConnection:
         with self._lock:
             self._closing.set()
         try:
-            self._close_worker()  # fails the calls in flight
+            self._worker.close()  # fails the calls in flight
         finally:
             self._closed.set()
             self._unsent.put(None)
@@ -182,8 +177,7 @@ class RayClientConnection:
         """Cancel the gRPC streams if the server does not end them, which Ray would wait ten minutes for."""
         self._closing.wait()
         while not self._closed.wait(CLOSE_TIMEOUT_SECONDS):
-            with contextlib.suppress(Exception):  # Ray has just closed the channel
-                self._worker.channel.close()
+            self._worker.cancel_streams()
 
 
 def _run_stage(
@@ -202,19 +196,18 @@ def _run_stage(
 
 def current_connection() -> RayClientConnection | None:
     """Return this thread's Ray Client connection, which may have been lost, or None if it has none."""
-    if WORKER_MODULE not in sys.modules:
+    if CLIENT_WORKER_MODULE not in sys.modules:
         return None
     if _thread.connection is not None:
         return _thread.connection
     guard_auto_init(_allows_auto_init, disconnected_error)
-    context = ray.util.client.ray.get_context()
-    if (worker := context.client_worker) is None:
-        return None
+    return attach_to_client_worker(_open_connection)
+
+
+def _open_connection(worker: ClientWorker) -> RayClientConnection:
     global _is_superseded
-    with _creation_lock:
-        if not hasattr(worker, "rayraft_connection"):
-            worker.rayraft_connection, _is_superseded = RayClientConnection(context), False
-    return worker.rayraft_connection  # type: ignore[no-any-return]
+    _is_superseded = False
+    return RayClientConnection(worker)
 
 
 def connection_of(handle: Handle) -> RayClientConnection | None:
@@ -228,12 +221,12 @@ def connection_of(handle: Handle) -> RayClientConnection | None:
 def record_direct_connection() -> None:
     """Record that this process has joined a cluster without Ray Client."""
     global _is_superseded
-    _is_superseded = WORKER_MODULE in sys.modules
+    _is_superseded = CLIENT_WORKER_MODULE in sys.modules
 
 
 def has_used_ray_client() -> bool:
     """Return whether this process last reached Ray through Ray Client, even if rayraft was not in use then."""
-    return WORKER_MODULE in sys.modules and not _is_superseded
+    return CLIENT_WORKER_MODULE in sys.modules and not _is_superseded
 
 
 def _allows_auto_init() -> bool | None:
@@ -245,7 +238,7 @@ def _allows_auto_init() -> bool | None:
 
 def disconnected_error() -> ClientClosed:
     """Return the error for a call that needs a Ray Client connection and has none."""
-    if current_connection() is None and _has_other_connections():
+    if current_connection() is None and has_other_connections():
         return ClientClosed(
             "the Ray Client connection (ray://) for this call is closed, or was opened with allow_multiple=True and is "
             "not selected in this thread. Call rayraft.connect, rayraft.start and the methods of handle.cluster inside "
@@ -258,12 +251,6 @@ def disconnected_error() -> ClientClosed:
     )
 
 
-def _has_other_connections() -> bool:
-    # `num_connected_contexts` would wait for a lock that Ray holds while it disconnects.
-    contexts = [*getattr(ray.util.client, "_all_contexts", ())]
-    return any(each.is_connected() and each is not ray.util.client._default_context for each in contexts)
-
-
 def inherit_connection(work: Callable[Arguments, Value], *, may_block: bool = False) -> Callable[Arguments, Value]:
     """Return ``work`` for another thread to run with this thread's Ray Client connection, if it has one."""
     connection = current_connection()
@@ -272,7 +259,7 @@ def inherit_connection(work: Callable[Arguments, Value], *, may_block: bool = Fa
 
 def run_with_timeout(work: Callable[[], Value], timeout_s: float, handle: Handle | None = None) -> Value:
     """Call ``work``, through `RayClientConnection.run` if ``handle`` or else this thread uses Ray Client."""
-    if WORKER_MODULE not in sys.modules:
+    if CLIENT_WORKER_MODULE not in sys.modules:
         return work()
     connection = (None if handle is None else connection_of(handle)) or current_connection()
     return work() if connection is None else connection.run(work, timeout_s)
@@ -299,7 +286,7 @@ def in_cluster_of_handle(work: Function) -> Function:
 
     @functools.wraps(work)
     def limited(handle: Handle, /, *args: Any, **kwargs: Any) -> Any:
-        if WORKER_MODULE in sys.modules:
+        if CLIENT_WORKER_MODULE in sys.modules:
             handle._access.client(handle._timeout_s)  # a passed handle chooses its connection now
         return run_with_timeout(lambda: work(handle, *args, **kwargs), handle._timeout_s, handle)
 

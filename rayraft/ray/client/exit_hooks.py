@@ -22,9 +22,10 @@ from rayraft.client.client import wait_for_pending_commands
 from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import release_all_holdings
 from rayraft.gateway.endpoints import GatewayEndpoints
+from rayraft.ray import private
 from rayraft.ray.client.cancellation import install_cancellation_check
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
-from rayraft.ray.context import is_ray_client, record_ray_shutdown
+from rayraft.ray.context import record_ray_shutdown
 
 log = logging.getLogger("rayraft")
 RAY_POLL_SECONDS = 0.2
@@ -49,8 +50,7 @@ def _replace_sigterm_handler() -> None:
     is_installed_by_ray = str(getattr(handler, "__module__", "")).startswith("ray.")
     if not (callable(handler) and is_installed_by_ray and threading.current_thread() is threading.main_thread()):
         return
-    started = getattr(getattr(ray._private.worker, "_global_node", None), "all_processes", {})
-    processes = [each.process for kind in started.values() for each in kind if each.process.poll() is None]
+    processes = private.own_ray_processes()
 
     def on_sigterm(number: int, frame: Any) -> None:
         with contextlib.suppress(RuntimeError):  # no thread can start while the interpreter exits
@@ -94,16 +94,16 @@ def install_drain_hooks() -> None:
 
     Call this every time a client connects, because Ray may have registered new exit handlers since the last call.
     """
-    worker = ray._private.worker.global_worker
-    if worker.mode == ray.WORKER_MODE:  # a worker is killed before `atexit` handlers run
-        _drain_after_tasks(worker)
+    if private.is_ray_worker():  # a worker is killed before `atexit` handlers run
+        if not private.call_after_tasks(_at_task_end):
+            _warn_no_task_hook()
         install_cancellation_check()
         return
     global _is_outside_cluster
-    _is_outside_cluster |= is_ray_client()
+    _is_outside_cluster |= private.is_ray_client()
     atexit.unregister(_at_exit)
     atexit.register(_at_exit)  # handlers run in reverse order, so this one runs before Ray's
-    for module, name in ((ray, "shutdown"), (getattr(ray.util, "client_connect", None), "disconnect")):
+    for module, name in ((ray, "shutdown"), (private.client_disconnect_module(), "disconnect")):
         shutdown = getattr(module, name, None)
         if shutdown is not None and not hasattr(shutdown, "waits"):
             setattr(module, name, _wrap_to_drain_commands(shutdown))
@@ -118,7 +118,7 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
     @functools.wraps(shutdown)
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:
         # Closing a connection with ``allow_multiple=True`` leaves the others open.
-        only = None if ray.util.client.ray.is_default() else current_connection()
+        only = None if private.uses_default_connection() else current_connection()
         # The holdings become unusable, and the process may run for a long time.
         release_all_holdings(lambda handle: _uses_ray(handle) and (only is None or connection_of(handle) is only))
         wait_for_pending_commands("the shutdown of Ray in this process")
@@ -148,16 +148,9 @@ def _at_exit() -> None:
     record_ray_shutdown()
 
 
-def _drain_after_tasks(worker: Any) -> None:
-    """Drain pending commands at the end of each task.
-
-    Ray has no hook for this, but it logs the end of a task before the caller receives the result.
-    """
-    record_end = getattr(worker, "record_task_log_end", None)
-    if record_end is None:
-        _warn_no_task_hook()
-    elif not isinstance(record_end, TaskEndHook):
-        worker.record_task_log_end = TaskEndHook(worker, record_end)
+def _at_task_end() -> None:
+    with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
+        wait_for_pending_commands("the end of this task")
 
 
 @functools.cache
@@ -167,19 +160,3 @@ def _warn_no_task_hook() -> None:
         "results inside the task",
         ray.__version__,
     )
-
-
-class TaskEndHook:
-    """Wraps the Ray function that logs the end of a task, and drains pending commands first."""
-
-    def __init__(self, worker: Any, record_end: Any) -> None:
-        self._worker = worker
-        self._record_task_log_end = record_end
-
-    def __call__(self, *args: Any, **kwargs: Any) -> None:
-        core = self._worker.core_worker
-        # An asyncio actor runs other methods concurrently, so it drains only when it exits.
-        if not core.current_actor_is_asyncio() or core.get_current_actor_should_exit():
-            with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
-                wait_for_pending_commands("the end of this task")
-        self._record_task_log_end(*args, **kwargs)

@@ -9,6 +9,7 @@ from ray.util.placement_group import PlacementGroup, placement_group_table
 from rayraft.machine.arguments import register_foreign_type, reject_argument_type
 from rayraft.machine.code.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.foreign import ForeignClass
+from rayraft.ray import private
 
 _OBJECT_REF_ERROR = (
     "a Ray object reference (ray.ObjectRef) is valid only while the process that created it is alive, so the group "
@@ -19,7 +20,10 @@ _OBJECT_REF_ERROR = (
 
 def _actor_key(handle: ActorHandle) -> bytes:
     """Return the actor's ID, which also appears in the string form of its handle."""
-    return str(getattr(handle, "_actor_id", handle)).encode()
+    return str(private.actor_id(handle) or handle).encode()
+
+
+_ACTOR_HANDLE = ForeignClass("an actor handle", "the actor's name, and look it up with ray.get_actor(name)", _actor_key)
 
 
 def _placement_group_exists(group: PlacementGroup) -> bool:
@@ -29,11 +33,10 @@ def _placement_group_exists(group: PlacementGroup) -> bool:
 def register_ray_types() -> None:
     """Register Ray's object types with the call encoder."""
     # The user's class is passed to its nodes as an argument.
-    ray.cloudpickle.CloudPickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
+    private.register_reducers(FUNCTOOLS_REDUCERS)
     reject_argument_type(ray.ObjectRef, _OBJECT_REF_ERROR)
     reject_argument_type(ray.ObjectRefGenerator, _OBJECT_REF_ERROR)
-    name = "the actor's name, and look it up with ray.get_actor(name)"
-    register_foreign_type(ActorHandle, ForeignClass("an actor handle", name, _actor_key))
+    register_foreign_type(ActorHandle, _ACTOR_HANDLE)
     name = "its name, and look it up with ray.util.get_placement_group(name)"
     register_foreign_type(
         PlacementGroup,
@@ -43,11 +46,9 @@ def register_ray_types() -> None:
 
 def register_ray_client_types() -> None:
     """Register the equivalent Ray Client types with the call encoder."""
-    from ray.util.client.common import ClientActorHandle, ClientObjectRef  # requires grpc, like Ray Client
-
-    reject_argument_type(ClientObjectRef, _OBJECT_REF_ERROR)
-    name = "the actor's name, and look it up with ray.get_actor(name)"
-    register_foreign_type(ClientActorHandle, ForeignClass("an actor handle", name, _actor_key))
+    if (types := private.client_types()) is not None:
+        reject_argument_type(types[0], _OBJECT_REF_ERROR)
+        register_foreign_type(types[1], _ACTOR_HANDLE)
 
 
 register_ray_types()

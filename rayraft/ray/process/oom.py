@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 import ray
 
+from rayraft.ray.private import was_killed_by_memory_monitor
 from rayraft.replica.headroom import MemoryUsage, format_megabytes, heap_bytes, oom_kills, state_bytes, usage
 from rayraft.storage.event_log import EventLog
 
@@ -65,7 +66,7 @@ def record_clean_exit(directory: str) -> None:
 
 
 def _record_exit_cause(directory: str, before: ProcessRecord, now: ProcessRecord) -> None:
-    if before.worker and now.worker and _killed_by_ray(before.worker):
+    if before.worker and now.worker and was_killed_by_memory_monitor(before.worker):
         EventLog(directory).record(
             f"was killed by Ray's memory monitor (process {before.pid}): out of memory. {OOM_ADVICE}"
         )
@@ -74,27 +75,6 @@ def _record_exit_cause(directory: str, before: ProcessRecord, now: ProcessRecord
             f"exited abruptly (process {before.pid}). Since that process started, the kernel has run out of memory "
             f"and killed {now.oom_kills - before.oom_kills} of the processes in its container or on its machine"
         )
-
-
-def _killed_by_ray(worker: str) -> bool:
-    """Return whether the Ray head lists the worker as killed by the memory monitor.
-
-    This uses a private API, because the public state API needs the dashboard. Without it, only `MemoryPressureMonitor`
-    reports.
-    """
-    try:
-        from ray._private.state import state
-        from ray.core.generated import common_pb2, gcs_pb2
-
-        if hasattr(state, "_connect_and_get_accessor"):
-            accessor = state._connect_and_get_accessor()
-        else:
-            state._check_connected()
-            accessor = state.global_state_accessor
-        info = gcs_pb2.WorkerTableData.FromString(accessor.get_worker_info(ray.WorkerID.from_hex(worker)))
-        return bool(info.exit_type == common_pb2.NODE_OUT_OF_MEMORY)
-    except Exception:
-        return False
 
 
 def object_bytes_on_machine(replicas: int, *, has_disk_state: bool) -> int:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import os
 import pickle
 import re
@@ -24,7 +23,7 @@ from typing import Any, Final
 import ray
 from ray.job_config import JobConfig
 
-log = logging.getLogger("rayraft")
+from rayraft.ray import private
 
 KV_NAMESPACE: Final = "rayraft-environments"  # a namespace in Ray's key-value store
 PACKAGE_PIN_SECONDS: Final = 900  # how long Ray keeps a package that no job or actor refers to
@@ -48,7 +47,8 @@ class Environment:
     @classmethod
     def current(cls) -> Environment:
         context = ray.get_runtime_context()
-        return cls(dict(context.runtime_env), _driver_import_path(), _explicit_namespace(context.namespace))
+        import_path = [path for path in dict.fromkeys(private.driver_import_path()) if path != LAUNCHER_WORKING_DIR]
+        return cls(dict(context.runtime_env), import_path, _explicit_namespace(context.namespace))
 
     def serialize(self) -> bytes:
         return json.dumps(asdict(self), sort_keys=True).encode()
@@ -81,35 +81,17 @@ def _explicit_namespace(namespace: str) -> str | None:
     return None
 
 
-def _driver_import_path() -> list[str]:
-    try:
-        paths = ray._private.worker.global_worker.core_worker.get_job_config().py_driver_sys_path
-    except Exception:  # Ray Client has none, and the API is private
-        return []
-    return [path for path in dict.fromkeys(paths) if path != LAUNCHER_WORKING_DIR]
-
-
 # --- preserving -------------------------------------------------------------------------------------------------------
-
-
-def _ray_kv_store() -> Any:
-    from ray.experimental import internal_kv
-
-    return internal_kv
 
 
 def preserve_environment(group: str, pool: str, environment: Environment) -> bool:
     """Save an environment and pin its packages for `PACKAGE_PIN_SECONDS`. Return whether it can be recreated."""
-    if not environment.outlives_job:
-        return False
-    try:
-        for uri in environment.packages:
-            _ray_kv_store()._pin_runtime_env_uri(uri, expiration_s=PACKAGE_PIN_SECONDS)
-        _ray_kv_store()._internal_kv_put(f"{group}:{pool}".encode(), environment.serialize(), namespace=KV_NAMESPACE)
-    except Exception as error:
-        log.debug("cannot preserve a runtime environment: %s", type(error).__name__)
-        return False
-    return True
+    key = f"{group}:{pool}".encode()
+    return (
+        environment.outlives_job
+        and all(private.pin_package(uri, PACKAGE_PIN_SECONDS) for uri in environment.packages)
+        and private.try_kv_store("put", key, environment.serialize(), namespace=KV_NAMESPACE) is not None
+    )
 
 
 def find_environment(group: str, pool: str) -> Environment | None:
@@ -117,26 +99,22 @@ def find_environment(group: str, pool: str) -> Environment | None:
 
     A failure to reach the Ray head is raised, because it does not mean that the environment is lost.
     """
-    try:
-        data = _ray_kv_store()._internal_kv_get(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
-        environment = Environment(**json.loads(data)) if data else None
-        return (
-            environment if environment and all(map(_ray_kv_store()._internal_kv_exists, environment.packages)) else None
-        )
-    except (ImportError, AttributeError, TypeError):
+    if not (data := private.call_kv_store("get", f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)):
         return None
+    try:
+        environment = Environment(**json.loads(data))
+    except TypeError:  # saved by a version with other fields
+        return None
+    return environment if all(private.call_kv_store("exists", uri) for uri in environment.packages) else None
 
 
 def pools_with_saved_environment(group: str) -> set[str]:
-    try:
-        keys = _ray_kv_store()._internal_kv_list(f"{group}:".encode(), namespace=KV_NAMESPACE)
-    except (ImportError, AttributeError, TypeError):
-        return set()
+    keys = private.call_kv_store("list", f"{group}:".encode(), namespace=KV_NAMESPACE) or ()
     return {key.decode().rpartition(":")[2] for key in keys}
 
 
 def discard_environment(group: str, pool: str) -> None:
-    _ray_kv_store()._internal_kv_del(f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
+    private.call_kv_store("del", f"{group}:{pool}".encode(), namespace=KV_NAMESPACE)
 
 
 # --- recreating -------------------------------------------------------------------------------------------------------
@@ -173,7 +151,7 @@ def launcher_main() -> None:
     """Run the Ray job started by `create_in_environment`."""
     address, environment, create = pickle.load(sys.stdin.buffer)
     config = JobConfig()
-    config._py_driver_sys_path = environment.import_path
+    private.set_driver_import_path(config, environment.import_path)
     ray.init(address, namespace=environment.namespace, job_config=config, log_to_driver=False)
     create(environment.runtime_env)
     ray.shutdown()

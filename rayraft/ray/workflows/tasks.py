@@ -26,6 +26,7 @@ from rayraft.coordination.replay import code
 from rayraft.coordination.replay.code import Modules
 from rayraft.coordination.replay.remote import Boxed, RemoteCall, attempt_in_this_thread, perform, timed_out
 from rayraft.errors import FlowStopped
+from rayraft.ray.private import has_custom_serializer, is_ray_worker
 
 OBJECT_STORE_THRESHOLD: Final = 100 << 10  # a function or array this large is put in the object store once
 TIMED_OUT_STEP_GRACE_SECONDS: Final = 2.0  # time for a step to unwind after its timeout, before its process exits
@@ -48,8 +49,7 @@ def externalize(value: Any, is_argument: bool) -> Any:
         and value.nbytes >= OBJECT_STORE_THRESHOLD
         and not value.dtype.hasobject
     )
-    custom = getattr(ray.cloudpickle.CloudPickler, "dispatch", ())  # filled by ray.util.register_serializer
-    if is_array or (cls in custom and cls not in cloudpickle.Pickler.dispatch_table and cls.__module__ != "builtins"):
+    if is_array or (has_custom_serializer(cls) and cls not in cloudpickle.Pickler.dispatch_table and cls.__module__ != "builtins"):
         return ray.put([value])
     return None
 
@@ -126,9 +126,8 @@ def wait_releasing_cpus(wait: Callable[[float], bool], seconds: float) -> bool:
 
 
 def _is_in_ray_task() -> bool:
-    context = ray.get_runtime_context() if ray.is_initialized() else None
     with suppress(Exception):
-        return context is not None and context.worker.mode == ray.WORKER_MODE and context.get_actor_id() is None
+        return is_ray_worker() and ray.is_initialized() and ray.get_runtime_context().get_actor_id() is None
     return False
 
 

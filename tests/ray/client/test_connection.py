@@ -58,7 +58,7 @@ class FakeWorker:
 def inits(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Return the addresses that `ray.init` is called with."""
     addresses: list[Any] = []
-    monkeypatch.setitem(sys.modules, connection.WORKER_MODULE, SimpleNamespace())
+    monkeypatch.setitem(sys.modules, connection.CLIENT_WORKER_MODULE, SimpleNamespace())
     monkeypatch.setattr(connection, "_is_superseded", False)
     monkeypatch.setattr(auto_init_hook, "enable_auto_connect", True)
     monkeypatch.setattr(ray, "is_initialized", lambda: False)

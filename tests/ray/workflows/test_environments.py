@@ -236,7 +236,7 @@ def test_the_key_of_an_environment_is_the_same_in_every_cluster() -> None:
 
 
 def test_nothing_is_preserved_without_rays_private_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "_ray_kv_store", object)
+    monkeypatch.setattr("ray.experimental.internal_kv", object)
     assert not preserve_environment("coord", "a", Environment({}, [], None))
     assert environment.find_environment("coord", "a") is None
     assert not pools_with_saved_environment("coord")

@@ -23,6 +23,7 @@ from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.peers.clients import outside_load
 from rayraft.lab.bench.peers.processes import LOOPBACK, NotInstalled, PeerProcess, wait_until_up
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, parse_stats
+from rayraft.ray.private import CLIENT_SERVER_MODULE
 
 IN_CLUSTER, GATEWAY, RAY_CLIENT = "in the cluster", "gateway", "Ray Client"
 _OPENSSL_COMMAND: Final = (
@@ -58,7 +59,7 @@ def start_ray_client(directory: Path, group: str) -> Iterator[PeerSystem]:
     """Start the Ray Client server of `ray start --head`, and a client. Raises NotInstalled."""
     if find_spec("grpc") is None:
         raise NotInstalled("Ray Client is not installed (pip install ray[client])")
-    server, version = ["-m", "ray.util.client.server", "--mode", "proxy"], f"Ray {ray.__version__}"
+    server, version = ["-m", CLIENT_SERVER_MODULE, "--mode", "proxy"], f"Ray {ray.__version__}"
     with _serve(RAY_CLIENT, version, directory, server, lambda address: [f"ray://{address}", group]) as system:
         yield system
 

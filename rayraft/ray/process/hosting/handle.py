@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from ray.actor import ActorHandle
 
 from rayraft.raft.types import NodeId
+from rayraft.ray.private import make_killable
 from rayraft.versions import pickled_as
 
 
@@ -27,8 +28,7 @@ class HostedNode(ActorHandle):  # type: ignore[misc]
 
     def __init__(self, host: Any, group: str, node: NodeId) -> None:
         self.host, self.group, self.node = host, group, node
-        # `ray.kill` reads these attributes. If a later Ray renames them, only that call fails.
-        self._ray_actor_id, self._ray_weak_ref = getattr(host, "_ray_actor_id", None), True
+        make_killable(self, host)
 
     def __getattr__(self, method: str) -> Any:
         if method == "__ray_ready__":
