@@ -12,7 +12,7 @@ The layers, from top to bottom:
 | `operate/` | bootstrapping, resuming, reconfiguring and repairing a group |
 | `scheduling`, `autoscaler`, `draining`, `registry` | placement of auxiliary actors, and state on the Ray head |
 | `predecessors` | earlier groups whose fencing tokens a restore must exceed |
-| `survey_tasks`, `survey`, `ground`, `ends` | tasks that query each machine about its disks and processes |
+| `survey_tasks`, `survey`, `ground`, `ends`, `machine_tasks` | tasks that query a machine's disks and processes |
 | `client/` | client connections to the nodes |
 | `binding` | the check that the actors under a name belong to a handle's group |
 | `node`, `founding`, `leases`, `process/` | the node process |

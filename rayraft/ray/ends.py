@@ -12,6 +12,7 @@ import ray
 
 from rayraft.client.identity import has_exited, host_of
 from rayraft.raft.types import NodeId
+from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.names import node_handle
 from rayraft.ray.placement import Place
 
@@ -34,9 +35,7 @@ def query_process_exits(group: str, nodes: Iterable[NodeId], processes: Collecti
     for machine in ray.nodes() if hosts else ():
         if machine["Alive"] and (host := machine["NodeManagerHostname"]) in hosts:
             there = [process for process in processes if host_of(process) == host]
-            place = Place("", machine["NodeManagerAddress"])
-            task = ray.remote(num_cpus=0, max_retries=0)(which_ended).options(**place.options())
-            calls.append(task.remote(there))
+            calls.append(submit_on_machine(Place("", machine["NodeManagerAddress"]), which_ended, there))
     return exited | _collect_exit_statuses(calls, len(processes) - len(exited), TASK_TIMEOUT_SECONDS)
 
 

@@ -6,7 +6,8 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import ray
@@ -14,6 +15,7 @@ from ray.exceptions import RayError
 
 from rayraft.errors import NoQuorum, StorageError
 from rayraft.raft.types import Configuration, NodeId
+from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place
 from rayraft.ray.private import is_ray_client
 from rayraft.ray.survey import Answer, DiskSurvey, _read_membership, _retire, _set_aside, examine_machine
@@ -21,8 +23,68 @@ from rayraft.ray.survey import Answer, DiskSurvey, _read_membership, _retire, _s
 MACHINE_LIVENESS_CHECK_SECONDS = 1.0  # between checks for which machines are up
 SCAN_RETRY_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
 POLL_SECONDS = 3.0  # how long one `BackgroundSurvey.poll` waits
-CHECK_SECONDS, HANG_SECONDS = 0.1, 60.0  # its check interval, and the delay before it tries another worker
+CHECK_SECONDS = 0.1  # between checks for whether another task is due
+HANG_SECONDS = 60.0  # the delay before a `BackgroundSurvey` tries another worker
 MAX_TASKS_PER_MACHINE = 4  # concurrent tasks per machine
+
+
+@dataclass(slots=True)
+class DiskScan:
+    """The tasks that scan one machine. A worker may fail, or hang during or after startup, so there can be several."""
+
+    machine: Machine
+    data_dir: str
+    group: str
+    tasks: list[Any] = field(default_factory=list)
+    worker_count: int = 0
+    submitted_at: float = -math.inf
+    failed_at: float = -math.inf
+    failure: str = "none responded"
+
+    @property
+    def path(self) -> str:
+        return self.data_dir.replace(MACHINE_NAME_PLACEHOLDER, self.machine.name)
+
+    def submit(self) -> None:
+        arguments = self.path, self.data_dir, self.machine.name, self.group
+        self.tasks.append(submit_on_machine(self.machine.place, _examine_if_installed, *arguments))
+        self.worker_count, self.submitted_at = self.worker_count + 1, time.monotonic()
+
+    def take_result(self) -> Answer | bool | None:
+        for task in [*filter(_is_done, self.tasks)]:
+            self.tasks.remove(task)
+            try:
+                result: Answer | bool = ray.get(task)
+                return result
+            except RayError as error:
+                self.failed_at, self.failure = time.monotonic(), " ".join(str(error).split())
+        return None
+
+    def cancel(self) -> None:
+        while self.tasks:
+            ray.cancel(self.tasks.pop(0), force=True)
+
+
+def _collect(
+    scans: Iterable[DiskScan], submit_if_due: Callable[[DiskScan], None], seconds: float
+) -> dict[Place, Answer | bool]:
+    """Return the results that arrive within ``seconds``. The other scans keep running."""
+    answers: dict[Place, Answer | bool] = {}
+    end, waiting = time.monotonic() + seconds, list(scans)
+    while True:
+        for scan in [*waiting]:
+            if (result := scan.take_result()) is not None:
+                answers[scan.machine.place] = result
+                scan.cancel()
+                waiting.remove(scan)
+            elif len(scan.tasks) < MAX_TASKS_PER_MACHINE:
+                submit_if_due(scan)
+        if not waiting or time.monotonic() >= end:
+            return answers
+        if tasks := [task for scan in waiting for task in scan.tasks]:
+            ray.wait(tasks, timeout=CHECK_SECONDS)
+        else:
+            time.sleep(CHECK_SECONDS)
 
 
 def survey(
@@ -33,27 +95,44 @@ def survey(
     With ``group``, also search for its directories under other machine names. Ray takes up to a minute to detect a lost
     machine. If a live machine does not respond, raise NoQuorum if ``strict``, and otherwise skip it.
     """
-    begun = time.monotonic()
+    deadline = time.monotonic() + timeout_s
     here = None if is_ray_client() else ray.get_runtime_context().get_node_id()
     answers: dict[Place, Answer | bool] = {}
-    asked: list[tuple[Machine, Any]] = []
+    scans = []
     for machine in machines:
         if here in machine.ray_nodes:
             with contextlib.suppress(PermissionError):  # the user that Ray runs as may have access
                 answers[machine.place] = examine_machine(data_dir, machine.name, group, insist=True)
                 continue
         if machine.drain_deadline is None:  # Ray starts no tasks on a draining machine
-            asked.append((machine, _submit_scan(machine, data_dir, group)))
-    for machine, task in asked:
-        try:
-            answer = _wait_for_result(machine, data_dir, group, task, begun, timeout_s)
-        except NoQuorum:
-            if strict:
-                raise
-            continue
-        if answer is not None:
-            answers[machine.place] = answer
+            scans.append(DiskScan(machine, data_dir, group))
+    waiting = scans
+    try:
+        while waiting:
+            seconds = min(MACHINE_LIVENESS_CHECK_SECONDS, deadline - time.monotonic())
+            answers |= _collect(waiting, _submit_if_due, seconds)
+            if waiting := [scan for scan in waiting if scan.machine.place not in answers]:
+                up = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
+                waiting = [scan for scan in waiting if not up.isdisjoint(scan.machine.ray_nodes)]
+            if time.monotonic() > deadline:
+                break
+    finally:
+        for scan in scans:
+            scan.cancel()
+    if strict and waiting:
+        scan = waiting[0]
+        raise NoQuorum(
+            f"machine {scan.machine.name} is up but did not report the contents of {scan.path} within "
+            f"{timeout_s:.0f} s, after trying {scan.worker_count} Ray worker(s): {scan.failure}. Check whether it is "
+            "overloaded, or exclude it with placement=, and try again"
+        )
     return _build_survey(answers, machines)
+
+
+def _submit_if_due(scan: DiskScan) -> None:
+    due = scan.submitted_at + SCAN_RETRY_SECONDS if scan.tasks else scan.failed_at + MACHINE_LIVENESS_CHECK_SECONDS
+    if time.monotonic() >= due:
+        scan.submit()
 
 
 class BackgroundSurvey:
@@ -67,52 +146,28 @@ class BackgroundSurvey:
     _lock = threading.Lock()
 
     def __init__(self) -> None:
-        self._tasks: dict[tuple[str, ...], list[Any]] = {}  # keyed by each machine's Ray nodes
-        self._failed: dict[tuple[str, ...], float] = {}
+        self._scans: dict[tuple[str, ...], DiskScan] = {}  # unfinished, keyed by each machine's Ray nodes
 
     def poll(self, data_dir: str, machines: Sequence[Machine], group: str = "") -> DiskSurvey:
         """Return the results that have arrived from ``machines``, and cancel the tasks on all other machines."""
-        for ray_nodes in self._tasks.keys() - {machine.ray_nodes for machine in machines}:
-            self._cancel(ray_nodes)
-        answers: dict[Place, Answer | bool] = {}
-        end = time.monotonic() + POLL_SECONDS
-        while True:
-            for machine in machines:
-                if (
-                    machine.place not in answers
-                    and (answer := self._poll_machine(machine, data_dir, group)) is not None
-                ):
-                    answers[machine.place] = answer
-            if len(answers) == len(machines) or time.monotonic() >= end:
-                return _build_survey(answers, machines)
-            time.sleep(CHECK_SECONDS)
+        for ray_nodes in self._scans.keys() - {machine.ray_nodes for machine in machines}:
+            self._scans.pop(ray_nodes).cancel()
+        for machine in machines:
+            self._scans.setdefault(machine.ray_nodes, DiskScan(machine, data_dir, group))
+        answers = _collect(self._scans.values(), self._submit_in_turn, POLL_SECONDS)
+        self._scans = {key: scan for key, scan in self._scans.items() if scan.machine.place not in answers}
+        return _build_survey(answers, machines)
 
-    def _poll_machine(self, machine: Machine, data_dir: str, group: str) -> Answer | bool | None:
-        """Return the machine's result if it has arrived. Otherwise, submit a task if one is due."""
-        key, now = machine.ray_nodes, time.monotonic()
-        tasks = self._tasks.setdefault(key, [])
-        for task in [task for task in tasks if _is_done(task)]:
-            tasks.remove(task)
-            try:
-                answer: Answer | bool = ray.get(task)
-            except RayError:
-                self._failed[key] = now
-            else:
-                self._cancel(key)
-                return answer
-        if len(tasks) < MAX_TASKS_PER_MACHINE and now - self._failed.get(key, -math.inf) >= SCAN_RETRY_SECONDS:
-            with self._lock:
-                for other in [other for other, (_, since) in self._latest_tasks.items() if now - since >= HANG_SECONDS]:
-                    del self._latest_tasks[other]
-                if key not in self._latest_tasks or (not tasks and _is_done(self._latest_tasks[key][0])):
-                    tasks.append(_submit_scan(machine, data_dir, group))
-                    self._latest_tasks[key] = tasks[-1], now
-        return None
-
-    def _cancel(self, ray_nodes: tuple[str, ...]) -> None:
-        self._failed.pop(ray_nodes, None)
-        for task in self._tasks.pop(ray_nodes):
-            ray.cancel(task, force=True)
+    def _submit_in_turn(self, scan: DiskScan) -> None:
+        key, now = scan.machine.ray_nodes, time.monotonic()
+        if now - scan.failed_at < SCAN_RETRY_SECONDS:
+            return
+        with self._lock:
+            for other in [other for other, (_, since) in self._latest_tasks.items() if now - since >= HANG_SECONDS]:
+                del self._latest_tasks[other]
+            if key not in self._latest_tasks or (not scan.tasks and _is_done(self._latest_tasks[key][0])):
+                scan.submit()
+                self._latest_tasks[key] = scan.tasks[-1], now
 
 
 def _is_done(task: Any) -> bool:
@@ -124,50 +179,6 @@ def _build_survey(answers: Mapping[Place, Answer | bool], machines: Sequence[Mac
     return DiskSurvey(
         {place: answer for place, answer in answers.items() if not isinstance(answer, bool)}, machines, unusable
     )
-
-
-def _wait_for_result(
-    machine: Machine, data_dir: str, group: str, task: Any, begun: float, timeout_s: float
-) -> Answer | bool | None:
-    """Wait for the result from a machine whose task was submitted at ``begun``. Return None if it goes down.
-
-    A worker may hang during or after startup, so another task is submitted after a while. Raises NoQuorum.
-    """
-    tasks, workers, again, reason = [task], 1, begun + SCAN_RETRY_SECONDS, "none responded"
-    try:
-        while True:
-            soon = max(0.0, min(MACHINE_LIVENESS_CHECK_SECONDS, begun + timeout_s - time.monotonic()))
-            done, tasks = ray.wait(tasks, num_returns=1, timeout=soon)
-            try:
-                if done:
-                    result: Answer | bool = ray.get(done[0])
-                    return result
-            except RayError as error:
-                reason = " ".join(str(error).split())
-                time.sleep(MACHINE_LIVENESS_CHECK_SECONDS)
-            if not any(node["Alive"] and node["NodeID"] in machine.ray_nodes for node in ray.nodes()):
-                return None
-            now = time.monotonic()
-            if now > begun + timeout_s:
-                raise NoQuorum(
-                    f"machine {machine.name} is up but did not report the contents of "
-                    f"{data_dir.replace(MACHINE_NAME_PLACEHOLDER, machine.name)} within {timeout_s:.0f} s, "
-                    "after trying "
-                    ""
-                    f"{workers} Ray worker(s): {reason}. Check whether it is overloaded, or exclude it with "
-                    "placement=, and try again"
-                )
-            if not tasks or (now > again and len(tasks) < MAX_TASKS_PER_MACHINE):
-                tasks.append(_submit_scan(machine, data_dir, group))
-                workers, again = workers + 1, now + SCAN_RETRY_SECONDS
-    finally:
-        for each in tasks:
-            ray.cancel(each, force=True)
-
-
-def _submit_scan(machine: Machine, data_dir: str, group: str) -> Any:
-    path = data_dir.replace(MACHINE_NAME_PLACEHOLDER, machine.name)
-    return _task_on_machine(_examine_if_installed, machine.place).remote(path, data_dir, machine.name, group)
 
 
 def _examine_if_installed(path: str, data_dir: str, machine: str, group: str) -> Answer | bool:
@@ -188,7 +199,7 @@ _examine_if_installed.__module__ = "__main__"  # so that it is pickled by value
 
 def retire_disk_remotely(place: Place, directory: str, node: NodeId, cluster_id: str, timeout_s: float) -> None:
     """Mark the disk of a removed node whose process cannot do so. Another node's disk is left unchanged."""
-    ray.get(_task_on_machine(_retire, place).remote(directory, node, cluster_id), timeout=timeout_s)
+    ray.get(submit_on_machine(place, _retire, directory, node, cluster_id), timeout=timeout_s)
 
 
 def set_disk_aside_remotely(place: Place, directory: str, disk_id: str, timeout_s: float) -> str:
@@ -202,13 +213,9 @@ def read_configuration_remotely(disks: Iterable[tuple[Place, str]], timeout_s: f
     return max((log for log in logs if log and log[1].voters), key=lambda log: log[0], default=(None, None))[1]
 
 
-def _run_on_machine(function: object, place: Place, timeout_s: float, *arguments: object) -> Any:
+def _run_on_machine(function: Callable[..., Any], place: Place, timeout_s: float, *arguments: object) -> Any:
     try:
-        return ray.get(_task_on_machine(function, place).remote(*arguments), timeout=timeout_s)
+        return ray.get(submit_on_machine(place, function, *arguments), timeout=timeout_s)
     except RayError as error:
         cause = getattr(error, "cause", None)
         raise cause if isinstance(cause, StorageError) else NoQuorum(f"{place} did not respond: {error}") from None
-
-
-def _task_on_machine(function: object, place: Place) -> ray.remote_function.RemoteFunction:
-    return ray.remote(num_cpus=0, max_retries=0)(function).options(**place.options())

@@ -19,9 +19,7 @@ from tests.ray.test_survey import M1, NOTHING, Workers
 def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
     monkeypatch.setattr(survey_tasks, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(BackgroundSurvey, "_latest_tasks", {})
-    found = Workers(monkeypatch)
-    monkeypatch.setattr(found, "wait", lambda tasks, timeout: Workers.wait(found, tasks, 1, timeout))
-    return found
+    return Workers(monkeypatch)
 
 
 def test_a_slow_machine_starts_one_worker_for_all_shards_and_is_not_asked_anew(workers: Workers) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -367,19 +366,17 @@ class Workers:
         self.cancelled: list[int] = []
         self.up = True
         monkeypatch.setattr(survey_module, "ray", self)
-        monkeypatch.setattr(
-            survey_module, "_task_on_machine", lambda function, place: SimpleNamespace(remote=self._start)
-        )
+        monkeypatch.setattr(survey_module, "submit_on_machine", self._start)
         monkeypatch.setattr(survey_module, "is_ray_client", lambda: True)
 
-    def _start(self, *_: str) -> int:
+    def _start(self, *_: object) -> int:
         self.tasks.append(self.answers.pop(0) if self.answers else None)
         return len(self.tasks) - 1
 
     def nodes(self) -> list[dict[str, Any]]:
         return [{"NodeID": "id", "Alive": self.up}]
 
-    def wait(self, tasks: list[int], num_returns: int, timeout: float) -> tuple[list[int], list[int]]:
+    def wait(self, tasks: list[int], timeout: float) -> tuple[list[int], list[int]]:
         ready = [task for task in tasks if self.tasks[task] is not None]
         return ready, [task for task in tasks if task not in ready]
 

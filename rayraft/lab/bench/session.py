@@ -22,6 +22,7 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.local_ray import lab_session
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.autoscaler import MachineRequest
+from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.operate.actors import gather
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.provisioning import MachineShortfall, wait_for_machines
@@ -98,8 +99,7 @@ def _delete_on_other_machines(path: str) -> None:
     nodes, here = ray.nodes() if ray.is_initialized() else [], os.uname().nodename
     others = {node["NodeManagerAddress"] for node in nodes if node["Alive"] and node["NodeManagerHostname"] != here}
     tasks = {
-        address: submit_task_on_machine(Place("", address), shutil.rmtree, path, ignore_errors=True)
-        for address in others
+        each: submit_on_machine(Place("", each), lambda: shutil.rmtree(path, ignore_errors=True)) for each in others
     }
     for address, error in gather(tasks, REMOTE_TASK_TIMEOUT_SECONDS).items():
         if error is not None:
@@ -123,14 +123,9 @@ def node_reports(handle: Handle) -> list[NodeReport]:
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
 
 
-def submit_task_on_machine(place: Place, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """Run ``function`` as a Ray task on the given machine and return its ObjectRef."""
-    # The lambda is needed because Ray cannot make a task from a built-in such as `os.kill`.
-    return ray.remote(num_cpus=0, **place.options())(lambda: function(*arguments, **named)).remote()
-
-
 def call_on_node_host(report: NodeReport, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call ``function`` on the node's machine, as a Ray task if it is remote, and return the result."""
     if report.host == os.uname().nodename:
         return function(*arguments)
-    return ray.get(submit_task_on_machine(report.home, function, *arguments), timeout=REMOTE_TASK_TIMEOUT_SECONDS)
+    task = submit_on_machine(report.home, lambda: function(*arguments))  # Ray rejects built-ins such as `os.kill`
+    return ray.get(task, timeout=REMOTE_TASK_TIMEOUT_SECONDS)

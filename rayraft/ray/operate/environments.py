@@ -15,6 +15,7 @@ from ray.runtime_env import RuntimeEnv
 
 from rayraft.errors import BadConfiguration, NoQuorum
 from rayraft.ray.founding import open_initial_class
+from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.names import NodeKey
 from rayraft.ray.operate.actors import (
     NameTaken,
@@ -97,9 +98,14 @@ class NewEnvironment:
 
     def call(self, spec: NodeSpec, function: Callable[..., T], *arguments: Any) -> T:
         """Call ``function`` in this environment, on the machine named by ``spec``. Raises BadConfiguration."""
-        task = ray.remote(num_cpus=0, max_retries=0)(lambda function, *arguments: function(*arguments))
         try:
-            reference = task.options(runtime_env=self._runtime_env, **spec.home.options()).remote(function, *arguments)
+            reference = submit_on_machine(
+                spec.home,
+                lambda function, *arguments: function(*arguments),
+                function,
+                *arguments,
+                runtime_env=self._runtime_env,
+            )
         except (ValueError, TypeError) as error:
             raise BadConfiguration(
                 f"Ray rejected this runtime_env: {error} To upload a local working_dir or py_modules, pass them to "

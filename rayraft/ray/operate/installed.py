@@ -8,6 +8,7 @@ import ray
 from ray.exceptions import RayError
 
 from rayraft.errors import WrongVersion
+from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.placement import Place
 from rayraft.versions import __version__
 
@@ -20,8 +21,7 @@ def check_installed(places: Iterable[Place]) -> None:
     This runs a task on each machine, so call it only to diagnose a failure.
     """
     ours = _installed()
-    task = ray.remote(num_cpus=0, max_retries=0)(_installed)
-    asked = {place: task.options(**place.options()).remote() for place in set(places)}
+    asked = {place: submit_on_machine(place, _installed) for place in set(places)}
     ray.wait(list(asked.values()), num_returns=len(asked), timeout=RESPONSE_TIMEOUT_SECONDS)
     for place, answer in asked.items():
         try:
@@ -32,9 +32,8 @@ def check_installed(places: Iterable[Place]) -> None:
         if theirs[1:] != ours[1:]:
             raise WrongVersion(
                 f"machine {place} has a different rayraft build than this driver: {_describe_build(*theirs)} there, "
-                f"{_describe_build(*ours)} here. Install the same build on every machine in the Ray cluster (`pip "
-                "install "
-                "...`) and restart Ray there, or run the driver with the build that the machines have"
+                f"{_describe_build(*ours)} here. Install the same build on every machine in the Ray cluster "
+                "(`pip install ...`) and restart Ray there, or run the driver with the build that the machines have"
             )
 
 

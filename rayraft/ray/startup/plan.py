@@ -26,6 +26,7 @@ from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.ray.founding import check_initial_class, founding_machine
 from rayraft.ray.ground import is_in_working_dir
+from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.names import is_shard, object_name_of
 from rayraft.ray.operate.actors import format_node_reasons, spec_from_template
 from rayraft.ray.operate.deadlines import poll, seconds_left
@@ -212,8 +213,8 @@ def _initial_class(options: StartOptions, disk_survey: DiskSurvey) -> bytes:
         return options.spec_template.machine
     for disk in disks:
         if disk.identity and disk.identity.founding and disk.identity.founding.kept:
-            task = ray.remote(num_cpus=0)(founding_machine).options(**disk.place.options())
-            founding: bytes | None = ray.get(task.remote(disk.directory), timeout=seconds_left())
+            task = submit_on_machine(disk.place, founding_machine, disk.directory, max_retries=3)
+            founding: bytes | None = ray.get(task, timeout=seconds_left())
             if founding is not None:
                 return founding
     raise NoQuorum(

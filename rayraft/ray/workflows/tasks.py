@@ -49,7 +49,8 @@ def externalize(value: Any, is_argument: bool) -> Any:
         and value.nbytes >= OBJECT_STORE_THRESHOLD
         and not value.dtype.hasobject
     )
-    if is_array or (has_custom_serializer(cls) and cls not in cloudpickle.Pickler.dispatch_table and cls.__module__ != "builtins"):
+    is_custom = has_custom_serializer(cls) and cls not in cloudpickle.Pickler.dispatch_table
+    if is_array or (is_custom and cls.__module__ != "builtins"):
         return ray.put([value])
     return None
 

@@ -22,8 +22,9 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import count_metric, fraction_metric, latency_ratio, rate_metric, size_metric
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.sharding import SHARDED_TIMEOUTS
-from rayraft.lab.bench.session import call_on_node_host, node_reports, submit_task_on_machine
+from rayraft.lab.bench.session import call_on_node_host, node_reports
 from rayraft.procfs import read_stat
+from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 from rayraft.ray.spec import NodeReport
@@ -171,7 +172,7 @@ def idle(plan: Plan, stage: ProgressDisplay) -> Results:
             for machine in machines_of(ray.nodes(), MACHINE_LABEL):
                 nodes = [report.pid for report in reports if machine.is_at(report.home)]
                 tasks.append(
-                    submit_task_on_machine(
+                    submit_on_machine(
                         machine.place, _measure_local_resource_usage, machine.name, nodes, supervisor, seconds
                     )
                 )
