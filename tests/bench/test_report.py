@@ -338,8 +338,7 @@ def test_replay_is_the_slope(report: Report) -> None:
 def test_aims_are_judged(report: Report) -> None:
     report.repeats = [everything(1.0)]
     judged = {
-        aim.label: (aim.measured_value(report), aim.comparator(aim.measured_value(report) or 0, aim.bound))
-        for aim in TARGETS
+        aim.label: (aim.measured_value(report), aim.bound.is_met(aim.measured_value(report) or 0)) for aim in TARGETS
     }
     assert judged["batches of 120 puts / etcd"] == (pytest.approx(3.0), False)
     assert judged["peak batched puts / etcd peak"] == (pytest.approx(3.0), False)

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from operator import ge, le
 from statistics import median
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from rich.table import Table
 
@@ -58,6 +57,33 @@ def quick_plan(plan: Plan) -> Plan:
         turns=1,
         shared=SharedGroup(),
     )
+
+
+class Bound(NamedTuple):
+    """The value that a result should reach. Every section judges its targets with it."""
+
+    value: float
+    unit: Unit
+    is_minimum: bool
+
+    def __str__(self) -> str:
+        return f"{'≥' if self.is_minimum else '≤'} {self.unit.display(self.value)}"
+
+    def is_met(self, measured: float) -> bool:
+        return measured >= self.value if self.is_minimum else measured <= self.value
+
+    def cells(self, *measured: float, is_complete: bool = True) -> dict[str, str]:
+        """Return the "target" and "met" columns. One miss decides, even if other results are missing."""
+        met = "no" if not all(map(self.is_met, measured)) else "yes" if is_complete else "unknown"
+        return {"target": str(self), "met": met}
+
+
+def at_most(value: float, unit: Unit = Unit.RATIO) -> Bound:
+    return Bound(value, unit, is_minimum=False)
+
+
+def at_least(value: float, unit: Unit = Unit.RATIO) -> Bound:
+    return Bound(value, unit, is_minimum=True)
 
 
 # --- preconditions of the targets -------------------------------------------------------------------------------------
@@ -112,9 +138,7 @@ LATENCY_CONDITIONS: Final = (*STANDARD_GROUP_CONDITIONS, _setting_at_least(600, 
 @dataclass(frozen=True, slots=True)
 class PerformanceTarget:
     label: str  # label; names in braces are filled in from the run's settings
-    comparator: Callable[[float, float], bool]  # `le` or `ge`, applied to the result and the bound
-    bound: float
-    unit: Unit
+    bound: Bound
     metric: str  # a metric name, "a / b" for a ratio, or "a, b" for the lower of two
     preconditions: Sequence[Precondition] = STANDARD_GROUP_CONDITIONS
     compared_system: str = ""  # the system that rayraft is compared with
@@ -144,134 +168,98 @@ class PerformanceTarget:
         missing += [name for name, holds in self.preconditions if not holds(report.settings)]
         if missing:
             return f"[yellow]not evaluated: requires {', '.join(missing)}[/]"
-        return "[green]yes[/]" if self.comparator(measured, self.bound) else "[bold red]no[/]"
+        return "[green]yes[/]" if self.bound.is_met(measured) else "[bold red]no[/]"
 
 
-RATIO, PER_SECOND, SECONDS = Unit.RATIO, Unit.PER_SECOND, Unit.SECONDS
+PER_SECOND, SECONDS = Unit.PER_SECOND, Unit.SECONDS
 ETCD_PIPELINED_METRIC: Final = "peers.1000_singly.etcd.rate"
 TARGETS: Final = (
     PerformanceTarget(
-        "sequential put, p50 / etcd",
-        le,
-        0.6,
-        RATIO,
-        "peers.sequential.etcd.ours_p50",
-        PEER_COMPARISON_CONDITIONS,
-        "etcd",
+        "sequential put, p50 / etcd", at_most(0.6), "peers.sequential.etcd.ours_p50", PEER_COMPARISON_CONDITIONS, "etcd"
     ),
     PerformanceTarget(
-        "sequential put, p99 / etcd",
-        le,
-        0.4,
-        RATIO,
-        "peers.sequential.etcd.ours_p99",
-        PEER_COMPARISON_CONDITIONS,
-        "etcd",
+        "sequential put, p99 / etcd", at_most(0.4), "peers.sequential.etcd.ours_p99", PEER_COMPARISON_CONDITIONS, "etcd"
     ),
     PerformanceTarget(
         "pipelined puts / etcd with 1,000 clients",
-        ge,
-        12,
-        RATIO,
+        at_least(12),
         "peers.best_singly.etcd.ours",
         (*PEER_COMPARISON_CONDITIONS, REQUIRES_10K_CALLS_IN_FLIGHT),
         "etcd",
     ),
     PerformanceTarget(
         "batches of 120 puts / etcd",
-        ge,
-        4.5,
-        RATIO,
+        at_least(4.5),
         "peers.batches_of_120.etcd.ours",
         PEER_COMPARISON_CONDITIONS,
         "etcd",
     ),
     PerformanceTarget(
-        "peak batched puts / etcd peak", ge, 6, RATIO, "peers.best_of_etcd", PEAK_THROUGHPUT_CONDITIONS, "etcd"
+        "peak batched puts / etcd peak", at_least(6), "peers.best_of_etcd", PEAK_THROUGHPUT_CONDITIONS, "etcd"
     ),
     PerformanceTarget(
         "peak batched puts / etcd with 1,000 clients",
-        ge,
-        15,
-        RATIO,
+        at_least(15),
         f"peers.best_batch.rayraft.rate / {ETCD_PIPELINED_METRIC}",
         PEAK_THROUGHPUT_CONDITIONS,
         "etcd",
     ),
     PerformanceTarget(
         "peak batched puts / PySyncObj peak",
-        ge,
-        12,
-        RATIO,
+        at_least(12),
         "peers.best_of_PySyncObj",
         PEAK_THROUGHPUT_CONDITIONS,
         "PySyncObj",
     ),
     PerformanceTarget(
         "pipelined puts from one thread",
-        ge,
-        50_000,
-        PER_SECOND,
+        at_least(50_000, PER_SECOND),
         "single.rate",
         (*THROUGHPUT_CONDITIONS, REQUIRES_10K_CALLS_IN_FLIGHT),
     ),
     PerformanceTarget(
         "pipelined puts from one thread / pipe",
-        ge,
-        0.7,
-        RATIO,
+        at_least(0.7),
         "single.of_pipe",
         (*THROUGHPUT_CONDITIONS, REQUIRES_10K_CALLS_IN_FLIGHT),
     ),
-    PerformanceTarget("sequential put, p50 / relay", le, 1.25, RATIO, "sequential.of_relay.p50", LATENCY_CONDITIONS),
-    PerformanceTarget("sequential put, p99 / relay", le, 2, RATIO, "sequential.of_relay.p99", LATENCY_CONDITIONS),
+    PerformanceTarget("sequential put, p50 / relay", at_most(1.25), "sequential.of_relay.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("sequential put, p99 / relay", at_most(2), "sequential.of_relay.p99", LATENCY_CONDITIONS),
     PerformanceTarget(
         "puts from {callers} threads, closed loop",
-        ge,
-        10_000,
-        PER_SECOND,
+        at_least(10_000, PER_SECOND),
         "callers.rate",
         (*THROUGHPUT_CONDITIONS, REQUIRES_64_CALLERS),
     ),
     PerformanceTarget(
         "puts from {callers} coroutines, closed loop",
-        ge,
-        10_000,
-        PER_SECOND,
+        at_least(10_000, PER_SECOND),
         "coroutines.rate",
         (*THROUGHPUT_CONDITIONS, REQUIRES_64_CALLERS),
     ),
     PerformanceTarget(
         "{callers} coroutines / etcd with 1,000 clients",
-        ge,
-        1,
-        RATIO,
+        at_least(1),
         f"peers.callers.rayraft.rate / {ETCD_PIPELINED_METRIC}",
         (*PEER_COMPARISON_CONDITIONS, REQUIRES_64_CALLERS),
         "etcd",
     ),
     PerformanceTarget(
         "batched linearizable reads / batched puts",
-        ge,
-        5,
-        RATIO,
+        at_least(5),
         "reads.linearizable.of_puts",
         (*THROUGHPUT_CONDITIONS, REQUIRES_STANDARD_BATCHES, REQUIRES_MIN_RECORDS),
     ),
-    PerformanceTarget("lease read, p50 / call", le, 1.15, RATIO, "reads.lease.of_call.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("lease read, p50 / call", at_most(1.15), "reads.lease.of_call.p50", LATENCY_CONDITIONS),
     PerformanceTarget(
         "1 MiB values / pipe",
-        ge,
-        0.5,
-        RATIO,
+        at_least(0.5),
         "sizes.1048576.of_pipe",
         (REQUIRES_LINKS, REQUIRES_THREE_NODES, REQUIRES_FSYNC, REQUIRES_MIN_DURATION),
     ),
     PerformanceTarget(
         "write bandwidth, 5 and 7 nodes / 3 nodes",
-        ge,
-        1,
-        RATIO,
+        at_least(1),
         "nodes.5.per_byte, nodes.7.per_byte",
         (
             REQUIRES_LINKS,
@@ -284,103 +272,85 @@ TARGETS: Final = (
     ),
     PerformanceTarget(
         "commit pause during a snapshot of {snapshot_keys:,} keys",
-        le,
-        0.05,
-        SECONDS,
+        at_most(0.05, SECONDS),
         "snapshots.pause",
         (*STANDARD_GROUP_CONDITIONS, _setting_at_least(50_000, "keys", "snapshot_keys")),
     ),
     PerformanceTarget(
         "log replay after a restart, {recovery_commands:,} commands",
-        ge,
-        200_000,
-        PER_SECOND,
+        at_least(200_000, PER_SECOND),
         "recovery.replay",
         (*STANDARD_GROUP_CONDITIONS, _setting_at_least(200_000, "commands", "recovery_commands")),
     ),
     PerformanceTarget(
         "node memory growth over the second half of {memory_commands:,} commands",
-        le,
-        64 << 20,
-        Unit.BYTES,
+        at_most(64 << 20, Unit.BYTES),
         "memory.growth",
         (*STANDARD_GROUP_CONDITIONS, _setting_at_least(100_000, "commands", "memory_commands")),
     ),
     PerformanceTarget(
         "put through a gateway with TLS, p50 / Ray Client",
-        le,
-        0.2,
-        RATIO,
+        at_most(0.2),
         "gateway.sequential.of_ray_client_p50",
         GATEWAY_CONDITIONS,
         "Ray Client",
     ),
     PerformanceTarget(
         "put through a gateway with TLS, p50 / etcd with TLS",
-        le,
-        1,
-        RATIO,
+        at_most(1),
         "gateway.sequential.of_etcd_p50",
         GATEWAY_CONDITIONS,
         "etcd",
     ),
-    PerformanceTarget("import rayraft / import ray", le, 0.4, RATIO, "imports.import.of_ray", ()),
-    PerformanceTarget("rayraft --help / import ray", le, 0.6, RATIO, "imports.help.of_ray", ()),
-    PerformanceTarget("lock and unlock / put", le, 2, RATIO, "coordination.lock_of_put.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("import rayraft / import ray", at_most(0.4), "imports.import.of_ray", ()),
+    PerformanceTarget("rayraft --help / import ray", at_most(0.6), "imports.help.of_ray", ()),
+    PerformanceTarget("lock and unlock / put", at_most(2), "coordination.lock_of_put.p50", LATENCY_CONDITIONS),
     PerformanceTarget(
         "lock and unlock / kazoo on ZooKeeper",
-        le,
-        0.5,
-        RATIO,
+        at_most(0.5),
         "coordination.lock_of_kazoo.p50",
         LATENCY_CONDITIONS,
         "ZooKeeper",
     ),
-    PerformanceTarget("lock handoff after the holder is killed", le, 0.05, SECONDS, "coordination.kill.p50"),
-    PerformanceTarget("queue throughput with 16 workers", ge, 5_000, PER_SECOND, "coordination.jobs"),
-    PerformanceTarget("watch latency / put", le, 1.5, RATIO, "coordination.change_of_put.p50", LATENCY_CONDITIONS),
-    PerformanceTarget("workflow step / put", le, 1.5, RATIO, "coordination.step_of_put.p50", LATENCY_CONDITIONS),
-    PerformanceTarget("workflow failover to a running worker", le, 0.1, SECONDS, "coordination.step_after_kill.p50"),
-    PerformanceTarget("workflow failover to a newly started worker", le, 2, SECONDS, "coordination.step_after_restart"),
-    PerformanceTarget("resuming a 10,000-step run", le, 1, SECONDS, "coordination.again"),
+    PerformanceTarget("lock handoff after the holder is killed", at_most(0.05, SECONDS), "coordination.kill.p50"),
+    PerformanceTarget("queue throughput with 16 workers", at_least(5_000, PER_SECOND), "coordination.jobs"),
+    PerformanceTarget("watch latency / put", at_most(1.5), "coordination.change_of_put.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("workflow step / put", at_most(1.5), "coordination.step_of_put.p50", LATENCY_CONDITIONS),
+    PerformanceTarget(
+        "workflow failover to a running worker", at_most(0.1, SECONDS), "coordination.step_after_kill.p50"
+    ),
+    PerformanceTarget(
+        "workflow failover to a newly started worker", at_most(2, SECONDS), "coordination.step_after_restart"
+    ),
+    PerformanceTarget("resuming a 10,000-step run", at_most(1, SECONDS), "coordination.again"),
     PerformanceTarget(
         "no-op workflow step, p50 / DBOS",
-        le,
-        0.7,
-        RATIO,
+        at_most(0.7),
         "workflows.of_dbos.step_p50",
         (REQUIRES_LINKS, _setting_at_least(600, "commands", "sequential")),
         "DBOS",
     ),
     PerformanceTarget(
-        "3-step workflows, runs/s / DBOS",
-        ge,
-        2,
-        RATIO,
-        "workflows.of_dbos.rate",
-        (REQUIRES_LINKS, DEFAULT_RUNS),
-        "DBOS",
+        "3-step workflows, runs/s / DBOS", at_least(2), "workflows.of_dbos.rate", (REQUIRES_LINKS, DEFAULT_RUNS), "DBOS"
     ),
     PerformanceTarget(
         "3-step workflows in bulk / DBOS",
-        ge,
-        3,
-        RATIO,
+        at_least(3),
         "workflows.of_dbos.bulk_rate",
         (REQUIRES_LINKS, DEFAULT_RUNS),
         "DBOS",
     ),
-    PerformanceTarget("agent loop, CPU of 1,000 steps / 100", le, 15, RATIO, "workflows.agent.growth", (DEFAULT_RUNS,)),
-    PerformanceTarget("agent loop, replay of 1,000 steps", le, 0.5, SECONDS, "workflows.agent.replay", (DEFAULT_RUNS,)),
+    PerformanceTarget("agent loop, CPU of 1,000 steps / 100", at_most(15), "workflows.agent.growth", (DEFAULT_RUNS,)),
     PerformanceTarget(
-        "cancelling 10,000 children / 1,000, leader CPU", le, 12, RATIO, "workflows.cancel.growth", (DEFAULT_RUNS,)
+        "agent loop, replay of 1,000 steps", at_most(0.5, SECONDS), "workflows.agent.replay", (DEFAULT_RUNS,)
     ),
-    PerformanceTarget("sequential put, p50, TLS / plain", le, 1.15, RATIO, "tls.of_plain.p50", LATENCY_CONDITIONS),
+    PerformanceTarget(
+        "cancelling 10,000 children / 1,000, leader CPU", at_most(12), "workflows.cancel.growth", (DEFAULT_RUNS,)
+    ),
+    PerformanceTarget("sequential put, p50, TLS / plain", at_most(1.15), "tls.of_plain.p50", LATENCY_CONDITIONS),
     PerformanceTarget(
         "batched puts, TLS / plain",
-        ge,
-        0.75,
-        RATIO,
+        at_least(0.75),
         "tls.of_plain.rate",
         (*THROUGHPUT_CONDITIONS, REQUIRES_STANDARD_BATCHES, REQUIRES_MIN_RECORDS),
     ),
@@ -400,9 +370,10 @@ def targets_table(report: Report) -> Table:
     )
     for target in TARGETS:
         what, measured = target.label.format_map(report.settings), target.measured_value(report)
-        bound = f"{'≥' if target.comparator is ge else '≤'} {target.unit.display(target.bound)}"
         if measured is not None:
-            output.add_row(what, bound, target.unit.display(measured), target.verdict(measured, report))
+            output.add_row(
+                what, str(target.bound), target.bound.unit.display(measured), target.verdict(measured, report)
+            )
         else:
-            output.add_row(what, bound, "not measured", target.why_not_measured(report))
+            output.add_row(what, str(target.bound), "not measured", target.why_not_measured(report))
     return output

@@ -18,6 +18,7 @@ from rayraft.client.identity import this_process
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.pauses import sleep
 from rayraft.coordination.steps import step
+from rayraft.lab.bench.load.rounds import median_ratio
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import (
     count_metric,
@@ -98,7 +99,7 @@ def workflow_rows(
     steps: list[float], puts: list[float], gaps: list[float], again: float, restarts: list[float]
 ) -> list[Row]:
     """Return the rows for step and put latency, worker failover, and resuming a long run."""
-    ratio = latency_ratio("step_of_put.p50", median(step / put for step, put in zip(steps, puts, strict=True)))
+    ratio = latency_ratio("step_of_put.p50", median_ratio(steps, puts))
     dead = {"p50": median_metric("step_after_kill.p50", gaps), "max": duration_metric("", max(gaps))}
     return [
         Row("workflow step", {"p50": percentile_metric("step.p50", median(steps), 50, LONG_RUN_STEPS)}),

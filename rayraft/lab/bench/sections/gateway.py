@@ -11,19 +11,17 @@ from typing import Final
 
 from rich.markup import escape
 
-from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.peers import outside
 from rayraft.lab.bench.peers.outside import GATEWAY, IN_CLUSTER, RAY_CLIENT
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
-from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_etcd
+from rayraft.lab.bench.peers.systems import LoadShape, start_etcd
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Metric, count_metric, rate_metric
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.peer_comparison import (
-    CONCURRENT_ROUND_SECONDS,
-    SEQUENTIAL_ROUND_SECONDS,
     SystemResult,
+    run_contest,
 )
 
 TITLE: Final = "Clients outside the cluster"
@@ -60,28 +58,14 @@ def gateway(plan: Plan, stage: ProgressDisplay) -> Results:
                 left_out[name] = str(why)
                 stage.print_line(escape(f"Skipping {name}: {why}"))
         batches = LoadShape(plan.in_flight, max(2, plan.put_many_size))
-        measured = [
-            *_alternate(plan, stage, SEQUENTIAL, systems, LoadShape(1), SEQUENTIAL_ROUND_SECONDS),
-            *_alternate(plan, stage, BATCHED, systems[:2], batches, CONCURRENT_ROUND_SECONDS),
-        ]
+        measured = []
+        for contest, shape, entrants in ((SEQUENTIAL, LoadShape(1), systems), (BATCHED, batches, systems[:2])):
+            shapes = {system.name: shape for system in entrants}
+            measured += run_contest(plan, stage, contest, systems, shapes, plan.record_count)
     results = gateway_results(plan.put_value_bytes, measured, left_out)
     results.details["versions"] = {system.name: system.version for system in systems}
     results.details["commands"] = [line for system in systems for line in system.command_lines]
     return results
-
-
-def _alternate(
-    plan: Plan, stage: ProgressDisplay, scenario: str, systems: Sequence[PeerSystem], shape: LoadShape, each: float
-) -> list[SystemResult]:
-    """Measure the systems in alternating rounds of about ``each`` seconds."""
-    count, load = max(plan.turns, round(plan.seconds / each)), (shape, plan.put_value_bytes, plan.record_count)
-    rounds: dict[str, list[CallStats]] = {system.name: [] for system in systems}
-    for number in stage.track(f"Alternating rounds of {scenario} puts", range(count)):
-        for system in systems:
-            if plan.warmup and not number:
-                system.run_load(*load, plan.warmup)
-            rounds[system.name].append(system.run_load(*load, plan.seconds / count))
-    return [SystemResult.from_rounds(scenario, name, shape, stats) for name, stats in rounds.items()]
 
 
 def gateway_results(value_size: int, measured: Sequence[SystemResult], left_out: Mapping[str, str]) -> Results:

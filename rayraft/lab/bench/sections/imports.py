@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
+from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Metric, duration_metric, latency_ratio
@@ -30,13 +31,14 @@ def imports(plan: Plan, stage: ProgressDisplay) -> Results:
 
     The programs run in alternating rounds, after one round that warms the caches.
     """
-    durations: dict[str, list[float]] = {name: [] for name in PROGRAMS}
-    for _ in stage.track("Alternating rounds", range(1 + ROUNDS)):
-        for name, (_label, arguments) in PROGRAMS.items():
-            began = time.perf_counter()
-            subprocess.run([sys.executable, *arguments], stdout=subprocess.DEVNULL, check=True)
-            durations[name].append(time.perf_counter() - began)
+    durations = alternate(stage, "Starting programs", PROGRAMS, 1 + ROUNDS, _time_program)
     return import_results({name: seconds[1:] for name, seconds in durations.items()})
+
+
+def _time_program(name: str, _: int) -> float:
+    began = time.perf_counter()
+    subprocess.run([sys.executable, *PROGRAMS[name][1]], stdout=subprocess.DEVNULL, check=True)
+    return time.perf_counter() - began
 
 
 def import_results(durations: Mapping[str, Sequence[float]]) -> Results:
@@ -45,7 +47,6 @@ def import_results(durations: Mapping[str, Sequence[float]]) -> Results:
     for name, seconds in durations.items():
         cells: dict[str, Metric] = {"time": duration_metric(f"{name}.seconds", median(seconds))}
         if name != BASELINE:
-            ratios = [ours / theirs for ours, theirs in zip(seconds, durations[BASELINE], strict=True)]
-            cells["/ import ray"] = latency_ratio(f"{name}.of_ray", median(ratios))
+            cells["/ import ray"] = latency_ratio(f"{name}.of_ray", median_ratio(seconds, durations[BASELINE]))
         rows.append(Row(PROGRAMS[name][0], cells))
     return Results("Startup time", rows, ["time: the wall time of a new process, including the interpreter's startup"])

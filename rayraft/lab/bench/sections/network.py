@@ -29,6 +29,7 @@ from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.bottleneck import watch_cpu
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, wait_until_up
@@ -200,17 +201,14 @@ def _alternate(
     round_seconds: float,
 ) -> Rounds:
     """Run every scenario on every system in each round, so that both sides of a ratio are measured close together."""
-    count, rounds, done = max(plan.turns, round(plan.seconds / round_seconds)), dict[tuple[str, str], Any](), 0
-    with stage.phase("Alternating rounds", count * len(scenarios)) as phase:
-        for number, scenario in enumerate([*scenarios] * count, 1):
-            for system in systems:
-                calls = system.run_load(
-                    scenario.shapes[system.name], plan.put_value_bytes, records, plan.seconds / count
-                )
-                rounds.setdefault((scenario.key, system.name), []).append(calls)
-                done += calls.latency.count
-            phase.advance(number, done)
-    return rounds
+    count = max(plan.turns, round(plan.seconds / round_seconds))
+    loads = {
+        (one.key, system.name): partial(system.run_load, one.shapes[system.name])
+        for one in scenarios
+        for system in systems
+    }
+    arguments = plan.put_value_bytes, records, plan.seconds / count
+    return alternate(stage, "All loads", loads, count, lambda side, _: loads[side](*arguments))
 
 
 # --- etcd's leader ----------------------------------------------------------------------------------------------------
@@ -292,8 +290,8 @@ def _scenario_rows(scenario: Scenario, rounds: Rounds) -> list[Row]:
             rows.append(Row(f"  {system}, failed", {"calls x puts": count_metric(errors)}))
     if theirs := rounds.get((scenario.key, ETCD)):
         ours, name = rounds[scenario.key, RAYRAFT], f"{scenario.key}.over_etcd"
-        rates = [(mine.rate, other.rate) for mine, other in zip(ours, theirs, strict=True)]
-        cells = {"ops/s": throughput_ratio(f"{name}.rate", _median_ratio(rates))}
+        ratio = median_ratio((calls.rate for calls in ours), (calls.rate for calls in theirs))
+        cells = {"ops/s": throughput_ratio(f"{name}.rate", ratio)}
         if scenario.shapes[RAYRAFT] == scenario.shapes[ETCD]:  # the latencies of different loads are not comparable
             cells |= {p: latency_ratio(f"{name}.{p}", _latency_ratio(p, ours, theirs)) for p in ("p50", "p99")}
         rows.append(Row(f"  {RAYRAFT} / {ETCD}", cells))
@@ -305,8 +303,4 @@ def _latency_ratio(percentile: str, ours: Sequence[CallStats], theirs: Sequence[
     pairs = [(mine.latency, other.latency) for mine, other in zip(ours, theirs, strict=True)]
     if not all(getattr(latency, percentile) > 0 for pair in pairs for latency in pair):
         pairs = [(Latency.pooled([mine for mine, _ in pairs]), Latency.pooled([other for _, other in pairs]))]
-    return _median_ratio([(getattr(mine, percentile), getattr(other, percentile)) for mine, other in pairs])
-
-
-def _median_ratio(pairs: Sequence[tuple[float, float]]) -> float:
-    return median([mine / other for mine, other in pairs if other > 0] or [float("nan")])
+    return median_ratio(*([getattr(latency, percentile) for latency in side] for side in zip(*pairs, strict=True)))

@@ -10,6 +10,7 @@ from typing import Final
 
 from rayraft.lab.bench.load.definition import ClientStyle, Load
 from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE
@@ -108,8 +109,8 @@ class SystemResult:
             ("p50", partial(latency_ratio, f"{name}_p50"), self.p50s, other.p50s),
             ("p99", partial(latency_ratio, f"{name}_p99"), self.p99s, other.p99s),
         ):
-            if ratios := [mine / their for mine, their in zip(ours, theirs, strict=True) if mine > 0 < their]:
-                cells[column] = figure(median(ratios))
+            if (ratio := median_ratio(ours, theirs)) > 0:
+                cells[column] = figure(ratio)
             elif column != "ops/s":  # the rounds are too short for this percentile
                 cells[column] = figure(getattr(self.latency, column) / getattr(other.latency, column))
         return cells
@@ -121,7 +122,6 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
     Each system has three members, and rayraft runs with fsync, regardless of the plan.
     """
     plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
-    size, all_shapes, entrants, done = plan.put_value_bytes, scenarios(plan), list[SystemResult](), 0
     with (
         plan.shared_group(stage, plan.peer_record_count) as target,
         start_peers(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
@@ -133,27 +133,43 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
             ),
             *others,
         ]
-        with stage.phase("Alternating rounds", len(all_shapes)) as phase:
-            for number, (contest, shapes) in enumerate(all_shapes.items()):
-                each = SEQUENTIAL_ROUND_SECONDS if shapes[RAYRAFT_SYSTEM_KEY].clients == 1 else CONCURRENT_ROUND_SECONDS
-                rounds, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[CallStats]]()
-                for turn in range(1, rounds + 1):
-                    for system in systems:
-                        if (shape := shapes.get(system.name)) is not None:
-                            if plan.warmup and turn == 1:
-                                system.run_load(shape, size, target.records, plan.warmup)
-                            outcome = system.run_load(shape, size, target.records, plan.seconds / rounds)
-                            outcomes.setdefault(system.name, []).append(outcome)
-                            done += outcome.latency.count
-                    phase.advance(number + turn / rounds, done)
-                entrants += [
-                    SystemResult.from_rounds(contest, name, shapes[name], measured)
-                    for name, measured in outcomes.items()
-                ]
+        entrants = []
+        for contest, shapes in scenarios(plan).items():
+            entrants += run_contest(plan, stage, contest, systems, shapes, target.records)
         intact, machines = target.verify().intact, len({report.host for report in node_reports(target.handle)})
     versions = {system.name: system.version for system in systems if system.name != RAYRAFT_SEPARATE_COMMANDS_KEY}
     commands = [line for system in systems for line in system.command_lines]
-    return results_by_system(size, entrants, versions, left_out, machines, commands=commands, intact=intact)
+    return results_by_system(
+        plan.put_value_bytes, entrants, versions, left_out, machines, commands=commands, intact=intact
+    )
+
+
+def run_contest(
+    plan: Plan,
+    stage: ProgressDisplay,
+    contest: str,
+    systems: Sequence[PeerSystem],
+    shapes: Mapping[str, LoadShape],
+    records: int,
+) -> list[SystemResult]:
+    """Measure the systems that have a shape, in alternating rounds that add up to the plan's seconds for each."""
+    loads = {
+        one.name: partial(one.run_load, shapes[one.name], plan.put_value_bytes, records)
+        for one in systems
+        if one.name in shapes
+    }
+    is_sequential = shapes[systems[0].name].clients == 1
+    count = max(
+        plan.turns, round(plan.seconds / (SEQUENTIAL_ROUND_SECONDS if is_sequential else CONCURRENT_ROUND_SECONDS))
+    )
+
+    def measure(name: str, number: int) -> CallStats:
+        if plan.warmup and not number:
+            loads[name](plan.warmup)
+        return loads[name](plan.seconds / count)
+
+    rounds = alternate(stage, f"Puts ({contest})", loads, count, measure)
+    return [SystemResult.from_rounds(contest, name, shapes[name], stats) for name, stats in rounds.items()]
 
 
 def _run_load_on_rayraft(

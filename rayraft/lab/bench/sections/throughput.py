@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
-from itertools import product
+from itertools import chain, product
 from typing import Final
 
 from rayraft.console import format_rate, format_size
 from rayraft.lab.bench.load import baselines
 from rayraft.lab.bench.load.definition import BATCHED_STYLES, ClientStyle, Load, LoadResult
+from rayraft.lab.bench.load.rounds import alternate
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
@@ -260,30 +260,28 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
     Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
     """
     records = max(plan.callers, plan.record_count)
-    latencies = {(name, width): array("d") for name in TRANSPORT_LABELS for width in (1, plan.callers)}
-    seconds = dict.fromkeys(latencies, 0.0)
+    sides = [*product(TRANSPORT_LABELS, (1, plan.callers))]
     with (
         plan.with_settings(links=True).preloaded_group(stage, records) as linked,
         plan.with_settings(links=False).preloaded_group(stage, records) as unlinked,
     ):
         targets = dict(zip(TRANSPORT_LABELS, (linked, unlinked), strict=True))
-        for turn, (name, width) in stage.track(
-            "Alternating rounds", [*product(range(ROUNDS_PER_TRANSPORT), latencies)]
-        ):
-            target = targets[name]
-            load = target.put_only_load(
-                ClientStyle.CLOSED, width, seconds=plan.seconds / ROUNDS_PER_TRANSPORT, seed=turn
-            )
+
+        def measure(side: tuple[str, int], turn: int) -> LoadResult:
+            target, seconds = targets[side[0]], plan.seconds / ROUNDS_PER_TRANSPORT
+            load = target.put_only_load(ClientStyle.CLOSED, side[1], seconds=seconds, seed=turn)
             if not turn:
                 target.warm_up(load)
-            result = run_load(target.handle, load, target.verifier)
-            latencies[name, width] += result.latencies()
-            seconds[name, width] += result.seconds
+            return run_load(target.handle, load, target.verifier)
+
+        rounds = alternate(stage, "Puts", sides, ROUNDS_PER_TRANSPORT, measure)
         intact = linked.verify().intact and unlinked.verify().intact
+    latencies = {side: Latency.from_samples([*chain(*(one.latencies() for one in rounds[side]))]) for side in sides}
     rows, raw_rows = [], []
     for name in TRANSPORT_LABELS:
-        one, many = (Latency.from_samples(latencies[name, width]) for width in (1, plan.callers))
-        per_second, figure = many.count / seconds[name, plan.callers], name.replace(" ", "_")
+        one, many = latencies[name, 1], latencies[name, plan.callers]
+        seconds = sum(result.seconds for result in rounds[name, plan.callers])
+        per_second, figure = many.count / seconds, name.replace(" ", "_")
         cells = {**one.p50_p99_cells(f"{figure}.one", "1 thread "),
                  f"{plan.callers} threads ops/s": rate_metric(f"{figure}.many.rate", per_second),
                  **many.p50_p99_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip

@@ -27,6 +27,7 @@ from rich.console import Console
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import measure_interleaved
+from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -48,7 +49,6 @@ def tls(plan: Plan, stage: ProgressDisplay) -> Results:
         return Results(TITLE, [], ["not measured: openssl is needed to create a certificate, and is not installed"])
     plan.shut_down_shared_group()
     plan = replace(plan, shared=None).with_settings(links=True)
-    latencies, rates = {side: list[Latency]() for side in SIDES}, {side: list[float]() for side in SIDES}
     rounds = max(MIN_THROUGHPUT_ROUNDS, round(plan.seconds))
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         environments = {"plain": {"RAY_USE_TLS": "0"}, "tls": _tls_environment(Path(directory))}
@@ -56,10 +56,14 @@ def tls(plan: Plan, stage: ProgressDisplay) -> Results:
             side: stack.enter_context(stage.enter_with_progress(f"Starting Ray with {name}", _driver(plan, variables)))
             for (side, name), variables in zip(SIDES.items(), environments.values(), strict=True)
         }
-        for side in stage.track("Sequential puts, in alternating rounds", _alternating(LATENCY_ROUNDS)):
-            latencies[side].append(_ask(drivers[side], _put_latency, plan))
-        for side in stage.track("Batched puts, in alternating rounds", _alternating(rounds)):
-            rates[side].append(_ask(drivers[side], _batched_rate, replace(plan, seconds=plan.seconds / rounds)))
+
+        def measure(
+            title: str, count: int, work: Callable[[GroupUnderTest, Plan], T], plan: Plan
+        ) -> dict[str, list[T]]:
+            return alternate(stage, title, SIDES, count, lambda side, _: _ask(drivers[side], work, plan), swap=True)
+
+        latencies = measure("Sequential puts", LATENCY_ROUNDS, _put_latency, plan)
+        rates = measure("Batched puts", rounds, _batched_rate, replace(plan, seconds=plan.seconds / rounds))
         intact = all(_ask(driver, _is_intact, plan) for driver in drivers.values())
     return replace(tls_results(plan.put_value_bytes, latencies, rates), intact=intact)
 
@@ -80,22 +84,12 @@ def tls_results(
     ]
     p50s = {side: [latency.p50 for latency in each] for side, each in latencies.items()}
     ratios = {
-        "put p50": latency_ratio("of_plain.p50", _tls_over_plain(p50s)),
-        "batched ops/s": throughput_ratio("of_plain.rate", _tls_over_plain(rates)),
+        "put p50": latency_ratio("of_plain.p50", median_ratio(p50s["tls"], p50s["plain"])),
+        "batched ops/s": throughput_ratio("of_plain.rate", median_ratio(rates["tls"], rates["plain"])),
     }
     notes = ["Each side has its own Ray cluster on this machine. Ratios are the medians of the per-round ratios."]
     details = {"value_size": value_size, "p50": p50s, "rates": rates}
     return Results(f"{TITLE}, {value_size}-byte puts", [*rows, Row("TLS / plain", ratios)], notes, details=details)
-
-
-def _tls_over_plain(rounds: Mapping[str, Sequence[float]]) -> float:
-    pairs = zip(rounds["tls"], rounds["plain"], strict=True)
-    return median([secure / plain for secure, plain in pairs if plain] or [float("nan")])
-
-
-def _alternating(rounds: int) -> list[str]:
-    """Return the sides in the order to measure them. Each goes first in every other round."""
-    return [side for number in range(rounds) for side in sorted(SIDES, reverse=bool(number % 2))]
 
 
 def _tls_environment(directory: Path) -> dict[str, str]:

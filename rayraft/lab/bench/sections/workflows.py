@@ -17,6 +17,7 @@ from rayraft import Coordinator, Flow, step, wait
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.loops import WARM_UP_CALLS
+from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.peers.dbos_peer import WorkflowEngine, start_dbos
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
 from rayraft.lab.bench.plan import Plan
@@ -98,20 +99,20 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
             peer = engines[PEER].version
         except NotInstalled as missing:
             peer = str(missing)
-        p50s, rates, bulk_rates = ({name: list[float]() for name in engines} for _ in range(3))
-        for _ in stage.track("Steps of one workflow, in alternating rounds", range(STEP_LATENCY_ROUNDS)):
-            for name, engine in engines.items():
-                times = engine.time_steps(WARM_UP_CALLS + plan.sequential // STEP_LATENCY_ROUNDS)[WARM_UP_CALLS:]
-                p50s[name].append(median(later - earlier for earlier, later in pairwise(times)))
+
+        def step_p50(name: str, _: int) -> float:
+            times = engines[name].time_steps(WARM_UP_CALLS + plan.sequential // STEP_LATENCY_ROUNDS)[WARM_UP_CALLS:]
+            return median(later - earlier for earlier, later in pairwise(times))
+
+        def run_rates(name: str, _: int) -> list[float]:
+            engine = engines[name]
+            throughput(name, engine.time_runs, min(plan.runs, WARM_UP_RUNS))  # idle workers may have exited
+            return [throughput(name, time_runs, plan.runs) for time_runs in (engine.time_runs, engine.time_bulk_runs)]
+
+        p50s = alternate(stage, "Steps of one workflow", engines, STEP_LATENCY_ROUNDS, step_p50)
+        rounds = alternate(stage, f"{plan.runs:,} started runs", engines, 1 + RUN_THROUGHPUT_ROUNDS, run_rates)
         # The first round is discarded: one worker can finish a warm-up while the other is still starting.
-        for number in stage.track(
-            f"{plan.runs:,} started runs, in alternating rounds", range(1 + RUN_THROUGHPUT_ROUNDS)
-        ):
-            for name, engine in engines.items():
-                throughput(name, engine.time_runs, min(plan.runs, WARM_UP_RUNS))  # idle workers may have exited
-                for time_runs, rounds in ((engine.time_runs, rates), (engine.time_bulk_runs, bulk_rates)):
-                    measured = throughput(name, time_runs, plan.runs)
-                    rounds[name] += [measured] if number else []
+        rates, bulk_rates = ({name: [pair[at] for pair in rounds[name][1:]] for name in rounds} for at in (0, 1))
         scaling = measure_scaling(coord, plan.runs, RAYRAFT, stage)
     steps_per_round = plan.sequential // STEP_LATENCY_ROUNDS - 1
     return workflow_results(plan.runs, p50s, rates, peer, steps_per_round, bulk_rates, scaling)
@@ -152,8 +153,7 @@ def workflow_results(
             continue
         cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
         if PEER in rounds:
-            ratios = (ours / theirs for ours, theirs in zip(rounds[RAYRAFT], rounds[PEER], strict=True))
-            cells[RATIO_ROW_LABEL] = ratio(f"of_dbos.{key}", median(ratios))
+            cells[RATIO_ROW_LABEL] = ratio(f"of_dbos.{key}", median_ratio(rounds[RAYRAFT], rounds[PEER]))
         else:
             cells[PEER] = "not measured"
         rows.append(Row(title, cells))

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from operator import ge, le, truediv
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -20,6 +20,7 @@ from rayraft.client.handle import Handle
 from rayraft.errors import ArchiveUnavailable
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import measure_interleaved
+from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -36,7 +37,7 @@ from rayraft.lab.bench.report.metrics import (
 )
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
-from rayraft.lab.bench.report.targets import TARGETS_FOOTNOTE
+from rayraft.lab.bench.report.targets import TARGETS_FOOTNOTE, Bound, at_least, at_most
 from rayraft.lab.bench.sections.archive.history import count_restore_requests, lengthen_history
 from rayraft.lab.bench.sections.archive.restore import (
     ArchivedStore,
@@ -144,29 +145,30 @@ def _measure_write_cost(
 def _alternate_rounds(
     plan: Plan, stage: ProgressDisplay, archived: GroupUnderTest, plain: GroupUnderTest
 ) -> tuple[RoundSamples, RoundSamples]:
-    sides = [(archived, with_archive := RoundSamples()), (plain, without := RoundSamples())]
-    for title, style, width, longest in (
-        ("Sequential puts", ClientStyle.CLOSED, 1, LATENCY_ROUND_SECONDS),
-        ("Batched puts", ClientStyle.PACKED, plan.in_flight, THROUGHPUT_ROUND_SECONDS),
+    groups, samples = (archived, plain), (RoundSamples(), RoundSamples())
+
+    def measure(style: ClientStyle, width: int, seconds: float, side: int, turn: int) -> None:
+        group = groups[side]
+        load = group.put_only_load(style, width, plan.batch, seconds=seconds, seed=plan.seed + turn)
+        result, flush_began = run_load(group.handle, load, group.verifier), clock()
+        if group is archived:
+            group.handle.cluster.flush_archive()
+        if style is ClientStyle.CLOSED:
+            samples[side].p50s.append(Latency.from_samples(result.latencies()).p50)
+        else:
+            samples[side].rates.append(result.operations / (result.seconds + clock() - flush_began))
+            samples[side].rates_before_flush.append(result.rate)
+
+    for title, style, width, seconds in (
+        ("Sequential puts", ClientStyle.CLOSED, 1, min(LATENCY_ROUND_SECONDS, plan.seconds)),
+        ("Batched puts", ClientStyle.PACKED, plan.in_flight, min(THROUGHPUT_ROUND_SECONDS, plan.seconds)),
     ):
-        seconds = min(longest, plan.seconds)
-        for group, _ in sides:
+        for group in groups:
             group.warm_up(group.put_only_load(style, width, plan.batch, seconds=seconds))
         archived.handle.cluster.flush_archive()
         count = max(plan.turns, math.ceil(plan.seconds / seconds))
-        for turn in stage.track(f"{title}, with and without an archive", range(count)):
-            for group, samples in sides[:: -1 if turn % 2 else 1]:
-                load = group.put_only_load(style, width, plan.batch, seconds=seconds, seed=plan.seed + turn)
-                result = run_load(group.handle, load, group.verifier)
-                flush_began = clock()
-                if group is archived:
-                    group.handle.cluster.flush_archive()
-                if style is ClientStyle.CLOSED:
-                    samples.p50s.append(Latency.from_samples(result.latencies()).p50)
-                else:
-                    samples.rates.append(result.operations / (result.seconds + clock() - flush_began))
-                    samples.rates_before_flush.append(result.rate)
-    return with_archive, without
+        alternate(stage, title, (0, 1), count, partial(measure, style, width, seconds), swap=True)
+    return samples
 
 
 def _store_requests(handle: Handle) -> int:
@@ -201,39 +203,34 @@ def _measure_history(
     return HistoryCost(plan.archive_records, seconds, requests), all(intact for turn in turns for _, intact in turn)
 
 
-def _target_cells(
-    measured: Metric, comparator: Callable[[float, float], bool], bound: float, applies: bool = True
-) -> dict[str, Metric | str]:
-    met = "too small" if not applies else "yes" if comparator(measured.value, bound) else "no"
-    return {"target": f"{'≥' if comparator is ge else '≤'} {bound:g}", "met": met}
-
-
-def _ratio_row(name: str, ours: Metric, theirs: Metric, ratio: Metric, bound: float = 0, applies: bool = True) -> Row:
-    target = _target_cells(ratio, ge if ratio.more_is_better else le, bound, applies) if bound else {}
+def _ratio_row(
+    name: str, ours: Metric, theirs: Metric, ratio: Metric, bound: Bound | None = None, applies: bool = True
+) -> Row:
+    target = {} if bound is None else bound.cells(ratio.value) | ({} if applies else {"met": "too small"})
     return Row(name, {"measured": ours, "reference": theirs, "ratio": ratio, **target})
 
 
 def _write_cost_rows(cost: WriteCost) -> list[Row]:
     ours, theirs = cost.archived, cost.plain
 
-    def throughput_row(label: str, name: str, mine: list[float], plain: list[float], bound: float = 0) -> Row:
-        ratio = throughput_ratio(f"{name}.of_plain", median(map(truediv, mine, plain)))
+    def throughput_row(label: str, name: str, mine: list[float], plain: list[float], bound: Bound | None = None) -> Row:
+        ratio = throughput_ratio(f"{name}.of_plain", median_ratio(mine, plain))
         return _ratio_row(
             label, rate_metric(f"{name}.rate", median(mine)), rate_metric("", median(plain)), ratio, bound
         )
 
     p50s = duration_metric("put.p50", median(ours.p50s)), duration_metric("", median(theirs.p50s))
-    p50_ratio = latency_ratio("put.of_plain", median(map(truediv, ours.p50s, theirs.p50s)))
+    p50_ratio = latency_ratio("put.of_plain", median_ratio(ours.p50s, theirs.p50s))
     durable = cost.durable.table_cells("durable_put")
     busy = Metric("requests.busy", cost.busy_requests, Unit.PER_SECOND, False)
     idle = Metric("requests.idle", cost.idle_requests, Unit.PER_MINUTE, False)
     return [
-        _ratio_row("put, p50", *p50s, p50_ratio, 1.05),
-        throughput_row("batched puts", "batched", ours.rates, theirs.rates, 0.85),
+        _ratio_row("put, p50", *p50s, p50_ratio, at_most(1.05)),
+        throughput_row("batched puts", "batched", ours.rates, theirs.rates, at_least(0.85)),
         throughput_row("  without the final flush", "unflushed", ours.rates_before_flush, theirs.rates_before_flush),
         *(Row(f'durability="archive", {column}', {"measured": durable[column]}) for column in ("p50", "p99")),
-        Row("requests under load", {"measured": busy, **_target_cells(busy, le, 2)}),
-        Row("requests when idle", {"measured": idle, **_target_cells(idle, le, 2)}),
+        Row("requests under load", {"measured": busy, **at_most(2, busy.unit).cells(busy.value)}),
+        Row("requests when idle", {"measured": idle, **at_most(2, idle.unit).cells(idle.value)}),
     ]
 
 
@@ -243,7 +240,7 @@ def _restore_rows(times: RestoreTimes) -> list[Row]:
     net_ratio = latency_ratio("restore.net_of_baseline", net / times.baseline)
     restore, is_large = duration_metric("restore.seconds", times.restore), times.snapshot_bytes >= TARGET_RESTORE_BYTES
     return [
-        _ratio_row(f"restore of {times.snapshot_bytes / 1e9:.2f} GB", restore, baseline, ratio, 1.5, is_large),
+        _ratio_row(f"restore of {times.snapshot_bytes / 1e9:.2f} GB", restore, baseline, ratio, at_most(1.5), is_large),
         Row("  start of an empty group", {"measured": duration_metric("empty_start", times.empty_start)}),
         _ratio_row(
             "  restore minus that start", duration_metric("", max(0.0, net)), replace(baseline, name=""), net_ratio
@@ -261,7 +258,11 @@ def _history_rows(history: HistoryCost) -> list[Row]:
             f"restore after {history.records:,} records", *seconds, latency_ratio("history.of_short", long / short)
         ),
         _ratio_row(
-            "  requests per node", *requests, latency_ratio("history.requests_of_short", many / few), 1, is_long
+            "  requests per node",
+            *requests,
+            latency_ratio("history.requests_of_short", many / few),
+            at_most(1),
+            is_long,
         ),
     ]
 

@@ -16,7 +16,7 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Metric, Unit
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
-from rayraft.lab.bench.report.targets import TARGETS_FOOTNOTE
+from rayraft.lab.bench.report.targets import TARGETS_FOOTNOTE, Bound
 from rayraft.lab.bench.sections.disk.process_memory import MemorySampler
 
 DISK_VALUE_BYTES: Final = 1000
@@ -130,20 +130,14 @@ def allocated_bytes(directory: Path) -> int:
     return 512 * sum(blocks.values())
 
 
-def _verdict(key: str, bound: float, columns: Sequence[DiskColumn]) -> str:
-    sign = -1 if DISK_ROWS[key].more_is_better else 1
-    if any(sign * column.values[key] > sign * bound for column in columns if key in column.values):
-        return "no"
-    return "yes" if all(key in column.values and column.is_filled for column in columns) else "unknown"
-
-
 def disk_results(columns: Sequence[DiskColumn], notes: Sequence[str] = ()) -> Results:
-    rows, targets = [], {}
+    rows, targets, judged = [], {}, [column for column in columns if column.has_targets]
     for key, row in DISK_ROWS.items():
         cells: dict[str, Metric | str] = {one.title: one.metric(key) if key in one.values else "" for one in columns}
         if row.bound is not None:
-            met = _verdict(key, row.bound, [column for column in columns if column.has_targets])
-            targets[key] = {"target": f"{'≥' if row.more_is_better else '≤'} {row.unit.display(row.bound)}", "met": met}
+            measured = [column.values[key] for column in judged if key in column.values]
+            is_complete = all(key in column.values and column.is_filled for column in judged)
+            targets[key] = Bound(row.bound, row.unit, row.more_is_better).cells(*measured, is_complete=is_complete)
             cells |= targets[key]
         rows.append(Row(row.label, cells))
     return Results(
