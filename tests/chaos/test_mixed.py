@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from itertools import combinations
+from pathlib import Path
 
 import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
 from rayraft.cli import app
+from rayraft.lab.chaos import certificates
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import FaultKind
 from rayraft.lab.chaos.station import GatewayAccess, gateway_for
@@ -68,3 +71,13 @@ def test_all_features_work_together() -> None:
     assert outcome.passed, outcome.problems or outcome.violation or outcome.unfinished
     assert set(outcome.by_kind) >= {kind.value for kind in kinds}, outcome.injections
     assert outcome.disk_activity["blocks rewritten"]
+
+
+@pytest.mark.skipif(certificates.why_not() is not None, reason="needs OpenSSL 3")
+def test_machine_certificate_is_valid_for_its_address_only(tmp_path: Path) -> None:
+    authority = certificates.Authority(tmp_path)
+    command = ["openssl", "verify", "-CAfile", authority.certificate, "-verify_ip", "10.77.0.2"]
+    results = [
+        subprocess.run([*command, authority.issue(each)[0]], capture_output=True) for each in ("10.77.0.2", "10.77.1.2")
+    ]
+    assert [each.returncode == 0 for each in results] == [True, False]

@@ -14,7 +14,11 @@ _REQUEST: Final = "openssl req -x509 -nodes -days 30 -newkey ec -pkeyopt ec_para
 
 def why_not() -> str | None:
     """Return the reason why certificates cannot be created on this computer, or None if they can."""
-    return None if shutil.which("openssl") else "TLS and the gateway require openssl, which is not installed"
+    if shutil.which("openssl"):
+        usage = subprocess.run(["openssl", "req", "-help"], capture_output=True, text=True)
+        if "-CAkey" in usage.stdout + usage.stderr:
+            return None
+    return "TLS and the gateway require the openssl command, version 3 or later. Install it"
 
 
 class Authority:

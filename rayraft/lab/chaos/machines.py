@@ -459,6 +459,7 @@ class Machines:
             self.kill_machine(machine.index)
             self._wait_for_ray(machine, self._boot(machine), attempt + 1)
         else:
+            self.kill_machine(machine.index)  # so that it can be started again
             output = (machine.room / "start.log").read_text(errors="replace")
             raise BedError(f"Ray did not start on {machine.name} (exit code {code}):\n{output[-3000:]}")
 
