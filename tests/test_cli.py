@@ -312,7 +312,9 @@ def test_a_command_that_is_terminated_leaves_in_order() -> None:
         "@common.app.command()\n"
         "def linger():\n"
         "    try:\n"
-        "        print('begun', flush=True); time.sleep(600)\n"
+        "        print('begun', flush=True)\n"
+        # A signal that arrives just before a sleep is handled only after it, which is common on Python 3.14.
+        "        for _ in range(6000): time.sleep(0.1)\n"
         "    finally:\n"
         "        print('tidied away', flush=True)\n"
         "common.app(['linger'])\n"

@@ -167,14 +167,24 @@ def test_news_of_a_forgotten_session_interrupted_anywhere(again: bool) -> None:
             group.forget()
             gone = interrupted_at(line, lambda news=news: news.refuse(Status.SESSION_EXPIRED))
             for number, result in enumerate(under_way):
-                try:
+                with suppress(SessionExpired):  # the outcome of an attempt that timed out is unknown
                     assert result.result(PATIENCE) == number
-                except SessionExpired:
-                    assert again or gone, "it left once and was refused: it was certainly not applied"
             works(made)
             if not gone:
                 assert line > 15
                 return
+
+
+def test_requests_that_were_sent_once_and_refused_are_retried_in_the_new_session() -> None:
+    group = Forgetful()
+    with story(Scripted(react=group.react), window=2, attempt_timeout=10 * PATIENCE) as made:
+        start_thread(made)
+        assert made.note("first").result() == "first"
+        group.holds = True
+        under_way = [made.note(number) for number in range(2)]
+        group.forget()
+        group.held[0].refuse(Status.SESSION_EXPIRED)
+        assert [result.result(PATIENCE) for result in under_way] == [0, 1]
 
 
 def test_a_session_may_be_found_forgotten_within_the_call() -> None:
