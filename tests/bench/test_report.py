@@ -201,6 +201,7 @@ def test_every_section_is_in_it(report: Report) -> None:
         assert text(section.table()).strip()
 
 
+@pytest.mark.long  # it draws every plot
 def test_the_page_stands_alone(report: Report, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     page = write_report(report, tmp_path / "out").read_text()
