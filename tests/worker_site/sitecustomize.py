@@ -1,12 +1,13 @@
 """Halves the start-up cost of the workers of the tests' shared Ray cluster. Other processes are left alone.
 
 Every node is a new worker, and Ray has each worker import packages that no node uses. If Ray moves these imports, the
-tests only get slower.
+tests only get slower. A test of a worker's imports sets ``UNMODIFIED_WORKER`` in the runtime environment.
 """
 
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from importlib import import_module
 from importlib.util import find_spec
@@ -29,7 +30,7 @@ def defer_import(name: str) -> None:
     vars(placeholder).update(__spec__=spec, __getattr__=load)
 
 
-if any(word.endswith("default_worker.py") for word in sys.orig_argv):
+if any(word.endswith("default_worker.py") for word in sys.orig_argv) and "UNMODIFIED_WORKER" not in os.environ:
     # It imports pydantic, Starlette, PyArrow and NumPy if they are installed, to register serializers for them.
     addons = sys.modules["ray.util.serialization_addons"] = ModuleType("ray.util.serialization_addons")
     vars(addons)["apply"] = lambda context: None

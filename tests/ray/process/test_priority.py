@@ -130,7 +130,7 @@ def test_worker_imports_nothing_at_low_priority_between_rayraft_and_the_construc
         def late_imports(self) -> set[str]:
             return self._late
 
-    probe = ray.remote(num_cpus=0, runtime_env={"env_vars": {"NEW_WORKER": "1"}})(Probe).remote([])
+    probe = ray.remote(num_cpus=0, runtime_env={"env_vars": {"UNMODIFIED_WORKER": "1"}})(Probe).remote([])
     assert ray.get(probe.late_imports.remote()) == set()
 
 
