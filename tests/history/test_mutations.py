@@ -165,6 +165,7 @@ SEARCH = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("plant", SEARCH)
 def test_random_histories_catch(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
     plant(monkeypatch)
