@@ -63,6 +63,7 @@ def test_a_snapshot_leaves_room_for_the_log(tmp_path: Path) -> None:
         with node_on(order) as node:
             loop = node._running()
             node.campaign()
+            wait_for(lambda: status(node).applied >= 20, "the replay")  # until then there is nothing to save
             ballast = fill(mount, leave=free_space(mount)[1] - MIB)
             node.take_snapshot()
             wait_for(lambda: "is full" in status(node).snapshot_error, "the snapshot's error")
