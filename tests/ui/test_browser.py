@@ -56,7 +56,7 @@ def test_the_page_follows_a_change_of_leader(
     other = wait_until(
         lambda: told(address, "seen")["leader"] not in (leader, None) and told(address, "seen")["leader"]
     )
-    wait_until(lambda: f"node {other} leads" in str(told(address, "seen")["events"]))
+    wait_until(lambda: f"node {other} became the leader" in str(told(address, "seen")["events"]))
     page = shown(f"{address}#seen", tmp_path)
     assert f"Node {other} is the leader." in page
     assert f"node {other} became the leader in term" in page
