@@ -329,6 +329,7 @@ def restless(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(UnresponsivePeriod, "restart_delay", lambda *_: 0.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mutate", [no_quorum, itself_counted, impatient, operators_disturbed, one_after_the_other_forgotten, restless]
 )
