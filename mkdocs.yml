@@ -49,6 +49,7 @@ nav:
       - compatibility.md
   - Internals:
       - how-it-works.md
+      - simulator.md
       - chaos.md
       - contributor-notes.md
 

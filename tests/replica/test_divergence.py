@@ -150,7 +150,7 @@ def check_simulated(seed: int) -> None:
     compared = [
         node.replica.divergence_check.verified_index for node in simulation.world.nodes.values() if node.replica
     ]
-    assert any(compared) or simulation.invariants.highest_commit_index < 10
+    assert any(compared) or simulation.world.invariants.highest_commit_index < 10
 
 
 def test_digests_that_are_lost_are_told_again() -> None:

@@ -267,7 +267,7 @@ def calm(seed: int, **changes: Any) -> Plan:
 def standstill(kind: SideEffect, patch: pytest.MonkeyPatch) -> None:
     """Run a whole simulation in which one effect of this kind takes the leader half a minute."""
     simulation = Simulation(calm(1, snapshot_entries=50))
-    nodes, invariants, scheduler = simulation.world.nodes, simulation.invariants, simulation.scheduler
+    nodes, invariants, scheduler = simulation.world.nodes, simulation.world.invariants, simulation.scheduler
     scheduler.run_until(5.0)
     (old,) = [node for node in nodes.values() if node.is_leader]
     assert old.raft is not None
@@ -317,12 +317,12 @@ def check_leadership_is_not_passed_on_and_on() -> None:
         nodes, scheduler = simulation.world.nodes, simulation.scheduler
         scheduler.run_until(5.0)
         old = next(node for node in nodes.values() if node.is_leader)
-        before = len(simulation.invariants.leader_by_term)
+        before = len(simulation.world.invariants.leader_by_term)
         old.kill("an operator's kill")
         for node in nodes.values():
             scheduler.after(0.01, partial(node.report_peer_down, old.id))
         scheduler.run_until(35.0)
-        leaders += len(simulation.invariants.leader_by_term) - before
+        leaders += len(simulation.world.invariants.leader_by_term) - before
     assert leaders <= 4
 
 

@@ -32,7 +32,8 @@ from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.reading import PendingRead, ReadHandler
 from tests.raft import test_mutations as core
-from tests.simulation.mutations import Patch, mutation
+from tests.simulation.mutations import mutation
+from tests.simulation.support import Patch
 
 # --- members ----------------------------------------------------------------------------------------------------------
 

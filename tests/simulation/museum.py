@@ -1,168 +1,123 @@
-"""The museum of bugs: plants each known bug and counts the seeds that the simulator needs to find it.
+"""Measure how often the simulator detects each planted bug, and record the rates in tests/museum.md.
 
-`python -m tests.simulation.museum` does this and writes tests/museum.md. With ``--retell`` it keeps the counts of the
-page and hunts only bugs that are new there, for when texts have changed or a bug was added.
+`python -m tests.simulation.museum` measures the bugs that the page lacks. Name bugs, or pass ``--all``, to measure them
+again.
 """
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
-import os
+import re
 import sys
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
-from rayraft.lab.simulation import SimulationFailed, simulate
-from tests.raft.test_mutations import BUGS
-from tests.simulation.mutations import MUTATIONS
+from rayraft.lab.simulation import SimulationFailed
+from tests.raft.test_mutations import BUGS as CORE_TEST_BUGS
+from tests.simulation import archive_mutations, feature_mutations, mixed_mutations, mutations  # noqa: F401
 from tests.simulation.stories import STORIES, name_of
+from tests.simulation.support import PLANTED_BUGS
 
-LIMIT = 600  # seeds to try with each bug
-LIMIT_WITH_STORY = 60  # where a named test catches the bug anyway
-TABLE = Path(__file__).parents[1] / "museum.md"
+PAGE = Path(__file__).parents[1] / "museum.md"
+MEASURED_DETECTIONS = 6
+MAX_RUNS = 600
+MAX_RUNS_WITH_NAMED_TEST = 60
 
 
-@dataclass(frozen=True, slots=True)
-class Catch:
-    """The result for one bug. ``seeds`` is how many runs it took to find it, or None if it was not found."""
-
-    bug: str
-    seeds: int | None = None
-    invariant: str = ""
+class Rate(NamedTuple):
+    detections: int
+    runs: int
+    invariant: str = ""  # the one that was violated most often
 
     @property
-    def caught(self) -> bool:
-        """Whether the simulator found the bug or a named test fails with it, as `test_mutations` proves."""
-        return self.seeds is not None or self.bug in STORIES
+    def value(self) -> float:
+        return self.detections / self.runs
 
 
-def limit_of(bug: str) -> int:
-    return LIMIT_WITH_STORY if bug in STORIES else LIMIT
-
-
-def hunt(bug: str, seeds: Sequence[int] = ()) -> Catch:
-    """Plant ``bug``, run ``seeds`` (by default from 0 to its limit) until one fails, and remove the bug."""
+def measure(name: str, detections: int = MEASURED_DETECTIONS, max_runs: int | None = None) -> Rate:
+    """Plant a bug, and run seeds from 0 until it has been detected ``detections`` times."""
+    bug, violations = PLANTED_BUGS[name], Counter[str]()
+    max_runs = max_runs or (MAX_RUNS_WITH_NAMED_TEST if name in STORIES else MAX_RUNS)
     with pytest.MonkeyPatch.context() as patch:
-        MUTATIONS[bug](patch)
-        for seed in seeds or range(limit_of(bug)):
+        patch.setattr(logging.getLogger("rayraft"), "disabled", True)
+        bug.plant(patch)
+        for runs in range(1, max_runs + 1):
             try:
-                simulate(seed)
+                bug.scenario(runs - 1)
             except SimulationFailed as failure:
-                return Catch(bug, seed + 1, failure.violation.name)
-    return Catch(bug)
+                if isinstance(failure.violation.__cause__, AttributeError | NameError | TypeError):
+                    raise AssertionError(f"the patch of {name} does not fit the code") from failure
+                if failure.violation.name in (bug.invariants or [failure.violation.name]):
+                    violations[failure.violation.name] += 1
+            if violations.total() == detections:
+                break
+    return Rate(violations.total(), runs, max(violations, key=violations.__getitem__, default=""))
 
 
-def hunt_all(bugs: Sequence[str] = tuple(MUTATIONS)) -> Iterator[Catch]:
-    """Hunt all bugs at the same time, the longest hunts first, and yield the results in the given order."""
-    with ProcessPoolExecutor(os.cpu_count(), mp_context=multiprocessing.get_context("spawn")) as pool:
-        by_length = sorted(bugs, key=lambda bug: bug not in STORIES)
-        hunts = {bug: pool.submit(hunt, bug) for bug in by_length}
-        for done in as_completed(hunts.values()):
-            print(f"{done.result().seeds or 'no':>5}  {done.result().bug}", file=sys.stderr, flush=True)
-        yield from (hunts[bug].result() for bug in bugs)
+def recorded_rates() -> dict[str, Rate]:
+    rows = re.findall(r"^\| `(\w+)` \|.*\| (.*) \| (\d+) of (\d+) \|$", PAGE.read_text(), re.MULTILINE)
+    return {name: Rate(int(detections), int(runs), invariant) for name, invariant, detections, runs in rows}
 
 
-def recorded() -> dict[str, Catch]:
-    """Return what the page says of each bug that the simulator found: the invariant and the number of seeds."""
-    rows = [line.strip("| ").split(" | ") for line in TABLE.read_text().splitlines() if line.startswith("| ")]
-    found = [row for row in rows if len(row) == 4 and row[3].isdecimal()]
-    return {row[0].replace(" ", "_"): Catch(row[0].replace(" ", "_"), int(row[3]), row[2]) for row in found}
+def page(rates: Mapping[str, Rate]) -> str:
+    return "".join(f"{line}\n" for line in _lines({name: rates[name] for name in PLANTED_BUGS if name in rates}))
 
 
-def listed_with_story() -> dict[str, str]:
-    """Return the bugs that the page lists with a named test, each with the name of that test."""
-    page = TABLE.read_text()
-    return {bug: name_of(story) for bug, story in STORIES.items() if told(bug) in page}
-
-
-def told(bug: str) -> str:
-    return f"| {spaced(bug)} | {what_goes_wrong(bug)} | `{name_of(STORIES[bug])}` |"
-
-
-def spaced(bug: str) -> str:
-    return bug.replace("_", " ")
-
-
-def what_goes_wrong(bug: str) -> str:
-    return " ".join((MUTATIONS[bug].__doc__ or "").split())
-
-
-def page(catches: Sequence[Catch]) -> str:
-    return "\n".join([*_introduction(catches), *_by_chance(catches), *_by_story(catches), *_by_core_test()])
-
-
-def _introduction(catches: Sequence[Catch]) -> list[str]:
-    total, by_chance = len(catches), sum(catch.seeds is not None for catch in catches)
-    by_test = sum(catch.seeds is None and catch.caught for catch in catches)
-    missed = [spaced(catch.bug) for catch in catches if not catch.caught]
-    verdict = f"nothing catches {', '.join(missed)}" if missed else "every bug is caught"
-    return [
-        "# The museum of bugs",
+def _lines(rates: Mapping[str, Rate]) -> Iterator[str]:
+    detected = sum(rate.detections > 0 for rate in rates.values())
+    yield from (
+        "# Planted bugs",
         "",
-        "Known mistakes in implementations of Raft. The tests plant each one in the real code, to prove that they",
-        "would find it there. `python -m tests.simulation.museum` writes this page.",
+        "The tests plant each of these bugs in the real code, to show that they would find it there.",
+        "`python -m tests.simulation.museum` writes this page.",
         "",
-        f"{total} bugs are planted under the simulator. Random runs find {by_chance}, named tests catch the other",
-        f"{by_test}; {verdict}. {len(BUGS)} others are planted in the tests of the Raft core.",
+        "## Detected by the simulator",
         "",
-        "A witness is a voter that stores no data. A leader with a lease answers reads alone: until the lease ends, a",
-        "quorum has promised to elect nobody else.",
+        f"Random runs detect {detected} of these {len(rates)} bugs. Each bug is run from seed 0 until it has been",
+        f"detected {MEASURED_DETECTIONS} times. `tests/simulation/test_mutations.py` fails when the rates fall.",
         "",
-    ]
-
-
-def _by_chance(catches: Sequence[Catch]) -> list[str]:
-    found = [catch for catch in catches if catch.seeds is not None]
-    return [
-        "## Found by the simulator",
-        "",
-        "Each seed is a run of 20 simulated seconds with random faults. The last column says how many seeds it took,",
-        "from seed 0 on, until a run broke the invariant. The invariants stand in",
-        "`rayraft/lab/simulation/invariants.py`, and `tests/simulation/test_mutations.py` repeats the hunt.",
-        "",
-        "| bug | what goes wrong | broken invariant | seeds |",
+        "| Bug | What goes wrong | Violated invariant | Runs that detect it |",
         "| --- | --- | --- | ---: |",
-        *(f"| {spaced(one.bug)} | {what_goes_wrong(one.bug)} | {one.invariant} | {one.seeds} |" for one in found),
+    )
+    for name, rate in rates.items():
+        description = " ".join((PLANTED_BUGS[name].plant.__doc__ or "").split())
+        yield f"| `{name}` | {description} | {rate.invariant} | {rate.detections} of {rate.runs} |"
+    yield from (
         "",
-        f"The hardest of these {len(found)} bugs took {max((one.seeds or 0 for one in found), default=0)} seeds.",
+        "## Also caught by a named test",
         "",
-    ]
-
-
-def _by_story(catches: Sequence[Catch]) -> list[str]:
-    tried = {catch.bug: catch.seeds for catch in catches}
-    return [
-        "## Caught by a named test",
+        f"Random runs rarely show these bugs, so only {MAX_RUNS_WITH_NAMED_TEST} seeds are tried with each.",
         "",
-        f"Random runs seldom show these bugs, so only {LIMIT_WITH_STORY} seeds are tried with each. The named test",
-        "fails every time when the bug is planted, as `tests/simulation/test_mutations.py` proves.",
+        "| Bug | Test |",
+        "| --- | --- |",
+        *(f"| `{name}` | `{name_of(story)}` |" for name, story in STORIES.items()),
         "",
-        "| bug | what goes wrong | the test that fails |",
-        "| --- | --- | --- |",
-        *(told(bug) for bug in STORIES if bug in tried),
-        "",
-    ]
-
-
-def _by_core_test() -> list[str]:
-    return [
         "## Caught by a test of the Raft core",
         "",
-        "`tests/raft/test_mutations.py` plants each of these bugs and proves that the named test fails.",
+        "`tests/raft/test_mutations.py` plants each of these bugs and shows that the named test fails.",
         "",
-        "| bug | what goes wrong | the test that fails |",
+        "| Bug | What goes wrong | Test |",
         "| --- | --- | --- |",
-        *(f"| {bug.name} | {bug.wrong} | `{name_of(bug.story)}` |" for bug in BUGS),
-    ]
+        *(f"| {bug.name} | {bug.wrong} | `{name_of(bug.story)}` |" for bug in CORE_TEST_BUGS),
+    )
+
+
+def main(arguments: list[str]) -> None:
+    rates = {} if arguments == ["--all"] else recorded_rates()
+    names = [name for name in PLANTED_BUGS if name not in rates or name in arguments]
+    with ProcessPoolExecutor(mp_context=multiprocessing.get_context("spawn")) as pool:
+        for name, rate in zip(names, pool.map(measure, names), strict=True):
+            print(f"{rate.detections} of {rate.runs:<4} {name}", flush=True)
+            rates[name] = rate
+            PAGE.write_text(page(rates))
+    PAGE.write_text(page(rates))
 
 
 if __name__ == "__main__":
-    retell = sys.argv[1:] == ["--retell"]
-    known = recorded() if retell else {}
-    new = [bug for bug in MUTATIONS if not (retell and (bug in known or bug in STORIES))]
-    known |= {catch.bug: catch for catch in hunt_all(new)}
-    TABLE.write_text(page([known.get(bug, Catch(bug)) for bug in MUTATIONS]) + "\n")
+    main(sys.argv[1:])

@@ -6,13 +6,12 @@ A mutation patches as little as it can, usually one method. Its docstring says w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, BinaryIO
 
 import msgspec
-import pytest
 
-from rayraft.lab.simulation import disk, node
+from rayraft.lab.simulation import disk, node, simulate
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestHeader, request_header
@@ -43,14 +42,9 @@ from rayraft.replica.replica import Replica
 from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.transfer import receive_chunk
 from tests.raft import test_mutations as core
+from tests.simulation.support import Patch, planted
 
-Patch = pytest.MonkeyPatch
-MUTATIONS: dict[str, Callable[[Patch], None]] = {}
-
-
-def mutation(bug: Callable[[Patch], None]) -> Callable[[Patch], None]:
-    MUTATIONS[bug.__name__] = bug
-    return bug
+mutation = planted(simulate)
 
 
 # --- durability -------------------------------------------------------------------------------------------------------
@@ -610,6 +604,3 @@ def the_time_of_a_leader_before_the_last_one(patch: Patch) -> None:
     What was ordered under that one ends too early.
     """
     patch.setattr(LogTime, "_has_latest_leader_time", lambda self: True)
-
-
-from tests.simulation import feature_mutations  # noqa: E402, F401  (fills `MUTATIONS` too)

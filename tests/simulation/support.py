@@ -1,13 +1,48 @@
-"""The search for a seed whose run fails."""
+"""Choosing simulator runs, and the register of the planted bugs that they must detect."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from itertools import count
+from typing import Any, NamedTuple
 
 import pytest
+from typer.testing import CliRunner
 
-from rayraft.lab.simulation import SimulationFailed
+from rayraft import cli
+from rayraft.lab.simulation import Feature, Report, Simulation, SimulationFailed
+from rayraft.lab.simulation.features import with_features
+from rayraft.lab.simulation.plan import Plan, random_plan
+
+Patch = pytest.MonkeyPatch
+Plant = Callable[[Patch], None]
+Scenario = Callable[[int], Report]  # runs one seed
+
+
+class PlantedBug(NamedTuple):
+    plant: Plant
+    scenario: Scenario
+    invariants: tuple[str, ...]  # the violations that count as a detection; any, if it is empty
+
+
+PLANTED_BUGS: dict[str, PlantedBug] = {}
+
+
+def planted(scenario: Scenario, *invariants: str) -> Callable[[Plant], Plant]:
+    def register(plant: Plant) -> Plant:
+        PLANTED_BUGS[plant.__name__] = PlantedBug(plant, scenario, invariants)
+        return plant
+
+    return register
+
+
+def plans_with(seed: int, *features: Feature, nodes: int | None = None, seconds: float = 10.0) -> Iterable[Plan]:
+    """Yield random plans with these features. Each ``seed`` has its own."""
+    return (with_features(random_plan(each, nodes, seconds), features) for each in count(1_000 * seed))
+
+
+def runs_with(*features: Feature, having: Callable[[Plan], object] = bool, **size: Any) -> Scenario:
+    return lambda seed: Simulation(next(filter(having, plans_with(seed, *features, **size)))).run()
 
 
 def first_failure(simulate: Callable[..., Any], seeds: Iterable[int], **options: Any) -> SimulationFailed:
@@ -18,3 +53,7 @@ def first_failure(simulate: Callable[..., Any], seeds: Iterable[int], **options:
         except SimulationFailed as failure:
             return failure
     pytest.fail(f"none of these seeds finds it: {seeds}")
+
+
+def invoke(*arguments: str) -> Any:
+    return CliRunner().invoke(cli.app, ["simulate", *arguments], env={"COLUMNS": "200", "NO_COLOR": "1"})

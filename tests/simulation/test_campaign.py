@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from dataclasses import replace
 
 import pytest
-from typer.testing import CliRunner
 
-from rayraft import cli
-from rayraft.lab.simulation.campaign import CampaignTotals, Failure, Setting, run_seed, run_seeds
-from rayraft.lab.simulation.run import Simulation
-from tests.simulation.mutations import MUTATIONS
+from rayraft.lab.simulation import Feature, Simulation
+from rayraft.lab.simulation.campaign import CampaignTotals, Failure, Setting, reduce_failure, run_seed, run_seeds
+from rayraft.lab.simulation.features import SUPPORTED_PAIRS, ingredients_of
+from rayraft.lab.simulation.network import Scheduler
+from rayraft.lab.simulation.record import PairCoverage
+from tests.simulation.mixed_mutations import a_snapshot_forgets_the_upgrade
+from tests.simulation.mutations import answer_before_the_sync
+from tests.simulation.support import invoke
 
-SHORT = Setting(nodes=3, seconds=3.0)
-
-
-def invoke(*arguments: str) -> Any:
-    return CliRunner().invoke(cli.app, ["simulate", *arguments], env={"COLUMNS": "200", "NO_COLOR": "1"})
+SHORT = Setting(nodes=3, seconds=3.0, presets=("core",))
 
 
 def test_worker_processes_find_what_one_process_finds() -> None:
@@ -41,17 +40,42 @@ def test_the_command_prints_speed_and_totals() -> None:
     assert ended.exit_code == 0, ended.output
     for words in ("3 runs, 0 failed", "simulated seconds per CPU second", "acknowledged commands"):
         assert words in ended.output
+    assert f"of {len(SUPPORTED_PAIRS)} supported pairs are covered" in ended.output
+
+
+def test_a_pair_counts_only_if_both_features_work_during_the_same_faults() -> None:
+    coverage = PairCoverage(scheduler := Scheduler())
+    coverage.on_use(Feature.LEASES)
+    coverage.on_fault(1.0)
+    coverage.on_use(Feature.DISK)
+    scheduler.run_until(2.0)
+    coverage.on_use(Feature.TIMERS)
+    coverage.on_fault(1.0)
+    coverage.on_use(Feature.SHARDS)
+    assert not coverage.pairs
+    coverage.on_use(Feature.ARCHIVE)
+    assert coverage.pairs == {frozenset((Feature.SHARDS, Feature.ARCHIVE))}
+
+
+def test_a_preset_requires_its_features_and_mixed_adds_others() -> None:
+    preset = Setting(presets=("sharded", "disk"))
+    plain = [preset.plan(seed).features for seed in range(30)]
+    mixed = [replace(preset, is_mixed=True).plan(seed).features for seed in range(30)]
+    assert all(features >= {Feature.SHARDS, Feature.DISK} for features in [*plain, *mixed])
+    assert not any(Feature.BACKUPS in features for features in plain)
+    assert any(Feature.BACKUPS in features for features in mixed)
+    assert not any(Feature.COORDINATION in features for features in mixed)
 
 
 def test_a_story_tells_who_led_and_how_it_ended() -> None:
-    ended = invoke("--seed", "4", "--nodes", "3", "--seconds", "5", "--story")
+    ended = invoke("--core", "--seed", "4", "--nodes", "3", "--seconds", "5", "--story")
     assert ended.exit_code == 0, ended.output
     for words in ("seed 4: 3 nodes", "becomes leader in term", "all faults healed", "all invariants held"):
         assert words in ended.output
 
 
 def test_a_failing_seed_comes_with_its_story_and_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    MUTATIONS["answer_before_the_sync"](monkeypatch)
+    answer_before_the_sync(monkeypatch)
     failing = next(seed for seed in range(400) if isinstance(run_seed(seed, Setting()).result, Failure))
     ended = invoke("--seed", str(failing))
     assert ended.exit_code == 1
@@ -59,6 +83,43 @@ def test_a_failing_seed_comes_with_its_story_and_the_command_that_replays_it(mon
     assert f"=> seed {failing} violates durable before ack" in ended.output
     assert f"to replay: rayraft simulate --seed {failing} --seconds 20 --trace" in ended.output
     assert invoke("--seed", str(failing), "--story").exit_code == 1
+    reduced = ended.output.partition("reduced:   rayraft simulate ")[2].partition("\n")[0]
+    assert "--only none" in reduced
+    assert "=> durable before ack" in invoke(*reduced.split()).output
+
+
+def test_a_failure_is_reduced_to_the_features_and_faults_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    a_snapshot_forgets_the_upgrade(monkeypatch)
+    setting = Setting(nodes=3, seconds=5.0)
+    seeds = (seed for seed in range(100) if setting.plan(seed).has(Feature.UPGRADES))
+    failure = next(result for seed in seeds if isinstance(result := run_seed(seed, setting).result, Failure))
+    reduced = reduce_failure(failure, setting)
+    assert "upgrades" in reduced.only
+    assert len(reduced.only) < len(ingredients_of(setting.plan(failure.seed)))
+    assert isinstance(run_seed(failure.seed, reduced).result, Failure)
+    for name in reduced.only:
+        result = run_seed(failure.seed, replace(reduced, only=tuple({*reduced.only} - {name}))).result
+        assert not isinstance(result, Failure) or result.invariant != failure.invariant
+
+
+def test_a_failure_names_the_options_that_replay_it() -> None:
+    assert (
+        Setting(presets=("sharded", "disk"), is_mixed=True)
+        .replay_command(3)
+        .endswith("--sharded --disk --mixed --trace")
+    )
+
+
+def test_the_trace_of_a_sharded_run_names_each_shard() -> None:
+    ended = invoke("--sharded", "--archive", "--seed", "1", "--seconds", "1", "--trace")
+    assert ended.exit_code == 0, ended.output
+    assert "shard 2, launch 2: node 1 starts" in ended.output
+
+
+def test_an_unknown_feature_is_a_usage_error() -> None:
+    ended = invoke("--only", "shards,shrads")
+    assert ended.exit_code == 2
+    assert "'shrads' is not a feature or fault" in ended.output
 
 
 def test_a_story_needs_a_seed() -> None:
@@ -67,7 +128,7 @@ def test_a_story_needs_a_seed() -> None:
 
 def test_the_disk_option_needs_a_key_value_store() -> None:
     assert invoke("--disk", "--seed", "1", "--seconds", "2").exit_code == 0
-    assert invoke("--disk", "--workers").exit_code == invoke("--disk", "--archive").exit_code == 2
+    assert invoke("--disk", "--workers").exit_code == invoke("--sharded", "--workers").exit_code == 2
 
 
 def test_warnings_of_simulated_nodes_are_not_shown(

@@ -6,22 +6,26 @@ import os
 import subprocess
 import sys
 
-from rayraft.lab.simulation import simulate
+from rayraft.lab.simulation import Feature, simulate
 
-SEEDS = (1, 2, 3, 4, 5, 6)
-PROGRAM = f"from rayraft.lab.simulation import simulate; print([simulate(seed).digest for seed in {SEEDS}])"
+FEATURE_SETS = [
+    {Feature.SHARDS, Feature.DISK, Feature.UPGRADES, Feature.TWO_OPERATORS, Feature.BACKUPS},
+    {Feature.ARCHIVE, Feature.COORDINATION, Feature.WRONG_DISKS},
+    {Feature.POISON_COMMANDS, Feature.MISSING_MODULES, Feature.BACKUPS},
+    set(),
+]
+
+
+def digests() -> list[str]:
+    return [simulate(seed, *features, nodes=3, seconds=6.0).digest for seed, features in enumerate(FEATURE_SETS)]
 
 
 def test_different_seeds_give_different_runs() -> None:
-    assert len({simulate(seed, seconds=5.0).digest for seed in SEEDS}) == len(SEEDS)
+    assert len({simulate(seed, seconds=2.0).digest for seed in range(6)}) == 6
 
 
 def test_a_run_does_not_depend_on_the_order_of_hashes() -> None:
-    def digests(hash_seed: str) -> str:
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        done = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    here = str([simulate(seed).digest for seed in SEEDS]) + "\n"
-    assert digests("1" if os.environ.get("PYTHONHASHSEED") == "0" else "0") == here
+    environment = {**os.environ, "PYTHONHASHSEED": "1" if os.environ.get("PYTHONHASHSEED") == "0" else "0"}
+    program = f"from {__name__} import digests; print(digests())"
+    done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
+    assert done.stdout == f"{digests()}\n", done.stderr

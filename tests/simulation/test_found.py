@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from rayraft.lab.simulation.model import Notebook
+from rayraft.lab.simulation.objects import Notebook
 from rayraft.lab.simulation.run import simulate
 from rayraft.machine.calls import encode_call
 from rayraft.machine.objects import ObjectMachine

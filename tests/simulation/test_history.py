@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from typing import Any
 
 import pytest
 
-from rayraft.lab.history import Recording, Report
-from rayraft.lab.simulation import simulate
+from rayraft.lab.history import History, Report, check
+from rayraft.lab.simulation import oracle, simulate
 from rayraft.lab.simulation.invariants import Invariants
-from rayraft.lab.simulation.record import OPERATIONS_PER_KEY, ClientHistory
+from rayraft.lab.simulation.oracle import OPERATIONS_PER_KEY, ClientHistory
+from rayraft.lab.simulation.world import World
 from rayraft.machine.sessions import SessionTable
 from rayraft.replica.reading import ReadHandler
-from tests.simulation.mutations import MUTATIONS
+from tests.simulation.mutations import retry_applied_twice
 from tests.simulation.support import first_failure
 
 LIMIT = 30  # seeds
@@ -39,48 +40,43 @@ def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pyte
     for blind in ("on_command_reply", "on_read_reply", "_check_matches_model"):
         monkeypatch.setattr(Invariants, blind, lambda *_: None)
     monkeypatch.setattr(SessionTable, "check", lambda self: None)
-    monkeypatch.setattr("rayraft.lab.simulation.world.World.compare_states", lambda self: None)
-    MUTATIONS["retry_applied_twice"](monkeypatch)
+    monkeypatch.setattr("rayraft.lab.simulation.world.World.check_final_state", lambda self: None)
+    retry_applied_twice(monkeypatch)
     assert SessionTable.reply_without_applying.__name__ == "<lambda>"  # the bug is in place
     failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"
 
 
-def reports(monkeypatch: pytest.MonkeyPatch, seeds: range) -> list[tuple[ClientHistory, Report]]:
-    found: list[tuple[ClientHistory, Report]] = []
-    real: Callable[[ClientHistory], Report] = ClientHistory.check
+def test_histories_have_every_kind_of_operation_and_are_quick_to_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    checked: list[tuple[History, Report]] = []
 
-    def check(self: ClientHistory) -> Report:
-        found.append((self, real(self)))
-        return found[-1][1]
+    def recording_check(history: History, model: Any) -> Report:
+        checked.append((history, check(history, model)))
+        return checked[-1][1]
 
-    monkeypatch.setattr(ClientHistory, "check", check)
-    for seed in seeds:
+    monkeypatch.setattr(oracle, "check", recording_check)
+    for seed in range(10):
         simulate(seed, seconds=15.0)
-    return found
-
-
-def test_the_histories_are_worth_something_and_small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They have many operations of every kind, all with an answer, and few enough for each key to check them fast."""
-    found = reports(monkeypatch, range(10))
-    kinds = set()
-    for record, report in found:
-        history = record.history()
+    for history, report in checked:
         assert all(not one.is_open for one in history.operations)  # a run ends when all is answered
-        assert max(map(len, history.by_key().values()), default=0) <= OPERATIONS_PER_KEY
+        assert max(map(len, history.by_key().values()), default=0) <= OPERATIONS_PER_KEY + 1  # with the final read
         assert report.transitions_tried < 100 * max(report.operations, 100)
-        kinds |= {one.kind for one in history.operations}
-    assert len(kinds) == 5
-    assert sum(report.operations for _, report in found) > 500
-    assert sum(report.keys for _, report in found) > 50
+    assert len({one.kind for history, _ in checked for one in history.operations}) == 5
+    assert sum(report.operations for _, report in checked) > 500
+    assert sum(report.keys for _, report in checked) > 50
 
 
 def test_a_history_that_is_not_linearizable_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    end = Recording.end
+    end = ClientHistory.end
 
-    def forgetful(self: Recording, ticket: int, output: object = None) -> None:
-        end(self, ticket, 0 if output == 10 else output)
+    def forgetful(self: ClientHistory, request: Any, results: list[Any], **options: bool) -> None:
+        end(self, request, [0 if result == 10 else result for result in results], **options)
 
-    monkeypatch.setattr(Recording, "end", forgetful)
+    monkeypatch.setattr(ClientHistory, "end", forgetful)
     failure = first_failure(simulate, range(10), seconds=15.0)
     assert failure.violation.name == "linearizable history"
+
+
+def test_a_lost_write_is_found_although_no_client_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(World, "leader_state", lambda self: {})
+    assert first_failure(simulate, range(1), seconds=2.0).violation.name == "linearizable history"

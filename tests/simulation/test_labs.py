@@ -12,7 +12,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from rayraft.lab.simulation.clients import Client
+from rayraft.lab.simulation.clients import add_client
 from rayraft.lab.simulation.network import links_between
 from rayraft.lab.simulation.plan import random_plan
 from rayraft.lab.simulation.run import Simulation
@@ -55,7 +55,7 @@ class Calm(Simulation):
             witnesses=0,
             consistencies=(Consistency.LINEARIZABLE,),
             idle_after=None,
-            with_timers=False,
+            features=frozenset(),
             session_ttl_ms=0,
             session_end_probability=0.0,
             snapshot_delay=0.0,
@@ -74,7 +74,7 @@ class Calm(Simulation):
             send(link, at, deliver, item)  # type: ignore[arg-type]
 
         self.world.network.send = counting  # type: ignore[method-assign]
-        self.client = Client(self.world, self.history, 1)
+        self.client = add_client(self.world)
         self.client.stopped = True
         self.wait(lambda: self.leader is not None and self.client.idle)
 
@@ -146,11 +146,11 @@ def test_without_a_quorum_nothing_is_committed(seed: int) -> None:
     group.agree()
     connects = [group.cut_off(node) for node in (1, 2, 3)]
     group.rest(2.0)
-    before = group.invariants.highest_commit_index
+    before = group.world.invariants.highest_commit_index
     group.client.send_command()
     group.rest(3.0)
     assert not group.client.idle
-    assert group.invariants.highest_commit_index == before
+    assert group.world.invariants.highest_commit_index == before
     for connect in connects:
         connect()
     group.wait(lambda: group.client.idle)

@@ -1,79 +1,74 @@
-"""Every bug of the museum is caught: a check that has never failed proves nothing.
+"""The simulator detects every planted bug, at about the rate that `tests/museum.md` records.
 
-The quick tests plant each bug and run only the seed that found it, as `tests/museum.md` records. The whole hunt is
-slow.
+A change of the code changes what each seed does, so a measured rate varies by chance. The limits leave room for that.
+If a rate has fallen for a good reason, record it with `python -m tests.simulation.museum NAME`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from math import ceil
+from statistics import geometric_mean
+
 import pytest
 
 from rayraft.lab.simulation import simulate
-from tests.simulation.museum import LIMIT, Catch, hunt_all, limit_of, listed_with_story, page, recorded, spaced
-from tests.simulation.mutations import MUTATIONS
+from tests.simulation.museum import MEASURED_DETECTIONS, PAGE, Rate, measure, page, recorded_rates
 from tests.simulation.stories import STORIES, TOLD
-from tests.simulation.support import first_failure
+from tests.simulation.support import PLANTED_BUGS, first_failure
 
-AGAIN = 60  # seeds to try if the recorded one does not find the bug any more
+DETECTIONS = 3
+MAX_FALL, MAX_MEAN_FALL = 6, 2  # the factors by which one rate, and the mean of a group of rates, may fall
+GROUPS = 12
+RATES = recorded_rates()
+MEASURED = [name for name, rate in RATES.items() if rate.detections == MEASURED_DETECTIONS or name not in STORIES]
 CAUGHT = (AssertionError, LookupError, pytest.fail.Exception)
 
 
+def check_rates(recorded: Mapping[str, Rate]) -> None:
+    rates = {name: measure(name, DETECTIONS, ceil(DETECTIONS * MAX_FALL / old.value)) for name, old in recorded.items()}
+    fallen = {name: (recorded[name], rate) for name, rate in rates.items() if rate.detections < DETECTIONS}
+    assert not fallen, f"these rates have fallen by more than a factor of {MAX_FALL}"
+    fall = geometric_mean(recorded[name].value / rate.value for name, rate in rates.items())
+    assert fall <= MAX_MEAN_FALL, f"the mean rate has fallen by a factor of {fall:.1f}: {rates}"
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("bug", [bug for bug in recorded() if bug not in STORIES])
-def test_a_planted_bug_is_caught_by_the_recorded_seed(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A change of the code can change the run of a seed. So the first few seeds are tried, too, before this fails."""
-    seed = (recorded()[bug].seeds or 1) - 1
-    MUTATIONS[bug](monkeypatch)
-    error = first_failure(simulate, (seed, *range(AGAIN))).violation.__cause__
-    assert not isinstance(error, AttributeError | NameError | TypeError), "the patch does not fit the code any more"
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("group", range(GROUPS))
+def test_detection_rates_have_not_fallen(group: int) -> None:
+    check_rates({name: RATES[name] for name in MEASURED[group::GROUPS]})
+
+
+def test_a_fallen_rate_fails_the_check() -> None:
+    with pytest.raises(AssertionError, match="fallen by more than"):
+        check_rates({"a_deposed_leader_is_obeyed": Rate(6, 1)})
+
+
+def test_every_planted_bug_has_a_rate_or_a_named_test() -> None:
+    assert list(RATES) == list(PLANTED_BUGS)
+    assert [name for name, rate in RATES.items() if rate.detections < DETECTIONS and name not in STORIES] == []
+    assert PAGE.read_text() == page(RATES), "run python -m tests.simulation.museum"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", {bug.scenario: name for name, bug in PLANTED_BUGS.items()}.values())
+def test_a_scenario_passes_without_its_bug(bug: str) -> None:
+    assert all(PLANTED_BUGS[bug].scenario(seed).commits for seed in range(3))
 
 
 @pytest.mark.parametrize("bug", [*STORIES, *TOLD])
 def test_a_planted_bug_is_caught_by_its_named_test(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     story = (STORIES | TOLD)[bug]
     story()
-    MUTATIONS[bug](monkeypatch)
+    PLANTED_BUGS[bug].plant(monkeypatch)
     with pytest.raises(CAUGHT):
         story()
 
 
-def test_the_page_lists_every_bug_with_what_catches_it() -> None:
-    """The page names a number of seeds or a test for each bug, so none is planted that nothing is known to catch."""
-    assert set(recorded()) | set(listed_with_story()) == set(MUTATIONS)
-    assert set(listed_with_story()) == set(STORIES)
-    assert len(recorded()) >= 60
-
-
-def test_the_page_names_the_bugs_that_nothing_catches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such a bug is named, and not counted as caught."""
-    some = list(MUTATIONS)[:3]
-    catches = [Catch(some[0], 7, "commit rule"), Catch(some[1]), Catch(next(iter(STORIES)))]
-    text = page(catches)
-    assert f"nothing catches {spaced(some[1])}." in text
-    assert "Random runs find 1," in text
-    assert [catch.caught for catch in catches] == [True, False, True]
-    assert "every bug is caught" in page(catches[::2])
-
-
-@pytest.fixture(scope="module")
-def catches() -> dict[str, Catch]:
-    found = {catch.bug: catch for catch in hunt_all()}
-    print("\n" + page(list(found.values())))
-    return found
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("bug", list(MUTATIONS))
-def test_a_planted_bug_is_caught(bug: str, catches: dict[str, Catch]) -> None:
-    """The simulator finds it, or a named test catches it (see above)."""
-    assert catches[bug].caught, f"{limit_of(bug)} seeds did not find it: {MUTATIONS[bug].__doc__}"
-
-
-def test_a_failure_tells_its_story(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It tells the seed, the invariant, the step that broke it, and what was done to the group."""
-    MUTATIONS["answer_before_the_sync"](monkeypatch)
-    failure = first_failure(simulate, range(LIMIT))
+def test_a_failure_names_its_seed_invariant_and_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    PLANTED_BUGS["answer_before_the_sync"].plant(monkeypatch)
+    failure = first_failure(simulate, range(10))
     text = str(failure)
     assert f"seed {failure.seed}" in text
     assert failure.violation.name == "durable before ack"

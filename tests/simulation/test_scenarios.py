@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rayraft.lab.simulation.effects import Crash
-from rayraft.lab.simulation.model import Notebook
+from rayraft.lab.simulation.objects import Notebook
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import NEW_SESSION, encode_request

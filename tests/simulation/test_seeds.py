@@ -1,61 +1,43 @@
-"""Many seeds, none of which may break an invariant."""
+"""Many seeds, none of which may violate an invariant, and which together reach every fault and feature."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
+
 import pytest
 
-from rayraft.lab.simulation import simulate
-from rayraft.lab.simulation.campaign import CampaignTotals, Setting, run_seeds
-from rayraft.lab.simulation.plan import AdminOperation, Fault, PartitionShape
+from rayraft.lab.simulation import Feature, Report, simulate
+from rayraft.lab.simulation.archive_damage import Damage
+from rayraft.lab.simulation.campaign import PRESETS, CampaignTotals, Setting, run_seeds
+from rayraft.lab.simulation.features import SUPPORTED_PAIRS
+from rayraft.lab.simulation.plan import WRONG_DISK_FAULTS, AdminOperation, Disaster, Fault, PartitionShape
 from rayraft.machine.requests import Consistency
 
-QUICK = 100  # the known bugs of `tests/museum.md` need 42 at most
-LONG, LONG_CHUNK = 350, 70  # a chunk stays within the time limit of a test on a busy machine
-SLOW = 20_000
-CHUNK = 1_000
-SETTING = Setting(seconds=15.0)
+MIXED = Setting(seconds=10.0)
+CORE_SEEDS, MIXED_SEEDS = 100, 600
+SLOW_SEEDS, SLOW_CHUNK = 5_000, 250
 
 
-def run(first: int, count: int) -> CampaignTotals:
-    """Run the seeds in worker processes, one per core, and print the first failures."""
+def run(seeds: range, setting: Setting, jobs: int | None = None) -> CampaignTotals:
     totals = CampaignTotals()
-    for outcome in run_seeds(range(first, first + count), SETTING):
+    for outcome in run_seeds(seeds, setting, jobs=jobs):
         totals.add(outcome)
-    for failure in totals.failures[:3]:
-        print(failure.story, "\nreplay it:", SETTING.replay_command(failure.seed))
+    assert not [f"{each.story}\n{setting.replay_command(each.seed)}" for each in totals.failures]
     return totals
 
 
-@pytest.fixture(scope="module")
-def quick() -> CampaignTotals:
-    return run(0, QUICK)
+def counts_of(reports: Iterable[Report]) -> Counter[str]:
+    return sum((Counter(report.faults, operations=report.acknowledged + report.reads) for report in reports), Counter())
 
 
-def told(totals: CampaignTotals) -> str:
-    speed = totals.simulated_seconds_per_cpu_second
-    return f"{totals.report_field_sums['simulated_seconds']:,.0f} simulated seconds, {speed:.0f} per CPU second"
+def test_mixed_seeds_keep_all_invariants() -> None:
+    assert len(run(range(20), MIXED, jobs=1).pair_counts) > 20
 
 
-def test_seeds(quick: CampaignTotals) -> None:
-    print(told(quick))
-    assert [failure.seed for failure in quick.failures] == []
-    assert quick.runs == QUICK
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("first", range(QUICK, QUICK + LONG, LONG_CHUNK))
-def test_more_seeds(first: int) -> None:
-    assert [failure.seed for failure in run(first, LONG_CHUNK).failures] == []
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("first", range(1_000, 1_000 + SLOW, CHUNK))
-def test_many_seeds(first: int) -> None:
-    totals = run(first, CHUNK)
-    print(told(totals))
-    assert [failure.seed for failure in totals.failures] == []
-    assert totals.runs == CHUNK
+@pytest.mark.parametrize("preset", PRESETS)
+def test_a_preset_keeps_all_invariants(preset: str) -> None:
+    assert run(range(2), Setting(seconds=10.0, presets=(preset,)), jobs=1).report_field_sums["acknowledged"] > 20
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
@@ -64,23 +46,89 @@ def test_groups_of_any_size(nodes: int) -> None:
         assert simulate(seed, nodes=nodes, seconds=10.0).nodes == nodes
 
 
-def test_the_runs_are_worth_something(quick: CampaignTotals) -> None:
-    """The runs must contain every kind of fault, and much work in spite of them, or they prove nothing."""
-    faults = quick.fault_counts
-    assert {fault.value for fault in Fault} <= set(faults)
+def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
+    assert simulate(18237, seconds=10.0).acknowledged > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("first", range(MIXED_SEEDS, MIXED_SEEDS + SLOW_SEEDS, SLOW_CHUNK))
+def test_many_mixed_seeds(first: int) -> None:
+    assert run(range(first, first + SLOW_CHUNK), Setting()).runs == SLOW_CHUNK
+
+
+# --- runs prove nothing unless they do much work in spite of every kind of fault --------------------------------------
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_mixed_seeds_cover_every_supported_pair_of_features_under_a_fault() -> None:
+    totals = run(range(MIXED_SEEDS), MIXED)
+    assert not SUPPORTED_PAIRS - totals.pair_counts.keys()
+    expected = [
+        *(fault.value for fault in Fault),
+        *("wrong disk: refused", "backups", "backups restored", "class upgrades", "missing module"),
+        *("CommitRepair: ok", "TryAgain: ok"),
+    ]
+    assert not [name for name in expected if totals.fault_counts[name] < MIXED_SEEDS / 100]
+
+
+@pytest.mark.long
+def test_core_seeds_reach_every_fault_and_read_mode() -> None:
+    totals = run(range(CORE_SEEDS), Setting(seconds=15.0, presets=("core",)))
+    faults, sums = totals.fault_counts, totals.report_field_sums
+    assert {fault.value for fault in Fault if fault not in WRONG_DISK_FAULTS} <= set(faults)
     assert {f"partition: {cut.value}" for cut in PartitionShape} <= set(faults)
     assert faults["lost messages"] > 10_000
     assert faults["duplicated messages"] > 10_000
     assert {f"operator: {what.value}" for what in AdminOperation} <= set(faults)
     for how in Consistency:
-        assert faults[f"reads: {how.name.lower()}"] > 5 * QUICK
-    assert faults["admin requests: ok"] > QUICK
-    assert faults["sessions expired"] > QUICK
-    assert quick.report_field_sums["terms"] > 2 * QUICK
-    assert quick.report_field_sums["acknowledged"] > 80 * QUICK
-    assert quick.report_field_sums["reads"] > 35 * QUICK
-    assert quick.report_field_sums["snapshots_installed"] > QUICK
+        assert faults[f"reads: {how.name.lower()}"] > 5 * CORE_SEEDS
+    assert faults["admin requests: ok"] > CORE_SEEDS
+    assert faults["sessions expired"] > CORE_SEEDS
+    assert sums["terms"] > 2 * CORE_SEEDS
+    assert sums["acknowledged"] > 80 * CORE_SEEDS
+    assert sums["reads"] > 35 * CORE_SEEDS
+    assert sums["snapshots_installed"] > CORE_SEEDS
 
 
-def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
-    assert simulate(18237, seconds=10.0).acknowledged > 0
+@pytest.mark.long
+def test_workers_crash_and_take_over_locks_jobs_and_runs() -> None:
+    seeds = 24
+    counts = counts_of(simulate(seed, Feature.COORDINATION) for seed in range(seeds))
+    assert counts["worker dies"] > 5 * seeds
+    assert counts["locks taken over"] > seeds
+    assert counts["jobs done"] > seeds
+    assert counts["events missed"] > seeds / 12
+    assert counts["steps done"] > seeds
+    assert counts["runs taken over"] > seeds / 4
+    assert counts["workers declared dead"]
+    assert counts[Fault.WALL_CLOCK.value]
+
+
+@pytest.mark.long
+def test_keys_move_between_shards_under_load() -> None:
+    seeds, features = 12, (Feature.SHARDS, Feature.TWO_OPERATORS)
+    counts = counts_of(simulate(seed, *features, nodes=3, seconds=15.0) for seed in range(seeds))
+    assert counts["calls rejected by a shard"] > seeds
+    assert counts["key moves"] > 3 * seeds
+    assert counts["reshardings"] > 2 * seeds
+    assert counts["operations"] > 50 * seeds
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_archive_seeds_reach_every_disaster_and_store_fault() -> None:
+    counts = run(range(86), Setting(presets=("archive",))).fault_counts
+    features = ["gaps", "fenced", "objects deleted", "archived calls", "point-in-time restores"]
+    features += ["point-in-time refusals", "restores overtaken by cleanup"]
+    expected = [
+        *(disaster.value for disaster in Disaster),
+        *(f"archive: {feature}" for feature in features),
+        *(f"store: {fault}" for fault in ("late write", "partial delete", "response lost", "slow request")),
+        *(damage.value for damage in Damage),
+        *(f"store: {fault}" for fault in ("throttled", "slow part", "delete denied")),
+        *(f"resumed group: {verdict}" for verdict in ("CONTINUE", "RESTORE")),
+        *("start: resumed", "start: restored", "operator: CommitRepair", "class upgrades"),
+    ]
+    assert not [name for name in expected if not counts[name]]

@@ -1,7 +1,7 @@
 """Simulate the real Raft core and `DiskGuard` on disks that are rolled back, cloned and taken from other groups.
 
-The main simulator assumes that Raft's invariants always hold. With a rolled-back disk and a partition they cannot, so
-this one checks what is promised instead:
+The main simulator stops a wrong disk that the guard admits, because Raft's invariants cannot hold from then on. This
+one lets it run, and checks what is promised instead:
 
 - foreign disk: no message from another group reaches Raft.
 - stale disk: a disk that lacks an acknowledged entry sends no Raft message, if its machine remembers that entry, or if

@@ -47,34 +47,47 @@ def simulate(
             metavar="SECONDS", help="Simulated seconds of fault injection, followed by a recovery period.", min=0.1
         ),
     ] = 20,
+    core: Annotated[bool, flag("--core", help="Preset: one group with a key-value store in memory.")] = False,
     workers: Annotated[
-        bool, flag("--workers", help="Clients also acquire locks, take jobs, watch keys and occasionally crash.")
+        bool, flag("--workers", help="Preset: clients use locks, queues, watches and workflows, and crash.")
     ] = False,
-    spread: Annotated[
-        bool, flag("--sharded", "--spread", help="Simulate an object with four shards, with keys moving between them.")
-    ] = False,
+    spread: Annotated[bool, flag("--sharded", "--spread", help="Preset: keys move between three shards.")] = False,
     archive: Annotated[
-        bool, flag("--archive", help="Simulate a group with an archive, a failing store and clusters that are lost.")
+        bool, flag("--archive", help="Preset: an archive, a failing store and clusters that are lost.")
     ] = False,
-    disk: Annotated[bool, flag("--disk", help="Keep the simulated store's data in a DiskDict.")] = False,
+    disk: Annotated[bool, flag("--disk", help="Preset: the store keeps its data in a DiskDict.")] = False,
+    mixed: Annotated[
+        bool, flag("--mixed", help="Let the seed add other features to a preset. Without one, it chooses them all.")
+    ] = False,
+    only: Annotated[
+        str | None,
+        typer.Option(metavar="NAMES", help="Leave out all features and faults but these, separated by commas."),
+    ] = None,
     jobs: Annotated[
         int | None, typer.Option(metavar="N", help="Number of processes. Default: one per core.", min=1)
     ] = None,
 ) -> None:
     """Test the node code against simulated networks, disks and clocks.
 
-    Checks Raft's invariants after every event. Prints totals and, for each run that violated an invariant, what
-    happened and the command to reproduce it. Does not need a Ray cluster.
+    Each seed combines random features and faults, and Raft's invariants are checked after every event. Prints totals,
+    the pairs of features that were covered, and for each failed run what happened and the commands that replay it and
+    its reduced form. Does not need a Ray cluster.
     """
     from rayraft.lab.simulation import campaign  # not needed by the other commands
+    from rayraft.lab.simulation.features import INGREDIENTS
 
-    if spread and (workers or nodes or story):
-        raise typer.BadParameter("cannot be combined with --workers, --nodes or --trace", param_hint="--sharded")
-    if archive and (workers or spread):
-        raise typer.BadParameter("cannot be combined with --workers or --sharded", param_hint="--archive")
-    if disk and (workers or archive):
-        raise typer.BadParameter("cannot be combined with --workers or --archive", param_hint="--disk")
-    setting = campaign.Setting(nodes, seconds, workers, spread, archive, disk)
+    if workers and (spread or disk):
+        raise typer.BadParameter(
+            "cannot be combined with --sharded or --disk: a Coordinator is one group in memory", param_hint="--workers"
+        )
+    names = INGREDIENTS if only is None else tuple(name for name in only.split(",") if name != campaign.NOTHING)
+    if unknown := [name for name in names if name not in INGREDIENTS]:
+        raise typer.BadParameter(
+            f"{unknown[0]!r} is not a feature or fault. Use {campaign.NOTHING}, or any of {', '.join(INGREDIENTS)}",
+            param_hint="--only",
+        )
+    presets = {"core": core, "workers": workers, "sharded": spread, "archive": archive, "disk": disk}
+    setting = campaign.Setting(nodes, seconds, tuple(name for name in presets if presets[name]), mixed, names)
     if story:
         if seed is None:
             raise typer.BadParameter("requires --seed to select the run to trace", param_hint="--trace")

@@ -7,11 +7,10 @@ invariants.
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from itertools import count
+from typing import TYPE_CHECKING
 
 from rayraft.archive.bundles import BUNDLE_DIRECTORY
 from rayraft.archive.chain import Chain
@@ -23,20 +22,12 @@ from rayraft.archive.tuning import WriterTuning
 from rayraft.errors import ArchiveUnavailable, DamagedArchive
 from rayraft.lab.simulation.archive_clocks import LeaderClocks
 from rayraft.lab.simulation.archive_damage import Damage, needed_objects
-from rayraft.lab.simulation.archive_group import (
-    INITIAL_CLASS,
-    ArchivedGroup,
-    DiskImage,
-    GroupImage,
-    History,
-    group_plan,
-)
+from rayraft.lab.simulation.archive_group import INITIAL_CLASS, ArchivedGroup
 from rayraft.lab.simulation.archive_invariants import (
     LOSS_WINDOW,
     NEWEST_TRUTH,
     ONE_WRITER,
     OUTAGE,
-    PREFIX,
     RESTORABLE,
     SLOW_STORE,
     ArchiveInvariants,
@@ -45,22 +36,30 @@ from rayraft.lab.simulation.archive_invariants import (
 )
 from rayraft.lab.simulation.archive_point_in_time import PointInTimeRestores
 from rayraft.lab.simulation.archive_resume import ResumeCheck
-from rayraft.lab.simulation.archive_sharded import InconsistentShards, ReshardingWithRestores
 from rayraft.lab.simulation.archive_store import ARCHIVE_URL, MAX_REQUEST_SECONDS, SimulatedStore, StoreConnection
-from rayraft.lab.simulation.archive_workload import TallyMachine
+from rayraft.lab.simulation.clients import add_client
+from rayraft.lab.simulation.deployment import RECOVERY_POLL_SECONDS, Deployment
+from rayraft.lab.simulation.images import WALL_CLOCK_START, GroupImage, History
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.node import GROUP_NAME, WALL_CLOCK_START, RequestKind
-from rayraft.lab.simulation.plan import Plan, random_plan, random_stream
+from rayraft.lab.simulation.machines import initial_machine
+from rayraft.lab.simulation.node import GROUP_NAME, RequestKind
+from rayraft.lab.simulation.plan import (
+    DISASTERS_WHILE_DAMAGED,
+    HARMLESS_DISASTERS,
+    Disaster,
+    Feature,
+    Plan,
+    random_stream,
+)
 from rayraft.lab.simulation.quorums import is_quorum
-from rayraft.lab.simulation.record import EventTrace
-from rayraft.lab.simulation.run import RECOVERY_POLL_SECONDS, Report, Run
 from rayraft.machine.archive_state import ArchiveSettings, Attach, Attachment, encode_control
 from rayraft.machine.archived_calls import ArchivedCall, envelop
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import encode_queries, pack_calls
-from rayraft.raft.types import NO_NODE, Configuration, HardState, SnapshotMeta
-from rayraft.storage.identity import new_cluster_id
-from rayraft.storage.memory import MemoryLogStore
+from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
+
+if TYPE_CHECKING:
+    from rayraft.lab.simulation.run import Simulation
 
 START_RETRY_SECONDS = 0.3
 START_TIMEOUT_SECONDS = 3.0  # then the user passes ``takeover=True``
@@ -69,48 +68,16 @@ REPAIR_SECONDS = 10.0  # for the snapshot that repairs an archive
 _FLUSH = envelop(ArchivedCall.QUERY, encode_queries(pack_calls([])))
 
 
-class Disaster(enum.Enum):
-    """What happens to a whole cluster. Each is implemented by the `ArchiveSimulation` method of the same name."""
+class ArchivedDeployment(Deployment):
+    """A user who keeps starting one group with ``archive=``, whatever happens to its clusters.
 
-    DESTROY = "cluster destroyed"
-    RESTART = "cluster restarted"
-    SHUT_DOWN = "cluster shut down"
-    TAKE_OVER = "live cluster taken over"
-    OLD_DISKS = "old disks come back"
-    CLONE = "disks of a live cluster copied"
-    MINORITY = "a minority of the disks survives"
-    FOREIGN_DISKS = "another group's disks"
-    STORE_OUTAGE = "store outage"
-    THROTTLING = "store throttles"
-    SLOW_PARTS = "snapshot uploads are slow"
-    STORE_DAMAGE = "store loses objects"
-    CLOCK_JUMP = "wall clocks jump"
+    Each `Disaster` is implemented by the method of the same name.
+    """
 
-
-_LEAVE_THE_GROUP_RUNNING = (Disaster.FOREIGN_DISKS, Disaster.THROTTLING, Disaster.SLOW_PARTS, Disaster.CLOCK_JUMP)
-# A takeover of a damaged archive is outside the guarantees, so only these happen until it is repaired.
-_SAFE_WHILE_DAMAGED = (
-    *_LEAVE_THE_GROUP_RUNNING,
-    Disaster.RESTART,
-    Disaster.SHUT_DOWN,
-    Disaster.STORE_OUTAGE,
-    Disaster.STORE_DAMAGE,
-)
-
-
-class ArchiveSimulation(Run):
-    """A run in which a user keeps starting one group with ``archive=``, whatever happens to its clusters."""
-
-    def __init__(self, plan: Plan) -> None:
-        rng = self._rng = random_stream(plan.seed, "archive")
-        plan = replace(
-            plan,
-            session_ttl_ms=0,
-            with_timers=False,
-            detects_poison_commands=rng.random() < 0.3,
-            snapshot_chunk_bytes=max(plan.snapshot_chunk_bytes, 400),
-        )
-        super().__init__(plan)
+    def __init__(self, simulation: Simulation, plan: Plan) -> None:
+        super().__init__(simulation, plan)
+        stream = f"archive {len(simulation.worlds)}"
+        rng = self._rng = random_stream(plan.seed, stream)
         self.settings = ArchiveSettings(
             ARCHIVE_URL,
             retention=rng.choice((1.0, 3.0, 8.0)),
@@ -119,7 +86,7 @@ class ArchiveSimulation(Run):
         )
         self.tuning = WriterTuning(
             segment_bytes=rng.choice((150, 1_000, 1 << 20)),
-            part_bytes=rng.choice((300, 1 << 20)),
+            part_bytes=max(rng.choice((300, 1 << 20)), min(plan.snapshot_chunk_bytes, 5_000) - 100),
             read_bytes=rng.choice((0, 300)),
             busy_heartbeat=0.5,
             busy_lease=(lease := rng.choice((1.5, 3.0))),
@@ -140,59 +107,53 @@ class ArchiveSimulation(Run):
             min_backoff=0.05,
             max_backoff=0.4,
         )
-        self.trace = EventTrace(self.scheduler)
+        self.scheduler, self._copies = simulation.scheduler, simulation.copy_numbers
+        self.trace = simulation.trace.labeled(f"shard {plan.shard}: " * plan.has(Feature.SHARDS))
         self.store = SimulatedStore(
-            self.scheduler, self.trace, random_stream(plan.seed, "store"), max_pause=self.settings.retention + 5.0
+            self.scheduler, self.trace, random_stream(plan.seed, f"{stream} store"), self.settings.retention + 5.0
         )
         self.clocks = LeaderClocks()
-        check_window = self.tuning.check_seconds / plan.clock_rates[0]
-        self.rules = ArchiveInvariants(self.store, self.settings, self.tuning, self.clocks, check_window, self._fail)
-        self.restores = PointInTimeRestores(self.rules, self.clocks, random_stream(plan.seed, "restores"))
-        self._disasters = [disaster for disaster in Disaster if rng.random() < 0.5] or [Disaster.DESTROY]
-        if rng.random() < 0.3:  # damage needs a single group, which the other disasters rarely leave
-            kept = [disaster for disaster in self._disasters if disaster in _SAFE_WHILE_DAMAGED]
-            self._disasters = [*kept, *[Disaster.STORE_DAMAGE] * (len(kept) + 1)]
-        self._archived_share = rng.choice((0.0, 0.1, 0.5))
-        self._copies, self._old_images = count(1), list[GroupImage]()
+        window = self.tuning.check_seconds / plan.clock_rates[0]
+        self.rules = ArchiveInvariants(plan, self.store, self.settings, self.tuning, self.clocks, window, self._fail)
+        self.restores = PointInTimeRestores(self.rules, self.clocks, random_stream(plan.seed, f"{stream} restores"))
+        self._old_images: list[GroupImage] = []
         self._groups: list[ArchivedGroup] = []
-        self.worlds, self.clients = self._groups, []
         self._current: ArchivedGroup | None = None  # None while `start` has not launched a group
         self._is_serving = self._is_healed = self._is_shutting_down = False
-        self._bootstrap()
+
+    @property
+    def is_serving(self) -> bool:
+        return self._is_serving and not self._is_shutting_down
+
+    def stop(self) -> None:
+        self._current, self._is_serving, self._is_healed = None, False, True
+        for group in self._groups:
+            group.stop()
 
     def _fail(self, name: str, message: str) -> InvariantViolated:
         return self._groups[0].fail(name, message)
 
     # --- `start` ------------------------------------------------------------------------------------------------------
 
-    def _new_image(self, bootstrap_time: int, copy: int) -> GroupImage:
-        """Return empty disks. The random part of their cluster ID is replaced, so that the run is reproducible."""
-        template, time = new_cluster_id(bootstrap_time), f"{bootstrap_time:x}"
-        prefix = template[: template.index(time) + len(time)]
-        peers = tuple(range(1, self.plan.nodes + 1))
-        configuration = Configuration(peers, witnesses=peers[self.plan.nodes - self.plan.witnesses :])
-        disks = [DiskImage(peer in configuration.witnesses, MemoryLogStore(configuration)) for peer in peers]
-        return GroupImage(f"{prefix}{copy:0{len(template) - len(prefix)}x}", copy, disks, configuration, History())
-
     def _launch(self, image: GroupImage, clock_skew: float) -> ArchivedGroup:
         for old in [group for group in self._groups if not group.is_stopped][:-1]:  # at most two run at once
             old.stop()
-        group = self._current = ArchivedGroup(self, group_plan(self.plan, len(self._groups)), image, clock_skew)
+        group = self._current = ArchivedGroup(self, self._plan_of_next_launch(), image, clock_skew)
         self._groups.append(group)
         if self._is_healed:
             group.heal()
         return group
 
-    def _bootstrap(self) -> None:
+    def start(self, image: GroupImage) -> None:
         """Start the first group, and attach the archive to it either at once or after it has been in use."""
-        group = self._launch(self._new_image(int(WALL_CLOCK_START), next(self._copies)), 0.0)
-        is_new = self._rng.random() < 0.7
+        group = self._launch(image, 0.0)
+        is_new = not image.history.entries and self._rng.random() < 0.7
         if not is_new:
-            group.add_client(0.0)
+            add_client(group).stopped = self._is_healed
 
         def attach() -> None:
             now, initial_class = WALL_CLOCK_START + group.now - 1.0, INITIAL_CLASS if is_new else None
-            head = create_archive(self.rules.chain, GROUP_NAME, group.cluster_id, now, "Tally", initial_class, 1)
+            head = create_archive(self.rules.chain, GROUP_NAME, group.cluster_id, now, "Notebook", initial_class, 1)
             assert head is not None
             self.rules.on_created(group.copy, None, next(self.store.bucket.list("log")).name)
             request = encode_control(Attach(Attachment(self.settings, group.cluster_id, head.epoch)), 1)
@@ -203,7 +164,7 @@ class ArchiveSimulation(Run):
             self._schedule_disaster(5.0)
             self._supervise()
 
-        self.scheduler.after(0.0 if is_new else self._rng.uniform(1.0, 5.0), attach)
+        self.scheduler.after(0.0 if is_new else self._rng.uniform(0.0, 4.0), attach)
 
     def _start(self, disks: GroupImage | None, *, takeover: bool = False) -> None:
         """Call `start` on a new cluster, whose clock may be far behind, until it launches a group."""
@@ -276,8 +237,8 @@ class ArchiveSimulation(Run):
         age = self.scheduler.now - newest[1].modified
         if head.lease and age <= head.lease and not takeover:
             return None
-        image = self._new_image(
-            bootstrap_time_after(head, WALL_CLOCK_START + self.scheduler.now + clock_skew, age), copy
+        image = GroupImage.empty(
+            self.plan, bootstrap_time_after(head, WALL_CLOCK_START + self.scheduler.now + clock_skew, age), copy
         )
         while (claim := take_over(chain, head, image.cluster_id, self._rng.getrandbits(63))) is None:
             newer = chain.head()
@@ -297,7 +258,7 @@ class ArchiveSimulation(Run):
         for disk in image.disks:
             if disk.is_witness:
                 meta = SnapshotMeta(closing.index, closing.term, image.configuration)
-                disk.snapshots.save(meta, ReplicatedMachine(TallyMachine()).save)
+                disk.snapshots.save(meta, ReplicatedMachine(initial_machine(self.plan)).save)
                 disk.log.install(meta, HardState(meta.term, NO_NODE, meta.index))
             else:
                 chain = SequentialChain(retrying) if disk is image.disks[0] else self.rules.chain  # the rest is quick
@@ -306,9 +267,9 @@ class ArchiveSimulation(Run):
                 except ArchiveUnavailable as error:
                     raise self._fail(SLOW_STORE, f"a restore gives up: {error}") from error
         self.trace.log_fault("start: restored", "epoch {}, up to entry {}", claim.epoch, point.last_index)
-        return replace(
-            image, history=History([*archived.entries, closing], list(archived.states), list(archived.times))
-        )
+        history = archived.copy()
+        history.entries.append(closing)
+        return replace(image, history=history)
 
     def _on_started(self, group: ArchivedGroup, archived_at_launch: History) -> None:
         if not is_prefix(archived_at_launch, group.history):
@@ -316,11 +277,12 @@ class ArchiveSimulation(Run):
         if group is self._current:
             self._is_serving = True
             self.trace.log("start returns")
-            for _ in range(0 if self._is_healed else self.plan.clients):
-                group.add_client(self._archived_share)
+            self._serve(group)
 
     def _supervise(self) -> None:
         """Start a fenced group again without its disks, and try a point-in-time restore."""
+        if self not in self.simulation.deployments:
+            return
         self.scheduler.after(START_RETRY_SECONDS, self._supervise)
         if self._current is not None and self._current.is_fenced:
             self._current.stop()
@@ -331,24 +293,27 @@ class ArchiveSimulation(Run):
     # --- disasters ----------------------------------------------------------------------------------------------------
 
     def _schedule_disaster(self, max_delay: float) -> None:
-        self.scheduler.after(self._rng.uniform(0.5, max_delay), self._inject_disaster)
+        if self.plan.disasters:  # each shard has its own
+            shards = len(self.simulation.deployments)
+            self.scheduler.after(self._rng.uniform(0.5, max_delay * shards), self._inject_disaster)
 
     def _inject_disaster(self) -> None:
         if self._is_healed:
             return
-        disaster = self._rng.choice(self._disasters)
-        self._schedule_disaster(2.0 if disaster in _LEAVE_THE_GROUP_RUNNING else 7.0)
+        disaster = self._rng.choice(self.plan.disasters)
+        self._schedule_disaster(2.0 if disaster in HARMLESS_DISASTERS else 7.0)
         if (group := self._current) is None or (not self._is_serving and self._rng.random() < 0.7):
             return
         if not self.rules.is_repaired and not self._is_safe_while_damaged(disaster, group):
             return
         self.trace.log_fault(disaster.value, "copy {}", group.copy)
+        self.trace.coverage.on_fault(self.plan.election_timeout)
         getattr(self, f"_{disaster.name.lower()}")(group)
 
     def _is_safe_while_damaged(self, disaster: Disaster, group: ArchivedGroup) -> bool:
         if disaster is Disaster.RESTART:
             return self._is_serving and _has_quorum(group.image())
-        return self.rules.damage.is_mounted and disaster in _SAFE_WHILE_DAMAGED
+        return self.rules.damage.is_mounted and disaster in DISASTERS_WHILE_DAMAGED
 
     def _destroy(self, group: ArchivedGroup) -> None:
         self._old_images.append(group.stop())
@@ -392,7 +357,7 @@ class ArchiveSimulation(Run):
         self._start(replace(image, disks=[replace(disk, is_usable=disk is survivor) for disk in image.disks]))
 
     def _foreign_disks(self, group: ArchivedGroup) -> None:
-        foreign = self._new_image(int(WALL_CLOCK_START), next(self._copies))
+        foreign = GroupImage.empty(self.plan, int(WALL_CLOCK_START), next(self._copies))
         if lineage_of(self.rules.head, foreign.cluster_id) is not Lineage.FOREIGN:
             raise self._fail(NEWEST_TRUTH, "start accepts another group's disks")
 
@@ -420,7 +385,7 @@ class ArchiveSimulation(Run):
         kind = kind or rng.choice(list(Damage))
         if kind is Damage.LATE_MOUNT:
             damage.unmount(rng.uniform(0.1, 6.0))
-            if Disaster.RESTART in self._disasters and rng.random() < 0.5 and _has_quorum(group.image()):
+            if Disaster.RESTART in self.plan.disasters and rng.random() < 0.5 and _has_quorum(group.image()):
                 self._restart(group)  # `start` creates a new archive in the empty directory
         elif kind is Damage.ROLLBACK:
             checkpoint = damage.checkpoint()
@@ -444,41 +409,32 @@ class ArchiveSimulation(Run):
 
     # --- recovery -----------------------------------------------------------------------------------------------------
 
-    def _begin_recovery(self) -> None:
+    def heal(self) -> None:
         self._is_healed = True
         self.store.heal()
         for group in self._groups:
-            for client in group.clients:
-                client.stopped = True
+            group.heal()
 
-    def _recovery_blocker(self) -> str:
-        return "" if self._is_serving and not self._is_shutting_down else "start or shutdown has not returned"
-
-    def _recover(self) -> float:
-        """Heal all faults, and check the invariants that need a healthy group. Then restore it one last time."""
-        begun = self.scheduler.now
-        for each in self._groups:
-            each.heal()
-        self._begin_recovery()
-        self.scheduler.run_until(begun + self.store.max_pause)  # for late writes
-        group = self._wait_for_single_group()
-        recovery = self.scheduler.now - begun
+    def settle(self) -> None:
+        self.scheduler.run_until(self.store.last_late_write_at)
+        self._wait_for_single_group()
         self._wait(lambda: self.rules.is_intact, RESTORABLE, "the archive is not repaired")
-        self._check_outage(group)
-        self._check_loss_window(group, LOSS_WINDOW)
-        if Disaster.SLOW_PARTS in self._disasters:
-            self._check_slow_store(group)
-        if Disaster.STORE_DAMAGE in self._disasters:
-            self._check_repair(group)
+
+    def check_durability(self) -> None:
+        """Check the invariants that need a healthy group under load. Then restore it one last time."""
+        group = self._current
+        assert group is not None
+        if not self.plan.has(Feature.SHARDS):  # a shard may own none of the clients' keys
+            self._check_outage(group)
+            self._check_loss_window(group, LOSS_WINDOW)
+            if Disaster.SLOW_PARTS in self.plan.disasters:
+                self._check_slow_store(group)
+            if Disaster.STORE_DAMAGE in self.plan.disasters:
+                self._check_repair(group)
         self._shut_down(group)
         self._wait(
             lambda: group.is_stopped and self._is_serving, "liveness", "the group was not shut down and restored"
         )
-        assert self._current is not None
-        client = self._current.add_client(1.0)
-        self._wait(lambda: client.acknowledged > 0, "liveness", "the restored group accepts no commands")
-        self.clients = [client for each in self._groups for client in each.clients]
-        return recovery
 
     def _wait(
         self, condition: Callable[[], bool], invariant: str, problem: str, seconds: float = RECOVERY_SECONDS
@@ -489,31 +445,29 @@ class ArchiveSimulation(Run):
                 raise self._fail(invariant, f"{problem} after {seconds:g} s without faults")
             self.scheduler.run_until(self.scheduler.now + RECOVERY_POLL_SECONDS)
 
-    def _wait_for_single_group(self) -> ArchivedGroup:
+    def _wait_for_single_group(self) -> None:
         def is_settled() -> bool:
             running = [group for group in self._groups if not group.is_stopped and not group.is_fenced]
-            return running == [self._current] and not self._recovery_blocker() and running[0].copy == self.rules.writer
+            return running == [self._current] and self.is_serving and running[0].copy == self.rules.writer
 
-        self._wait(lambda: not self._recovery_blocker(), OUTAGE, "the archive has not caught up")
+        self._wait(lambda: self.is_serving, OUTAGE, "the archive has not caught up")
         self._wait(is_settled, ONE_WRITER, "a second group is not fenced")
         for group in self._groups:
             if group is not self._current and not group.is_stopped:
-                client = group.add_client(0.0)
+                client = add_client(group)
                 self.scheduler.run_until(self.scheduler.now + 1.0)  # its commands must have no effect
                 client.stopped = True
                 group.stop()
         current = self._current
         assert current is not None
-
-        def is_idle() -> bool:
-            return current.is_stopped or (current.converged() and all(each.idle for each in current.clients))
-
-        self._wait(is_idle, "liveness", "no progress")
-        return self._wait_for_single_group() if current.is_stopped else current  # a late claim may have fenced it
+        self._wait(lambda: current.is_stopped or current.converged(), "liveness", "no progress")
+        if current.is_stopped:  # a late claim has fenced it
+            self._wait_for_single_group()
 
     def _check_outage(self, group: ArchivedGroup) -> None:
         self.store.down_until = float("inf")
-        client = group.add_client(0.0)
+        client = add_client(group)
+        client.archived_share = 0.0
         self._wait(lambda: client.acknowledged > 0, OUTAGE, "the group accepts no commands while the store is down")
         leaders = len(group.invariants.leader_by_term)
         self.scheduler.run_until(self.scheduler.now + 2.0)
@@ -562,25 +516,6 @@ class ArchiveSimulation(Run):
         self._wait(lambda: self.rules.is_intact, RESTORABLE, "the archive is not repaired", seconds)
         self._store_damage(group, Damage.LOST_OBJECT)
 
-    def _check_final_state(self) -> None:
-        if self.plan.seed % 4 == 0:  # it takes as long as the rest of a run
-            try:
-                ReshardingWithRestores(random_stream(self.plan.seed, "resharding")).run()
-            except InconsistentShards as error:
-                raise self._fail(PREFIX, str(error)) from error
-            self.trace.event_counts["archive: restored reshardings"] += 1
-
-    def _report(self, recovery: float) -> Report:
-        """The groups share one trace, and a group's log includes its predecessors'."""
-        faults = dict(sorted(self.trace.event_counts.items()))
-        commits = len(self.rules.archived.entries)
-        return replace(super()._report(recovery), nodes=self.plan.nodes, commits=commits, faults=faults)
-
 
 def _has_quorum(image: GroupImage) -> bool:
     return is_quorum(image.configuration, [node for node, disk in enumerate(image.disks, 1) if disk.is_usable])
-
-
-def simulate_archive(seed: int, *, nodes: int | None = None, seconds: float = 20.0) -> Report:
-    """Run one seed. Raise SimulationFailed if an invariant is violated."""
-    return ArchiveSimulation(random_plan(seed, nodes, seconds)).run()

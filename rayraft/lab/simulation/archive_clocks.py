@@ -4,21 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf
-from typing import NamedTuple
 
-from rayraft.lab.simulation.node import WALL_CLOCK_START
-
-
-class EntryTimes(NamedTuple):
-    """When an entry was proposed and first applied, in true time, and the skew of its leader's wall clock."""
-
-    proposed: float
-    skew: float
-    applied: float
-
-    @property
-    def wall_time(self) -> float:
-        return WALL_CLOCK_START + self.proposed + self.skew
+from rayraft.lab.simulation.images import WALL_CLOCK_START
 
 
 @dataclass(slots=True)

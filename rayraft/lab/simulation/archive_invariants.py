@@ -1,11 +1,11 @@
 """The invariants of the archive, checked whenever the store changes and whenever a node replies or compacts its log.
 
 - archive prefix: every record in the retention period restores to a prefix of the committed log, in which each poison
-  command has its repair. The shards of an object restore to a state from which resharding finishes.
+  command has its repair.
 - loss window: an archived call is answered only once it is archived, and a record's time is never much later than a
   missing command. Without faults, a command is archived within the upload interval, and the status shows any lag.
-- one writer: only the holder of the newest claim extends the archive. Any other group is fenced and then executes no
-  command, and the rightful writer is never fenced.
+- one writer: only the holder of the newest claim extends the archive. Any other group is fenced, and the rightful
+  writer never is.
 - newest truth: `start` uses the disks if they are the newest state, and otherwise the end of the archive. A stale
   branch is never served or uploaded, an unreachable archive is not an empty one, and foreign disks are refused.
 - archive outage: the group serves while the store is down, keeps its log up to the backlog limit and no further,
@@ -33,11 +33,12 @@ from rayraft.archive.tuning import WriterTuning
 from rayraft.errors import DamagedArchive, WrongArchive
 from rayraft.lab.simulation.archive_clocks import LeaderClocks
 from rayraft.lab.simulation.archive_damage import DamagedStore, needed_objects, newest_number
-from rayraft.lab.simulation.archive_group import ArchivedGroup, ArchivedNode, History
+from rayraft.lab.simulation.archive_group import ArchivedGroup, ArchivedNode
 from rayraft.lab.simulation.archive_store import SimulatedStore
-from rayraft.lab.simulation.archive_workload import TallyMachine
+from rayraft.lab.simulation.images import WALL_CLOCK_START, History, effect_of
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.node import WALL_CLOCK_START
+from rayraft.lab.simulation.machines import comparable_state, initial_machine
+from rayraft.lab.simulation.plan import Feature, Plan
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.repairs import decode_repair
@@ -59,8 +60,7 @@ class SequentialChain(Chain):
 
 
 def _effects(entries: list[Entry]) -> list[bytes]:
-    """Return what the entries do to the object. A restore replaces the other kinds with no-ops."""
-    return [entry.data if entry.kind in (EntryKind.COMMAND, EntryKind.REPAIR) else b"" for entry in entries]
+    return [*map(effect_of, entries)]
 
 
 def _repaired(entries: list[Entry]) -> set[int]:
@@ -92,6 +92,7 @@ class ArchiveInvariants:
 
     def __init__(
         self,
+        plan: Plan,
         store: SimulatedStore,
         settings: ArchiveSettings,
         tuning: WriterTuning,
@@ -100,7 +101,7 @@ class ArchiveInvariants:
         fail: Callable[[str, str], InvariantViolated],
     ) -> None:
         self.store, self._settings, self._clocks, self.fail = store, settings, clocks, fail
-        self._tuning = tuning
+        self._plan, self._tuning = plan, tuning
         self.chain = SequentialChain(store.bucket)
         self.damage = DamagedStore(store, check_window, self._retained_objects, self._on_damage)
         self.headers: list[RecordHeader] = []  # each record that was the newest when it was created
@@ -171,6 +172,7 @@ class ArchiveInvariants:
         is_successor = self._check_writer(copy, group, previous, header)
         self.headers.append(header)
         if group is not None:
+            self.store.trace.coverage.on_use(Feature.ARCHIVE)
             if not is_prefix(self.archived, group.history):
                 message = f"record {header.number} is from a group whose log does not continue the archive"
                 raise self.fail(NEWEST_TRUTH, message)
@@ -292,11 +294,12 @@ class ArchiveInvariants:
         return True
 
     def _check_snapshot(self, base: ArchivedSnapshot) -> None:
-        snapshots, tally = MemorySnapshotStore(), TallyMachine()
+        snapshots, machine = MemorySnapshotStore(), initial_machine(self._plan)
         snapshots.receive(base.meta, 0, b"".join(self.chain.snapshot_parts(base)))
         snapshots.finish(base.meta)
-        ReplicatedMachine(tally).restore(snapshots.load(base.meta))
-        if tally.state() != self.writer_history.states[base.index]:
+        ReplicatedMachine(machine).restore(snapshots.load(base.meta))
+        state = self.writer_history.states[base.index]
+        if (comparable_state(machine), machine.version) != (state.data, state.version):
             raise self.fail(PREFIX, f"the snapshot at index {base.index} differs from the committed state")
         self._verified_snapshots.add(base)
         self.store.trace.event_counts["archive: snapshots"] += 1
@@ -309,20 +312,11 @@ class ArchiveInvariants:
         if index > self._restorable_index_by_copy.get(group.copy, 0):
             raise self.fail(RESTORABLE, f"an archived call was answered, but the store cannot restore entry {index}")
 
-    def check_state(self, node: ArchivedNode, index: int) -> None:
-        if node.tally.state() != node.group.history.states[index]:
-            raise self.fail(PREFIX, f"node {node.id}'s state at index {index} differs from the committed state")
-
-    def on_first_apply(self, node: ArchivedNode, index: int) -> None:
-        assert node.machine is not None
-        group = node.group
-        before, after = group.history.states[index - 1 : index + 1]
-        self.store.trace.event_counts["archive: class upgrades"] += after.version > before.version
-        if group.copy in self._fenced_copies and after.total != before.total:
-            raise self.fail(ONE_WRITER, f"a fenced group executed a command at index {index}")
-        if node.machine.archive.fenced and group.copy not in self._fenced_copies:
+    def on_first_apply(self, group: ArchivedGroup) -> None:
+        before, after = group.history.states[-2:]
+        if after.fenced and group.copy not in self._fenced_copies:
             self._fenced_copies.add(group.copy)
-            self.store.trace.log_fault("archive: fenced", "{}", node.machine.archive.fenced)
+            self.store.trace.log_fault("archive: fenced", "{}", after.fenced)
             if group.copy == self.writer:
                 raise self.fail(ONE_WRITER, "the archive's rightful writer was fenced")
         if after.last_token != before.last_token:
@@ -340,7 +334,7 @@ class ArchiveInvariants:
         """Check the log of a node that has recorded a snapshot of its own."""
         assert node.machine is not None
         state, first, snapshot = node.machine.archive, node.store.first_index(), node.store.snapshot()
-        if state.attachment is None or state.fenced or state.attachment.cluster_id != node.cluster_id:
+        if state.attachment is None or state.fenced or state.attachment.cluster_id != node.world.cluster_id:
             return
         if state.log_bytes - state.archived_bytes <= state.attachment.settings.max_backlog_bytes:
             if first > max(previous_first_index, max(self._archived_index_by_copy.values(), default=0) + 1):

@@ -14,9 +14,8 @@ from rayraft.archive.timeline import TOLERANCE_SECONDS, reading_of
 from rayraft.errors import DamagedArchive, WrongArchive
 from rayraft.lab.simulation.archive_clocks import LeaderClocks
 from rayraft.lab.simulation.archive_damage import needed_objects
-from rayraft.lab.simulation.archive_group import History
 from rayraft.lab.simulation.archive_invariants import OUTAGE, POINT_IN_TIME, PREFIX, RETENTION
-from rayraft.lab.simulation.node import WALL_CLOCK_START
+from rayraft.lab.simulation.images import WALL_CLOCK_START, History
 from rayraft.raft.types import Configuration, EntryKind
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 
@@ -28,7 +27,8 @@ ROUNDING_SECONDS = 0.01
 
 def _changes(history: History) -> list[int]:
     """Return the indexes of the entries that change the object."""
-    return [index for index, (before, after) in enumerate(pairwise(history.states), 1) if before != after]
+    states = [(state.data, state.version, state.last_token) for state in history.states]
+    return [index for index, (before, after) in enumerate(pairwise(states), 1) if before != after]
 
 
 def _term_of_clock(header: RecordHeader) -> int:

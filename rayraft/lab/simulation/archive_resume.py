@@ -9,9 +9,10 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, create_archive, judge_resumed
 from rayraft.archive.records import RecordHeader
 from rayraft.errors import ArchiveUnavailable, DamagedArchive
-from rayraft.lab.simulation.archive_group import CALL_RETRY_SECONDS, ArchivedGroup, GroupImage
+from rayraft.lab.simulation.archive_group import CALL_RETRY_SECONDS, ArchivedGroup
 from rayraft.lab.simulation.archive_invariants import NEWEST_TRUTH, ORIGINAL, is_prefix
-from rayraft.lab.simulation.node import GROUP_NAME, WALL_CLOCK_START, RequestKind
+from rayraft.lab.simulation.images import WALL_CLOCK_START, GroupImage
+from rayraft.lab.simulation.node import GROUP_NAME, RequestKind
 from rayraft.machine.archive_state import Attach, Attachment, encode_control
 
 
@@ -33,7 +34,7 @@ class ResumeCheck:
     ) -> None:
         self._group, self._disks, self._chain, self._takeover = group, disks, chain, takeover
         self._on_confirmed, self._on_refused = on_confirmed, on_refused
-        self._rules = group.simulation.rules
+        self._rules = group.deployment.rules
         self._awaited: RecordHeader | None = None  # the head whose lease must run out
         self._poll()
 
@@ -89,7 +90,7 @@ class ResumeCheck:
             GROUP_NAME,
             group.cluster_id,
             now,
-            "Tally",
+            "Notebook",
             None,
             nonce,
             epoch=attachment.epoch,

@@ -12,8 +12,8 @@ from functools import partial
 from rayraft.archive.bucket import StoredObject
 from rayraft.archive.records import snapshot_index
 from rayraft.errors import ArchiveUnavailable
+from rayraft.lab.simulation.images import WALL_CLOCK_START
 from rayraft.lab.simulation.network import Scheduler
-from rayraft.lab.simulation.node import WALL_CLOCK_START
 from rayraft.lab.simulation.record import EventTrace
 
 ARCHIVE_URL = "s3://simulated/group"
@@ -66,6 +66,7 @@ class SimulatedStore:
         self.down_until = self.throttled_until = 0.0
         self.part_delay = 0.0  # added to each upload of a snapshot's object
         self.denies_deletes = False
+        self.last_late_write_at = 0.0
         self.error_in_wait: Exception | None = None
 
     def heal(self) -> None:
@@ -159,7 +160,9 @@ class StoreConnection:
         def land() -> None:
             write()
 
-        self._store.scheduler.after(self._store.max_pause * self._rng.random() ** 3, land)
+        store = self._store
+        store.scheduler.at(at := store.scheduler.now + store.max_pause * self._rng.random() ** 3, land)
+        store.last_late_write_at = max(store.last_late_write_at, at)
         raise self._error("late write")
 
     def _receive(self) -> None:

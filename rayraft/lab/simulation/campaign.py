@@ -7,6 +7,7 @@ import logging
 import multiprocessing
 import os
 import time
+import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -17,10 +18,10 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.table import Table
 
-from rayraft.lab.simulation.archive import ArchiveSimulation
-from rayraft.lab.simulation.plan import display_name, random_plan, with_workers
-from rayraft.lab.simulation.run import Report, Run, Simulation, SimulationFailed
-from rayraft.lab.simulation.sharded import ShardedSimulation
+from rayraft.lab.simulation.features import INGREDIENTS, SUPPORTED_PAIRS, ingredients_of, random_features, with_features
+from rayraft.lab.simulation.plan import Feature, Plan, display_name, random_plan
+from rayraft.lab.simulation.record import FeaturePair
+from rayraft.lab.simulation.run import Report, Simulation, SimulationFailed
 
 MAX_PRINTED_FAILURE_TRACES = 3
 # The `Report` fields that are summed over all runs, with their display names.
@@ -33,6 +34,15 @@ SUMMED_REPORT_FIELDS = {
     "snapshots_installed": "snapshots installed",
 }
 SEEDS_PER_TASK = 5  # seeds handed to a worker process at a time
+NOTHING = "none"  # stands for an empty list of features and faults
+# The features that each option requires, and those that it leaves to the seed.
+PRESETS: dict[str, tuple[set[Feature], set[Feature]]] = {
+    "core": (set(), set()),
+    "workers": ({Feature.COORDINATION}, set()),
+    "sharded": ({Feature.SHARDS, Feature.TWO_OPERATORS}, set()),
+    "archive": ({Feature.ARCHIVE}, {Feature.UPGRADES, Feature.POISON_COMMANDS, Feature.TWO_OPERATORS}),
+    "disk": ({Feature.DISK}, set()),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,26 +51,24 @@ class Setting:
 
     nodes: int | None = None
     seconds: float = 20.0
-    workers: bool = False
-    spread: bool = False  # simulate a sharded object that is resharded during the run
-    archive: bool = False  # simulate a group with an archive, whose clusters are destroyed
-    disk: bool = False  # the store keeps its data in a DiskDict
+    presets: tuple[str, ...] = ()
+    is_mixed: bool = False  # the seed adds any other features, as it does without a preset
+    only: tuple[str, ...] = INGREDIENTS  # the features and faults that may stay
 
-    def create_run(self, seed: int) -> Run:
-        plan = replace(random_plan(seed, 3 if self.spread else self.nodes, self.seconds), with_disk_dict=self.disk)
-        if self.spread:
-            return ShardedSimulation(plan)
-        if self.archive:
-            return ArchiveSimulation(plan)
-        return Simulation(with_workers(plan) if self.workers else plan)
+    def plan(self, seed: int) -> Plan:
+        required = {feature for name in self.presets for feature in PRESETS[name][0]}
+        optional = random_features(seed)
+        if self.presets and not self.is_mixed:
+            optional &= {feature for name in self.presets for feature in PRESETS[name][1]}
+        nodes = self.nodes or (3 if Feature.SHARDS in required | optional else None)
+        return with_features(random_plan(seed, nodes, self.seconds), required, optional, self.only)
 
     def replay_command(self, seed: int) -> str:
         """Return the command line that replays one seed."""
-        nodes = f" --nodes {self.nodes}" if self.nodes is not None else ""
-        kind = " --workers" if self.workers else " --sharded" if self.spread else " --archive" * self.archive
-        kind += " --disk" * self.disk
-        trace_flag = "" if self.spread else " --trace"
-        return f"rayraft simulate --seed {seed}{nodes} --seconds {self.seconds:g}{kind}{trace_flag}"
+        options = [f"--seed {seed}", *[f"--nodes {self.nodes}"] * bool(self.nodes), f"--seconds {self.seconds:g}"]
+        options += [*(f"--{name}" for name in self.presets), *["--mixed"] * bool(self.presets and self.is_mixed)]
+        options += [f"--only {','.join(self.only) or NOTHING}"] * (self.only != INGREDIENTS)
+        return f"rayraft simulate {' '.join(options)} --trace"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +94,7 @@ class CampaignTotals:
     cpu_seconds: float = 0.0
     report_field_sums: Counter[str] = field(default_factory=Counter)  # by `Report` field name
     fault_counts: Counter[str] = field(default_factory=Counter)
+    pair_counts: Counter[FeaturePair] = field(default_factory=Counter)  # runs in which a pair met under a fault
     failures: list[Failure] = field(default_factory=list)
 
     @property
@@ -101,18 +110,33 @@ class CampaignTotals:
         self.cpu_seconds += outcome.cpu_seconds
         self.report_field_sums.update({name: getattr(outcome.result, name) for name in SUMMED_REPORT_FIELDS})
         self.fault_counts.update(outcome.result.faults)
+        self.pair_counts.update(outcome.result.pairs)
 
 
 def run_seed(seed: int, setting: Setting) -> Outcome:
     started, disabled = time.process_time(), logging.root.manager.disable
     logging.disable(logging.WARNING)  # nodes log warnings about the injected faults
     try:
-        result: Report | Failure = setting.create_run(seed).run()
+        result: Report | Failure = Simulation(setting.plan(seed)).run()
     except SimulationFailed as failed:
         result = Failure(seed, failed.violation.name, str(failed))
+    except Exception:  # in code that runs outside a node, such as a restore
+        result = Failure(seed, "no unexpected error", traceback.format_exc())
     finally:
         logging.disable(disabled)
     return Outcome(result, time.process_time() - started)
+
+
+def reduce_failure(failure: Failure, setting: Setting) -> Setting:
+    """Return a setting whose run violates the same invariant, and does not if any one feature or fault is removed."""
+    kept, size = ingredients_of(setting.plan(failure.seed)), 0
+    while size != (size := len(kept)):
+        for name in list(kept):
+            trial = replace(setting, only=tuple(other for other in kept if other != name))
+            result = run_seed(failure.seed, trial).result if name in kept else None
+            if isinstance(result, Failure) and result.invariant == failure.invariant:
+                setting, kept = trial, ingredients_of(trial.plan(failure.seed))
+    return replace(setting, only=tuple(kept))
 
 
 def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None) -> Iterator[Outcome]:
@@ -130,8 +154,8 @@ def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None
 
 def print_trace(seed: int, setting: Setting) -> int:
     """Run one seed and print its trace. Return the exit code: 0 if all invariants held, otherwise 1."""
-    simulation = setting.create_run(seed)
-    trace = simulation.worlds[0].trace
+    simulation = Simulation(setting.plan(seed))
+    trace = simulation.trace
     print(simulation.plan.describe())
     try:
         report = simulation.run()
@@ -160,16 +184,39 @@ def run_with_progress(
         for outcome in run_seeds(seeds, setting, jobs=jobs):
             totals.add(outcome)
             if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_PRINTED_FAILURE_TRACES:
-                _print_plain(out, f"{outcome.result.story}\nto replay: {setting.replay_command(outcome.result.seed)}\n")
+                _print_failure(outcome.result, setting, out)
             speed = totals.simulated_seconds_per_cpu_second
             note = f"{speed:.0f} simulated s per CPU second, {len(totals.failures)} failed"
             progress.update(task, advance=1, note=note)
     _print_totals(totals, out)
+    if totals.runs > 1 and (setting.is_mixed or not setting.presets):
+        _print_pairs(totals, out)
+    if totals.failures:
+        failed = ", ".join(f"{failure.seed} ({failure.invariant})" for failure in totals.failures)
+        _print_plain(out, f"failed seeds: {failed}")
     return totals
 
 
 def _print_plain(out: Console, text: str) -> None:
     out.print(text, markup=False, highlight=False, soft_wrap=True)
+
+
+def _print_failure(failure: Failure, setting: Setting, out: Console) -> None:
+    _print_plain(out, f"{failure.story}\nto replay: {setting.replay_command(failure.seed)}")
+    _print_plain(out, f"reduced:   {reduce_failure(failure, setting).replay_command(failure.seed)}\n")
+
+
+def _print_pairs(totals: CampaignTotals, out: Console) -> None:
+    features, counts = list(Feature), totals.pair_counts
+    width = len(str(max(10, *counts.values(), 0))) + 1
+    lines = ["Runs in which two features were at work during the same faults (-: not supported together)"]
+    for row, feature in enumerate(features):
+        pairs = [frozenset((feature, other)) for other in features[:row]]
+        cells = "".join(f"{counts[pair] if pair in SUPPORTED_PAIRS else '-':>{width}}" for pair in pairs)
+        lines.append(f"{row + 1:>2} {feature.value:<15}{cells}")
+    lines.append(" " * 18 + "".join(f"{column:>{width}}" for column in range(1, len(features))))
+    lines.append(f"{len(SUPPORTED_PAIRS & counts.keys())} of {len(SUPPORTED_PAIRS)} supported pairs are covered")
+    _print_plain(out, "\n".join(lines))
 
 
 def _print_totals(totals: CampaignTotals, out: Console) -> None:
@@ -184,6 +231,3 @@ def _print_totals(totals: CampaignTotals, out: Console) -> None:
     for fault, count in sorted((display_name(kind), count) for kind, count in totals.fault_counts.items()):
         table.add_row(fault, f"{count:,}")
     out.print(table)
-    if totals.failures:
-        seeds = ", ".join(f"{failure.seed} ({failure.invariant})" for failure in totals.failures)
-        _print_plain(out, f"failed seeds: {seeds}")

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
+from rayraft.lab.history import Kind
+from rayraft.lab.simulation.machines import INITIAL_SHARDS, MODULES, POISON, NeedsModule, object_classes
+from rayraft.lab.simulation.model import ShadowMachineModel
 from rayraft.lab.simulation.node import ClientCall, RequestKind
-from rayraft.lab.simulation.plan import random_stream
-from rayraft.lab.simulation.record import Call, ClientHistory
+from rayraft.lab.simulation.oracle import Call, RecordedRequest
+from rayraft.lab.simulation.plan import Feature, random_stream
 from rayraft.lab.simulation.world import World
-from rayraft.machine.calls import Raised, decode_results
+from rayraft.machine.archived_calls import ArchivedCall, envelop
+from rayraft.machine.calls import decode_results, encode_call
+from rayraft.machine.code.classes import pack_class
+from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.requests import (
     NEW_SESSION,
     Consistency,
@@ -24,6 +30,8 @@ from rayraft.machine.requests import (
     encode_request,
     pack_calls,
 )
+from rayraft.machine.routes import slot_for_key
+from rayraft.machine.routing_table import Table
 from rayraft.raft.types import NodeId
 
 READ_PLACEHOLDER_SESSION_ID = -1  # takes the place of the session ID in the request key of a read
@@ -40,18 +48,23 @@ class Request(Generic[Purpose]):
     data: bytes
     purpose: Purpose | None = None  # None for a request that opens a session
     consistency: Consistency | None = None  # None for commands
+    recorded: RecordedRequest | None = None
+    is_archived: bool = False  # the reply waits for the archive
     attempt: int = 0
 
 
-class SessionClient(ABC, Generic[Purpose]):
+class SessionClient(Generic[Purpose]):
     """A client's session with one group. A request keeps its sequence number across all retries.
 
     ``acknowledged`` and ``read`` count the successful commands and reads.
     """
 
+    expires = False  # whether the session has the plan's short TTL
+
     def __init__(self, world: World, number: int) -> None:
         self.id = -number
-        self.world = world
+        self.world, self.history = world, world.client_history
+        self.archived_share = world.plan.archived_share
         self.acknowledged = self.read = 0
         self.stopped = False  # if set, send no new requests, but keep retrying the pending ones
         self._rng = random_stream(world.plan.seed, f"client {number}")
@@ -64,7 +77,10 @@ class SessionClient(ABC, Generic[Purpose]):
     def idle(self) -> bool:
         return not self._pending_requests
 
-    @abstractmethod
+    @property
+    def _has_session(self) -> bool:
+        return self._session != NEW_SESSION and not self._is_session_rejected
+
     def _on_results(self, purpose: Purpose, results: list[Any]) -> None:
         """Handle the results of a successful request."""
 
@@ -81,37 +97,48 @@ class SessionClient(ABC, Generic[Purpose]):
 
     def _open_session(self) -> None:
         self._session, self._last_sequence_number = NEW_SESSION, 0
-        nonce = self._rng.getrandbits(63) or 1
-        self._send((NEW_SESSION, nonce), Request(encode_open_session(nonce, self.world.plan.session_ttl_ms)))
+        self._is_session_rejected = False  # the shard rejects all further commands in this session
+        nonce, ttl = self._rng.getrandbits(63) or 1, self.world.plan.session_ttl_ms if self.expires else 0
+        self._send((NEW_SESSION, nonce), Request(encode_open_session(nonce, ttl)))
 
     def _pending_commands(self) -> list[RequestKey]:
         """Return the keys of this session's pending commands."""
         return [key for key in self._pending_requests if key[0] == self._session]
 
-    def _submit(self, calls: list[bytes], purpose: Purpose) -> None:
-        """Send ``calls`` under the session's next sequence number.
+    def _submit(self, calls: list[bytes], purpose: Purpose, checked: Sequence[Call] = ()) -> None:
+        """Send ``calls`` under the session's next sequence number. The first ones are ``checked`` for linearizability.
 
         The request also acknowledges the replies to all requests older than the oldest pending one.
         """
         self._last_sequence_number += 1
         key = self._session, self._last_sequence_number
         _, first_open = min([key, *self._pending_commands()])
-        self._send(key, Request(encode_request(*key, first_open - 1, calls), purpose))
+        data, recorded = (
+            encode_request(*key, first_open - 1, calls),
+            self.history.begin(self.world, self.id, key, checked),
+        )
+        is_archived = bool(self.archived_share) and self._rng.random() < self.archived_share
+        self._send(key, Request(data, purpose, None, recorded, is_archived))
 
-    def _query(self, call: bytes, how: Consistency, purpose: Purpose) -> None:
+    def _query(self, call: bytes, how: Consistency, purpose: Purpose, checked: Sequence[Call] = ()) -> None:
         self._last_read_number += 1
         data = encode_queries(
             pack_calls([call]), how, self.world.plan.max_read_staleness if how is Consistency.STALE else 0.0
         )
-        self._send((READ_PLACEHOLDER_SESSION_ID, self._last_read_number), Request(data, purpose, how))
+        recorded = self.history.begin(self.world, self.id, None, checked)
+        self._send((READ_PLACEHOLDER_SESSION_ID, self._last_read_number), Request(data, purpose, how, recorded))
 
     def _send(self, key: RequestKey, request: Request[Purpose]) -> None:
+        if self.world.is_stopped:
+            return
         self._pending_requests[key] = request
-        how = request.consistency
+        how, data = request.consistency, request.data
         kind, node = (
             (RequestKind.COMMAND, self._target_node) if how is None else (RequestKind.READ, self._pick_read_target(how))
         )
-        self.world.request(self.id, node, kind, request.data, partial(self._on_reply, key))
+        if request.is_archived:
+            kind, data = RequestKind.READ, envelop(ArchivedCall.COMMAND, data)
+        self.world.request(self.id, node, kind, data, partial(self._on_reply, key))
         self._schedule_retry(key, request, self._rng.uniform(0.5, 2.0), elsewhere=True)
 
     def _pick_read_target(self, consistency: Consistency) -> NodeId:
@@ -142,7 +169,7 @@ class SessionClient(ABC, Generic[Purpose]):
 
     def _on_reply(self, key: RequestKey, data: bytes) -> None:
         request = self._pending_requests.get(key)
-        if request is None:
+        if request is None or self.world.is_stopped:
             return
         status, body = Status(data[0]), data[1:]
         if status is Status.OK:
@@ -159,45 +186,62 @@ class SessionClient(ABC, Generic[Purpose]):
             self._schedule_retry(key, request, self._rng.uniform(0.02, 0.2))
         elif status is Status.SESSION_EXPIRED and key[0] not in self.world.invariants.model.sessions:
             self._on_session_expired()
+        elif status is Status.WRONG_SHARD:
+            self._on_wrong_shard(key)
+        elif status is Status.REFUSED and self.world.plan.has(Feature.ARCHIVE):  # fenced, or no archive yet
+            request.is_archived = self.archived_share == 1
         else:
             raise self.world.fail("exactly once", f"request {key} of client {self.id} was lost: {status}")
+        if self._is_session_rejected and not self._pending_commands():
+            self._open_session()
+
+    def _on_wrong_shard(self, key: RequestKey) -> None:
+        rejected = [key]
+        if key[0] != READ_PLACEHOLDER_SESSION_ID:  # all later commands in the session are rejected too
+            self._is_session_rejected, rejected = True, [one for one in self._pending_commands() if one >= key]
+        self.world.trace.event_counts["calls rejected by a shard"] += len(rejected)
+        for one in rejected:
+            if recorded := self._pending_requests.pop(one).recorded:
+                self.history.end(recorded, [])
 
     def _on_success(self, request: Request[Purpose], body: bytes) -> None:
-        if request.purpose is None:
+        if request.purpose is None or request.recorded is None:
             self._on_session_opened(int.from_bytes(body, "little"))
             return
         if request.consistency is None:
             self.acknowledged += 1
+            self.world.trace.event_counts["archive: archived calls"] += request.is_archived
         else:
             self.read += 1
             self.world.trace.event_counts[f"reads: {request.consistency.name.lower()}"] += 1
-        self._on_results(request.purpose, decode_results(body))
+        results = decode_results(body)
+        is_durable = request.consistency is None and (request.is_archived or not self.world.plan.has(Feature.ARCHIVE))
+        self.history.end(request.recorded, results, is_durable=is_durable)
+        self._on_results(request.purpose, results)
 
 
-class Client(SessionClient[list[int]]):
-    """A simulated key-value client that sends random commands and reads, and records them in `ClientHistory`.
+class Client(SessionClient[bool]):
+    """A key-value client that sends random commands and reads, at most `Plan.max_requests_in_flight` at a time."""
 
-    At most `Plan.max_requests_in_flight` requests are in flight. A request's ``purpose`` lists the IDs of its recorded
-    operations.
-    """
+    expires = True
 
-    def __init__(self, world: World, record: ClientHistory, number: int) -> None:
-        super().__init__(world, number)
-        self.history = record
-        self._session_end_rng = random_stream(world.plan.seed, f"client {number} leaves")
+    def __init__(self, world: World) -> None:
+        super().__init__(world, len(world.clients) + 1)
+        self._session_end_rng = random_stream(world.plan.seed, f"client {-self.id} leaves")
         self._send_next_and_reschedule()
 
     def _send_next_and_reschedule(self) -> None:
-        if self.stopped:
+        world, rng = self.world, self._rng
+        if self.stopped or world.is_stopped:
             return
-        if self._session != NEW_SESSION and len(self._pending_requests) < self.world.plan.max_requests_in_flight:
-            if self._rng.random() < 0.3:
+        if self._has_session and len(self._pending_requests) < world.plan.max_requests_in_flight:
+            if rng.random() < 0.3:
                 self._begin_read()
             else:
                 self.send_command()
-        self.world.scheduler.after(
-            self._rng.expovariate(1 / self.world.plan.think_time), self._send_next_and_reschedule
-        )
+        goes_idle = world.plan.has(Feature.ARCHIVE) and not world.faults_healed and rng.random() < 0.03
+        delay = rng.uniform(1.0, 4.0) if goes_idle else rng.expovariate(1 / world.plan.think_time)
+        world.scheduler.after(delay, self._send_next_and_reschedule)
 
     def ensure_command_in_flight(self) -> None:
         """Send a command if this client is idle and none of its commands has succeeded yet."""
@@ -209,41 +253,55 @@ class Client(SessionClient[list[int]]):
 
     def send_command(self) -> None:
         """Send one request that contains either one or three random commands."""
-        calls = [self._draw_command() for _ in range(self._rng.choice((1, 1, 3)))]
-        self._submit([*map(self._encode, calls)], [self.history.begin(self.id, *call) for call in calls])
+        if calls := self._routed([self._draw_command() for _ in range(self._rng.choice((1, 1, 3)))]):
+            self.send_calls(calls)
+
+    def send_calls(self, calls: list[Call]) -> None:
+        encoded = [*map(self._encode, calls)]
+        if self.world.cluster_id:  # the group can be restored, which must not repeat a token
+            encoded.append(encode_call("draw_token", (calls[0].key,), {}))
+        self._submit(encoded, True, calls)
+
+    def _routed(self, calls: list[Call]) -> list[Call]:
+        """Return the calls whose keys are in this shard, or sometimes all, as a stale routing table would."""
+        model = self.world.invariants.model
+        if not isinstance(model, ShadowMachineModel) or not self.world.plan.has(Feature.SHARDS):
+            return calls
+        if model.shard.owned_slots is None:  # before the first reshard there is only one table, and no shard checks it
+            return [call for call in calls if _first_owners()[slot_for_key(call.key)] == self.world.plan.shard]
+        is_stale = self._rng.random() < 0.05
+        return [call for call in calls if is_stale or model.shard.owns(slot_for_key(call.key))]
 
     def _draw_command(self) -> Call:
+        share = self.world.plan.poison_share
+        if share and not self.world.faults_healed and self._rng.random() < share:
+            return self.history.make_call(Kind.WRITE, POISON, self._rng.randint(0, 3))
         return self.history.draw_command(self._rng)
 
     def _encode(self, call: Call) -> bytes:
+        if call.kind is Kind.WRITE and self.world.plan.missing_module_share:
+            call = call._replace(input=NeedsModule(self._rng.choice(MODULES), call.input))
         return call.encode()
 
     def _begin_read(self) -> None:
         call, how = self.history.draw_read(self._rng), self._rng.choice(self.world.plan.consistencies)
-        # The history contains only linearizable operations. `Invariants.on_read_reply` checks stale reads.
-        self._query(call.encode(), how, [] if how is Consistency.STALE else [self.history.begin(self.id, *call)])
+        if self._routed([call]):
+            # The history contains only linearizable operations. `Invariants.on_read_reply` checks stale reads.
+            self._query(call.encode(), how, True, [] if how is Consistency.STALE else [call])
 
-    def _on_success(self, request: Request[list[int]], body: bytes) -> None:
+    def _on_success(self, request: Request[bool], body: bytes) -> None:
         """Handle a successful reply, then occasionally replace the session if no command is in flight.
 
         The request that ends the session is sent once, and its reply is ignored.
         """
         super()._on_success(request, body)
-        if request.purpose is None or request.consistency is not None or self.stopped:
+        if request.purpose is None or request.consistency is not None or self.stopped or not self._has_session:
             return
         if self._session_end_rng.random() < self.world.plan.session_end_probability and not self._pending_commands():
             ending = ClientCall(encode_close_session(self._session), RequestKind.COMMAND, lambda data, at: None)
             self.world.send(self.id, self._target_node, ending)
             self.world.trace.event_counts["sessions ended"] += 1
             self._open_session()
-
-    def _on_results(self, tickets: list[int], results: list[Any]) -> None:
-        """Record the results in the history, omitting commands that were rejected or skipped by an operator."""
-        for ticket, result in zip(tickets, results, strict=bool(tickets)):
-            if type(result) is Raised:
-                self.history.drop(ticket)
-            else:
-                self.history.end(ticket, result)
 
     def _on_session_expired(self) -> None:
         """Replace the expired session with a new one.
@@ -254,12 +312,56 @@ class Client(SessionClient[list[int]]):
         self.world.trace.event_counts["sessions expired"] += 1
         replies = self.world.invariants.model.first_reply
         for key in self._pending_commands():
-            tickets = self._pending_requests.pop(key).purpose or []
-            if key in replies:
-                self._on_results(tickets, decode_results(replies[key][1:]))
-            else:
-                for ticket in tickets:
-                    self.history.drop(ticket)
+            if recorded := self._pending_requests.pop(key).recorded:
+                self.history.end(recorded, decode_results(replies[key][1:]) if key in replies else [])
         self._session = NEW_SESSION
         if not self.stopped:
             self._open_session()
+
+
+class CoordinatorClient(Client):
+    """Adds reads, poison commands and arguments that need a module to the load of a Coordinator's workers."""
+
+    def send_calls(self, calls: list[Call]) -> None:
+        tickets: list[Any] = [call.key for call in calls]  # nobody has these, so the commands change nothing
+        if self.world.plan.missing_module_share:
+            tickets[0] = NeedsModule(self._rng.choice(MODULES), tickets[0])
+        self._submit([encode_call("leave", (ticket,), {}) for ticket in tickets], True)
+
+    def _begin_read(self) -> None:
+        self._query(encode_call("runs", (), {}), self._rng.choice(self.world.plan.consistencies), True)
+
+
+def add_client(world: World) -> Client:
+    world.clients.append(client := (CoordinatorClient if world.plan.has(Feature.COORDINATION) else Client)(world))
+    return client
+
+
+class Upgrader(SessionClient[bool]):
+    """An operator who upgrades a group's class again and again, and at the end makes sure that it has the new one."""
+
+    def __init__(self, world: World, operator: int) -> None:
+        super().__init__(world, len(world.clients) + 1)
+        self._operator = operator
+        self._schedule_upgrade()
+
+    @property
+    def idle(self) -> bool:
+        return super().idle and self.world.invariants.model.version > 0
+
+    def _schedule_upgrade(self) -> None:
+        self.world.scheduler.after(self._rng.uniform(0.0, 0.5 if self.stopped else 5.0), self._upgrade)
+
+    def _upgrade(self) -> None:
+        version = self.world.invariants.model.version
+        if self.world.is_stopped or (self.stopped and version):
+            return
+        if self._has_session and not self._pending_requests:
+            self.world.on_operator_request(self._operator)
+            packed = _pack_class(object_classes(self.world.plan)[1])
+            self._submit([encode_call(UPGRADE_COMMAND, (version, packed), {})], True)
+        self._schedule_upgrade()
+
+
+_pack_class = cache(pack_class)
+_first_owners = cache(Table.first(INITIAL_SHARDS).owner_of_slots)

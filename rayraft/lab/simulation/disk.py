@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from rayraft.errors import DamagedLog, DiskFailed
 from rayraft.lab.simulation import effects
+from rayraft.lab.simulation.images import DiskImage
 from rayraft.lab.simulation.network import Scheduler
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.types import Configuration, Entry, HardState, NodeId, SnapshotMeta
@@ -75,12 +76,17 @@ class SimulatedLog(MemoryLogStore):
         self.durable_hard_state = HardState()
         self.first_unsynced_index = MAX_INDEX
         self.truncated_entry_count = 0  # entries overwritten since the node's last iteration
-        self._synced_writes = 0  # total number of synced writes
+        self.synced_writes = 0  # total number of synced writes
         self._synced_undo_records: list[UndoRecord] = []  # undo records for the most recent synced writes
         self._corrupt_record: tuple[bytes, bytes] | None = None
         self._drive = drive
         self._effects = drive.effects
         self._invariants = invariants
+
+    def load(self, disk: DiskImage, snapshots: MemorySnapshotStore) -> None:
+        """Fill this empty disk from an image."""
+        disk.copy_to(self, snapshots)
+        self._mark_durable()
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         cut = max(0, self.last_index() + 1 - entries[0].index) if entries else 0
@@ -97,7 +103,7 @@ class SimulatedLog(MemoryLogStore):
     def sync(self, then: Callable[[], None] | None = None) -> None:
         self._effects.fault_point(effects.LOG_SYNC)
         self._drive.sync()
-        self._synced_writes += self.unsynced_write_count
+        self.synced_writes += self.unsynced_write_count
         self._synced_undo_records = [*self._synced_undo_records, *self._undo_records][-MAX_SYNC_WATERMARK_LAG_WRITES:]
         super().sync()
         self._mark_durable()
@@ -133,14 +139,14 @@ class SimulatedLog(MemoryLogStore):
                 pass
             else:
                 raise self._invariants.fail("damage", f"node {self.node} accepted a partially written record")
-        kept = self._last_surviving_write(self._synced_writes + keep)
+        kept = self._last_surviving_write(self.synced_writes + keep)
         undone, self._undo_records, self._synced_undo_records = (
             self._synced_undo_records,
             [*self._synced_undo_records, *self._undo_records],
             [],
         )
-        super().crash(kept - self._synced_writes + len(undone))
-        self._synced_writes = kept
+        super().crash(kept - self.synced_writes + len(undone))
+        self.synced_writes = kept
         self._mark_durable()
 
     def _last_surviving_write(self, held: int) -> int:
@@ -149,11 +155,9 @@ class SimulatedLog(MemoryLogStore):
         All writes up to number ``held`` reached the disk. The next write is lost, but later ones may have survived.
         """
         rng = random.Random(held)  # a separate generator, so these draws do not affect the rest of the run
-        watermark = self._synced_writes - rng.randint(0, len(self._synced_undo_records))
+        watermark = self.synced_writes - rng.randint(0, len(self._synced_undo_records))
         behind = (
-            [self._synced_writes]
-            if held < self._synced_writes + self.unsynced_write_count and rng.random() < 0.5
-            else []
+            [self.synced_writes] if held < self.synced_writes + self.unsynced_write_count and rng.random() < 0.5 else []
         )
         return last_write_to_keep(held, watermark, behind)
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.effects import SideEffect
+from rayraft.lab.simulation.images import DiskImage
 from rayraft.lab.simulation.network import (
     Link,
     bridge_partition_links,
@@ -17,6 +18,7 @@ from rayraft.lab.simulation.network import (
 from rayraft.lab.simulation.node import Node
 from rayraft.lab.simulation.plan import Fault, PartitionShape, random_stream
 from rayraft.lab.simulation.quorums import may_lose_disk
+from rayraft.lab.simulation.wrong_disks import Impostor
 from rayraft.raft.types import NodeId
 
 if TYPE_CHECKING:
@@ -49,6 +51,7 @@ class FaultInjector:
         rng, timeout = self._rng, self._world.plan.election_timeout
         seconds = timeout * rng.choice((0.05, 0.3, 1.0, 3.0)) * rng.uniform(0.5, 1.5)
         inject: Callable[[Node, float], None] = getattr(self, f"_{rng.choice(self._world.plan.faults).name.lower()}")
+        self._world.trace.coverage.on_fault(max(seconds, timeout))  # even a short fault may cause an election
         inject(self._pick_target(), seconds)
         self.schedule_next_fault()
 
@@ -191,6 +194,26 @@ class FaultInjector:
             node.restart_after = seconds
             node.wrong_disk_identity = other.identity
             node.kill(Fault.CRASH.value)
+
+    def _rolled_back_disk(self, node: Node, seconds: float) -> None:
+        is_rebooted = self._rng.random() < 0.7
+        self._log(Fault.ROLLED_BACK_DISK, "node {}, machine rebooted: {}", node.id, is_rebooted)
+        node.restart_after = 3 * seconds
+        node.kill(Fault.CRASH.value)
+        Impostor(node, self._old_copy(node), node.restart_after, is_on_same_host=not is_rebooted)
+
+    def _cloned_disk(self, node: Node, seconds: float) -> None:
+        self._log(Fault.CLONED_DISK, "node {}", node.id)
+        Impostor(node, self._old_copy(node) if self._rng.random() < 0.5 else node.image(), 3 * seconds)
+
+    def _foreign_disk(self, node: Node, seconds: float) -> None:
+        self._log(Fault.FOREIGN_DISK, "node {}", node.id)
+        Impostor(node, None, seconds)
+
+    def _old_copy(self, node: Node) -> DiskImage:
+        """Return the node's disk as it was at its previous wrong-disk fault, or else at its first start."""
+        old, node.old_image = node.old_image, node.image()
+        return old
 
     def _disk_failure(self, node: Node, seconds: float) -> None:
         node.restart_after = seconds

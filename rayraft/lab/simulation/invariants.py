@@ -35,6 +35,10 @@ Numbers in parentheses refer to the invariants in the design.
 - snapshot: a snapshot is taken at a committed index, and its state and sessions match the model at that index.
 - damage: checksums detect every flipped bit and torn record, and no process starts from a corrupt disk.
 - lost disk: a node runs and sends messages only from its original disk.
+- wrong disk: an old copy of a disk takes no part once its machine or a peer has shown that it is old.
+- false alarm: a node with the right disk is never refused, and its group is never stopped.
+- growing tokens: a restored group's fencing tokens are greater than all tokens of earlier groups.
+- acknowledged writes: every write whose reply promised durability is in the final state (checked at the end of a run).
 """
 
 from __future__ import annotations
@@ -45,12 +49,22 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.disk import SimulatedLog
+from rayraft.lab.simulation.images import GroupImage, Replies, effect_of
 from rayraft.lab.simulation.logtime import LogTimeChecker
-from rayraft.lab.simulation.model import ReferenceModel, Replies
+from rayraft.lab.simulation.model import comparable_result, model_after, replies_equal
+from rayraft.lab.simulation.plan import Feature
 from rayraft.lab.simulation.quorums import is_quorum, quorums_overlap
-from rayraft.machine.calls import decode_call, decode_results, unwrap_result
-from rayraft.machine.moves.commands import READ_PAGE
-from rayraft.machine.requests import Consistency, query_header, query_packet, request_header, unpack_calls
+from rayraft.machine.calls import decode_call, decode_results
+from rayraft.machine.requests import (
+    ARCHIVE_SESSION,
+    NEW_SESSION,
+    TIMER_SESSION,
+    Consistency,
+    query_header,
+    query_packet,
+    request_header,
+    unpack_calls,
+)
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.raft import Raft
 from rayraft.raft.repairs import Repair, decode_repair
@@ -69,6 +83,7 @@ from rayraft.raft.types import (
     SnapshotMeta,
     VoteResponse,
 )
+from rayraft.storage.protocol import LogStore
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.node import CheckedMachine, Node
@@ -109,26 +124,32 @@ class ObservedNodeState:
 class Invariants:
     """Checks Raft's safety invariants across all simulated nodes. Each hook raises InvariantViolated on failure."""
 
-    def __init__(self, world: World, initial_configuration: Configuration, model: ReferenceModel) -> None:
-        self.model = model
+    def __init__(self, world: World, image: GroupImage) -> None:
+        """Extend ``world.history``, which ``image`` has passed on from earlier launches of the group."""
+        self._history = history = world.history
+        self.model = model_after(world.plan, history)
         self.fail = world.fail
         self.leader_by_term: dict[int, NodeId] = {}
-        self._world = world
+        self._world, self._use = world, world.trace.coverage.on_use
+        self._inherited_index, self._highest_old_token = len(history.entries), image.highest_old_token
+        self._inherited_term = max(disk.log.hard_state().term for disk in image.disks)
         self._nodes = world.nodes
         self._observed_node_states: dict[NodeId, ObservedNodeState] = {}
-        self._configurations = [(0, initial_configuration)]  # committed configurations, with their indexes
+        self.configurations = list(image.configurations)  # committed configurations, with their indexes
         self._candidates_by_term: dict[int, set[NodeId]] = {0: set()}  # the candidates in each term
         self._accepted_terms = {0}  # terms that some node accepted from a legitimate candidate
         self._votes: dict[tuple[NodeId, int], NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # (entry, previous term) by (index, term)
-        self._committed_entry_terms: list[int] = []  # the term of each committed entry
-        self._terms_at_commit: list[int] = []  # the term in which each entry was committed
-        self._commit_times: list[float] = []  # the time at which each entry was committed
-        self._applied_entries: list[tuple[Entry, Replies]] = []  # entries applied by at least one node, in order
+        self._committed_entry_terms = [entry.term for entry in history.entries]
+        self._terms_at_commit = [0] * self._inherited_index  # the term in which each entry was committed
+        self._commit_times = [world.now] * self._inherited_index  # the time at which each entry was committed
         self._state_digest_by_index: dict[int, bytes] = {}
         self.log_time_checker = LogTimeChecker(world, self._committed_entry_terms)
 
-    def register_node(self, node: Node) -> None:
+    def register_node(self, node: Node, log: LogStore) -> None:
+        """Start to observe a node, whose disk is about to be filled with ``log``."""
+        for entry in () if node.witness else log.entries(log.first_index(), log.last_index() + 1, 1 << 60):
+            self._entries[entry.index, entry.term] = entry, log.term(entry.index - 1)
         self.log_time_checker.update_elapsed_time()
         configuration = node.store.snapshot().configuration
         self._observed_node_states[node.id] = ObservedNodeState(node.store, configuration, configuration)
@@ -136,7 +157,7 @@ class Invariants:
     @property
     def configuration(self) -> Configuration:
         """The latest configuration that any node has committed."""
-        return self._configurations[-1][1]
+        return self.configurations[-1][1]
 
     @property
     def highest_commit_index(self) -> int:
@@ -159,6 +180,7 @@ class Invariants:
             # This node is dropping a committed entry.
             self._check_entry_in_every_quorum(first, self.configuration, without=log.node)
         if node.witness:
+            self._use(Feature.WITNESSES)
             for entry in entries:
                 self._check_witness_entry(log.node, entry)
             return
@@ -177,7 +199,7 @@ class Invariants:
         if entry.data and entry.kind is not EntryKind.CONFIGURATION:
             raise self.fail("witness", f"witness {node} stored the data of {entry}")
         known = self._entries.get((entry.index, entry.term))
-        if known is None or known[0].kind is not entry.kind:
+        if (known is None and entry.term > self._inherited_term) or (known and known[0].kind is not entry.kind):
             raise self.fail("witness", f"witness {node} stored {entry}, which no full node has written")
 
     def _check_configuration_change(self, raft: Raft, entry: Entry) -> None:
@@ -214,7 +236,7 @@ class Invariants:
 
     def before_compact(self, log: SimulatedLog, snapshot: SnapshotMeta) -> None:
         """Before the log is compacted, check that the snapshot records the membership in effect at its index."""
-        expected = next(one for index, one in reversed(self._configurations) if index <= snapshot.index)
+        expected = next(one for index, one in reversed(self.configurations) if index <= snapshot.index)
         if snapshot.configuration != expected:
             raise self.fail("configurations", f"node {log.node} stored {snapshot}, but the configuration is {expected}")
 
@@ -354,6 +376,8 @@ class Invariants:
 
     def _check_new_term(self, raft: Raft, memory: ObservedNodeState) -> None:
         node, term = raft.id, raft.term
+        if term <= self._inherited_term:
+            return
         if raft.vote == node:
             self._candidates_by_term.setdefault(term, set()).add(node)
             return
@@ -404,9 +428,9 @@ class Invariants:
             self._committed_entry_terms.append(of_entry)
             self._terms_at_commit.append(term)
             self._commit_times.append(self._world.now)
-            entry = self._entries[i, of_entry][0]
+            self._history.entries.append(entry := self._entries[i, of_entry][0])
             if entry.kind is EntryKind.CONFIGURATION:
-                self._configurations.append((i, decode_configuration(entry.data)))
+                self.configurations.append((i, decode_configuration(entry.data)))
             elif entry.kind is EntryKind.REPAIR:
                 self._check_repair(node, decode_repair(entry.data))
         self._check_entry_in_every_quorum(index, configuration)
@@ -418,7 +442,7 @@ class Invariants:
         if repair.skipped is None:
             return
         skipped = self.model.skipped_commands.setdefault(repair.index, set())
-        if repair.skipped not in skipped and repair.index <= len(self._applied_entries):
+        if repair.skipped not in skipped and repair.index < len(self._history.states):
             raise self.fail("repairs", f"node {node} committed {repair}, but another node has applied that entry")
         skipped.add(repair.skipped)
 
@@ -456,12 +480,10 @@ class Invariants:
             raise self.fail("state machine safety", f"node {node} applied index {index} after {memory.applied}")
         if index > self.highest_commit_index or self._committed_entry_terms[index - 1] != entry.term:
             raise self.fail("state machine safety", f"node {node} applied {entry}, which is not committed")
-        if index <= len(self._applied_entries):
-            known, _ = self._applied_entries[index - 1]
-            if known is not entry and known != entry and not self._nodes[node].witness:
-                raise self.fail(
-                    "state machine safety", f"node {node} applied {entry}, but another node applied {known}"
-                )
+        known = self._history.entries[index - 1]
+        is_restored = index <= self._inherited_index and effect_of(known) == effect_of(entry)
+        if known is not entry and known != entry and not is_restored and not self._nodes[node].witness:
+            raise self.fail("state machine safety", f"node {node} applied {entry}, but {known} is committed")
 
     def after_apply(self, node: NodeId, entry: Entry, replies: Replies) -> None:
         index = self._observed_node_states[node].applied = entry.index
@@ -469,16 +491,28 @@ class Invariants:
             if replies:
                 raise self.fail("witness", f"witness {node} replied with {replies}")
             return
-        if index <= len(self._applied_entries):
-            _, known = self._applied_entries[index - 1]
-            if not self.model.replies_equal(known, replies):
-                raise self.fail(
-                    "state machine safety", f"node {node} produced different replies at index {index}: {replies}"
-                )
-            return
-        self._applied_entries.append((entry, replies))
+        if index == len(self._history.states):
+            self._on_first_apply(self._nodes[node], entry, replies)
+        elif not replies_equal(self._history.states[index].replies, replies):
+            raise self.fail(
+                "state machine safety", f"node {node} produced different replies at index {index}: {replies}"
+            )
+
+    def _on_first_apply(self, node: Node, entry: Entry, replies: Replies) -> None:
+        assert node.machine is not None
         if wrong := self.model.apply(entry, replies):
-            raise self.fail("exactly once", f"node {node} at index {index}: {wrong}")
+            raise self.fail("exactly once", f"node {node.id} at index {entry.index}: {wrong}")
+        before, after = self._history.states[-1], self.model.state(replies, node.machine.services.last_token)
+        self._history.states.append(after)
+        if before.last_token != after.last_token <= self._highest_old_token:
+            raise self.fail("growing tokens", f"token {after.last_token} is not greater than an earlier group's")
+        if after.version != before.version:
+            self._world.trace.event_counts["class upgrades"] += 1
+            self._use(Feature.UPGRADES)
+        if not node.machine.is_in_memory and after.data != before.data:
+            self._use(Feature.DISK)
+        if self._world.plan.has(Feature.TIMERS) and any(key[0] == TIMER_SESSION for key, _ in replies):
+            self._use(Feature.TIMERS)
 
     def after_snapshot_save(self, node: NodeId, machine: CheckedMachine) -> None:
         index, digest = self._observed_node_states[node].applied, machine.digest()
@@ -493,10 +527,10 @@ class Invariants:
             raise self.fail("state machine safety", f"node {node}'s state at index {index} differs from another node's")
 
     def _check_matches_model(self, node: NodeId, index: int, machine: CheckedMachine) -> None:
-        state, sessions = self.model.state_by_index[index]
-        table = machine.sessions
+        state, table = self._history.states[index], machine.sessions
+        sessions = state.sessions
         if (
-            machine.state() != state
+            (machine.state(), machine.machine.version) != (state.data, state.version)
             or len(table) != len(sessions)
             or any(table.last_applied_request(one) != number for one, number in sessions.items())
         ):
@@ -512,7 +546,8 @@ class Invariants:
         self._check_matches_model(node, snapshot.index, machine)
         if snapshot.index < memory.applied:
             raise self.fail("monotonic", f"node {node} rolled back from {memory.applied} to snapshot {snapshot.index}")
-        if self._state_digest_by_index.get(snapshot.index) != digest:
+        is_inherited = snapshot.index <= self._inherited_index
+        if self._state_digest_by_index.get(snapshot.index, digest if is_inherited else None) != digest:
             raise self.fail("snapshot", f"node {node} restored a state at index {snapshot.index} that was never saved")
         memory.applied = snapshot.index
 
@@ -538,22 +573,27 @@ class Invariants:
         applied = self._observed_node_states[node].applied
         if applied < least:
             raise self.fail(name, f"node {node} served a {how.name} read at index {applied}; expected at least {least}")
-        state, _ = self.model.state_by_index[applied]
+        if how is Consistency.LEASE and self._world.plan.max_clock_drift is not None:
+            self._use(Feature.LEASES)
+        state = self._history.states[applied]
         calls = [decode_call(call) for call in unpack_calls(query_packet(queries))]
-        if calls[0].method == READ_PAGE:  # the target of the move checks it, and so do later reads
+        if any(call.method != "get" for call in calls):  # the model computes no other query
             return
-        expected = [state.get(*call.args) for call in calls]
-        given = [unwrap_result(result) for result in decode_results(answer[1:])]
+        expected = [state.fenced or state.data.get(*call.args) for call in calls]
+        given = [comparable_result(result) for result in decode_results(answer[1:])]
         if given != expected:
             raise self.fail(name, f"node {node} returned {given} at index {applied}; expected {expected}")
 
     def on_command_reply(self, node: NodeId, request: bytes, answer: bytes) -> None:
         """Check that a successful command reply equals the first reply to that request. Session opens are exempt."""
         key = request_header(request).key
-        if key[0] and not self.model.is_first_reply(key, answer):
+        if key[0] not in (NEW_SESSION, ARCHIVE_SESSION) and not self.model.is_first_reply(key, answer):
             raise self.fail(
                 "exactly once", f"node {node} replied to {key} with {answer!r}, which is not the first reply"
             )
+
+    def on_archived_reply(self, node: NodeId, committed: int, envelope: bytes, answer: bytes) -> None:
+        raise self.fail("no unexpected error", f"node {node} answered an archived call without an archive")
 
 
 def holds_lease(raft: Raft, now: float) -> bool:

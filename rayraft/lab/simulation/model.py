@@ -1,95 +1,41 @@
-"""The simulator's replicated objects, and the reference models that replies and states are checked against."""
+"""The reference models that replies and states are checked against."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
-from rayraft.lab.simulation.plan import Plan
+from rayraft.errors import UpgradeFailed
+from rayraft.lab.simulation.images import History, Replies, State
+from rayraft.lab.simulation.machines import comparable_state, initial_machine
+from rayraft.lab.simulation.objects import TIMER_COUNT_KEY, TIMER_DELAY_SECONDS
+from rayraft.lab.simulation.plan import Feature, Plan
+from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import REJECTED_CALL, Raised, decode_call, decode_results
-from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.feed import NumberedEvent
-from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.keyvalue_disk import DiskKeyValue
-from rayraft.machine.marks import command
-from rayraft.machine.moment import after
-from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.requests import (
+    ARCHIVE_SESSION,
     CLOSE_SESSION,
     NEW_SESSION,
     TIMER_SESSION,
+    CommandBatch,
     RequestKey,
     Status,
     decode_batch,
     pack_calls,
     request_commands,
     request_header,
+    request_packet,
 )
-from rayraft.machine.state import object_state
+from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import Entry, EntryKind
 
 HOUR_MS = 3_600_000  # ms
-MAX_RETAINED_WATCH_EVENTS = 4  # a small feed, so that watches fall behind
 SKIPPED_COMMAND_RESULT = "skipped by an operator"
-TIMER_COUNT_KEY = "rung"  # the key under which `Ringing` counts its timer calls
-TIMER_DELAY_SECONDS = 0.3
-
-Replies: TypeAlias = list[tuple[RequestKey, bytes]]
-
-
-class Notebook(KeyValue):
-    """The simulator's replicated object: a key-value store that also supports lists."""
-
-    @command(key="key")
-    def append(self, key: str, item: Any) -> int:
-        items = self._data.get(key, [])
-        self._set(key, [*items, item])
-        return len(items) + 1
-
-
-class Ringing(Notebook):
-    """A key-value store in which each append schedules a timer (`rayraft.after`) that increments a counter."""
-
-    @command
-    def append(self, key: str, item: Any) -> int:
-        after(TIMER_DELAY_SECONDS * (item + 1), self.ring, item)
-        return super().append(key, item)
-
-    def ring(self, item: int) -> None:
-        count, _ = self._data.get(TIMER_COUNT_KEY, (0, 0))
-        self._set(TIMER_COUNT_KEY, (count + 1, item))
-
-
-class DiskNotebook(DiskKeyValue, Notebook):
-    """A `Notebook` whose data is in a `DiskDict`. A simulated node has no RocksDB, so snapshots contain the rows."""
-
-
-class DiskRinging(DiskKeyValue, Ringing):
-    """A `Ringing` store whose data is in a `DiskDict`."""
-
-
-def _object_class(plan: Plan) -> type:
-    if plan.with_workers:
-        return Coordinator
-    if plan.with_disk_dict:
-        return DiskRinging if plan.with_timers else DiskNotebook
-    return Ringing if plan.with_timers else Notebook
-
-
-def initial_machine(plan: Plan) -> ObjectMachine:
-    """Return a simulated group's initial state machine. A shard that is added by resharding owns no keys at first."""
-    machine = ObjectMachine(_object_class(plan))
-    if plan.shard is not None:
-        number, of = plan.shard
-        machine.services.shard.assign(number, of, empty=number >= of)
-    return machine
-
-
-def comparable_state(machine: ObjectMachine) -> dict[str, Any]:
-    """Return the replicated object's state in a comparable form."""
-    if isinstance(machine._object, DiskKeyValue):
-        return dict(machine._object._data.items())
-    return {"digest": machine.digest()} if isinstance(machine._object, Coordinator) else object_state(machine._object)
+REFUSED_UPGRADE_RESULT = "upgrade refused"
 
 
 @dataclass(slots=True)
@@ -103,39 +49,44 @@ class Session:
 class ReferenceModel:
     """An independent implementation of the state machine that applies committed entries to plain dicts.
 
-    It shares no code with `rayraft.machine`, except for decoding requests and replies.
+    It shares no code with `rayraft.machine`, except for decoding requests and replies, and the archive's state.
 
     1. A request changes the state only if its sequence number directly follows the session's last applied one.
     2. The first reply to (session, sequence number) is the only successful one.
     3. A command that an operator has skipped changes nothing, and its reply reports the skip.
     4. A session lasts until it is ended, or until it has been unused for longer than its TTL in log time.
-    5. With ``rings``, each timer fires once, and not before it is due. ``pending_timers`` holds the calls
-       that have not run yet.
+    5. Each timer fires once, and not before it is due. ``pending_timers`` holds the calls that have not run yet.
+    6. A fenced group runs none of the object's commands.
     """
 
-    def __init__(self, *, rings: bool = False) -> None:
-        self.with_timers = rings
+    def __init__(self, plan: Plan) -> None:
+        self._has_timers = plan.has(Feature.TIMERS)
         self.pending_timers: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
         self._timers_scheduled = 0
-        self.state: dict[str, Any] = {}
-        # State and sessions after each index.
-        self.state_by_index: list[tuple[dict[str, Any], dict[int, int]]] = [({}, {})]
+        self._data: dict[str, Any] = {}
+        self.version = 0  # the number of upgrades
+        self.archive = ArchiveState()
         self.first_reply: dict[RequestKey, bytes] = {}
+        self.index_by_request: dict[RequestKey, int] = {}
         self.skipped_commands: dict[int, set[tuple[int, int]]] = {}  # (request, call) positions by index
         self.sessions: dict[int, Session] = {}  # open sessions
         self.time = 0  # the latest log time
 
+    @property
+    def data(self) -> dict[str, Any]:
+        return dict(self._data)  # values are never mutated, so a shallow copy is enough
+
+    def state(self, replies: Replies, last_token: int) -> State:
+        sessions = {number: session.last_applied_sequence for number, session in self.sessions.items()}
+        return State(self.data, self.version, sessions, self.archive.fenced, last_token, replies)
+
     def apply(self, entry: Entry, replies: Replies) -> str:
         """Apply the next entry and check a node's replies. Return the mismatch, or an empty string."""
-        wrong = self._apply_entry(entry, replies)
-        applied = {number: session.last_applied_sequence for number, session in self.sessions.items()}
-        self.state_by_index.append((dict(self.state), applied))  # values are never mutated, so a shallow copy is enough
-        return wrong
-
-    def _apply_entry(self, entry: Entry, replies: Replies) -> str:
         if entry.kind is not EntryKind.COMMAND:
             return "got a reply to an entry without commands" if replies else ""
-        batch = decode_batch(entry.data)
+        return self._apply_batch(entry.index, decode_batch(entry.data), replies)
+
+    def _apply_batch(self, index: int, batch: CommandBatch, replies: Replies) -> str:
         requests = batch.requests
         self.time = max(self.time, batch.time)
         # Sessions expire by log time (thesis §6.3).
@@ -144,11 +95,13 @@ class ReferenceModel:
         }
         if len(requests) != len(replies):
             return f"got {len(replies)} replies to {len(requests)} requests"
-        skipped = self.skipped_commands.get(entry.index, set())
+        skipped = self.skipped_commands.get(index, set())
         for position, (request, (key, answer)) in enumerate(zip(requests, replies, strict=True)):
             wrong = self._apply_request(request, key, answer, {call for at, call in skipped if at == position})
             if wrong:
                 return f"{key}: {wrong}"
+            if key in self.first_reply:
+                self.index_by_request.setdefault(key, index)
         return ""
 
     def _apply_request(self, request: bytes, key: RequestKey, answer: bytes, skipped: set[int]) -> str:
@@ -158,6 +111,11 @@ class ReferenceModel:
         status, body = Status(answer[0]), answer[1:]
         if owner == TIMER_SESSION:
             return self._fire_timers(request_commands(request))
+        if owner == ARCHIVE_SESSION:
+            self.archive.apply(control := decode_control(request))
+            if isinstance(control, Attach) and control.restored:
+                self.sessions = {}
+            return ""
         if owner == NEW_SESSION:
             opened = int.from_bytes(body, "little")
             if status is not Status.OK or opened in self.sessions:
@@ -192,14 +150,11 @@ class ReferenceModel:
         ]
         if status is not Status.OK:
             return f"got {status.name} {body!r}; expected {expected}"
-        results = [_comparable(result) for result in decode_results(body)]
+        results = [comparable_result(result) for result in decode_results(body)]
         return "" if results == expected else f"got {results}; expected {expected}"
 
-    def replies_equal(self, replies: Replies, others: Replies) -> bool:
-        return replies == others
-
     def is_first_reply(self, key: RequestKey, answer: bytes) -> bool:
-        return key in self.first_reply and self.replies_equal([(key, self.first_reply[key])], [(key, answer)])
+        return key in self.first_reply and replies_equal([(key, self.first_reply[key])], [(key, answer)])
 
     def _is_wrong_shard(self, session: int, request: bytes) -> bool:
         """Return whether this request, or an earlier one in its session, uses keys that another shard owns."""
@@ -213,20 +168,25 @@ class ReferenceModel:
             due, item = self.pending_timers.pop(number)
             if due > self.time:
                 return f"timer {number} fired at {self.time} but is due at {due}"
-            count, _ = self.state.get(TIMER_COUNT_KEY, (0, 0))
-            self.state[TIMER_COUNT_KEY] = (count + 1, item)
+            count, _ = self._data.get(TIMER_COUNT_KEY, (0, 0))
+            self._data[TIMER_COUNT_KEY] = (count + 1, item)
         return ""
 
     def _apply_call(self, data: bytes) -> Any:
         method, args, _ = decode_call(data)
         if method == REJECTED_CALL:
             return args[0]
-        key, state = args[0], self.state
+        if method == UPGRADE_COMMAND:
+            self.version += (is_current := args[0] == self.version)
+            return self.version if is_current else REFUSED_UPGRADE_RESULT
+        if self.archive.fenced or method == "draw_token":
+            return self.archive.fenced or None
+        key, state = args[0], self._data
         if method == "increment":
             state[key] = state.get(key, 0) + args[1]
             return state[key]
         if method == "append":
-            if self.with_timers:
+            if self._has_timers:
                 self._timers_scheduled += 1
                 self.pending_timers[self._timers_scheduled] = (
                     self.time + int(TIMER_DELAY_SECONDS * (args[1] + 1) * 1000),
@@ -244,40 +204,92 @@ class ReferenceModel:
         return None
 
 
-def _comparable(result: Any) -> Any:
-    """Return a result in a comparable form. An error becomes its message, or `SKIPPED_COMMAND_RESULT` for a skipped
-    command.
-    """
+def comparable_result(result: Any) -> Any:
+    """Return a result in a form that does not depend on where an error was raised."""
     if type(result) is not Raised:
         return result
-    text = str(result.error())
-    return SKIPPED_COMMAND_RESULT if SKIPPED_COMMAND_RESULT in text else text
+    if isinstance(error := result.error(), UpgradeFailed):
+        return REFUSED_UPGRADE_RESULT
+    return SKIPPED_COMMAND_RESULT if SKIPPED_COMMAND_RESULT in str(error) else str(error)
+
+
+def replies_equal(replies: Replies, others: Replies) -> bool:
+    """Return whether the replies are equal, ignoring pickle encoding and where errors were raised."""
+    return replies == others or [*map(_decode_reply, replies)] == [*map(_decode_reply, others)]
+
+
+def _decode_reply(reply: tuple[RequestKey, bytes]) -> Any:
+    key, answer = reply
+    if answer[0] != Status.OK or len(answer) < 2 or key[0] == NEW_SESSION:
+        return reply
+    return key, [*map(comparable_result, decode_results(answer[1:]))]
 
 
 class ShadowMachineModel(ReferenceModel):
     """A reference model that gets its expected results from an extra instance of the real state machine.
 
-    Simulations of locks, queues and sharded objects use this model. It tracks sessions like `ReferenceModel` and
-    records every emitted event. Results are not computed independently, but the nodes' results must match them, and the
-    clients check their consequences (`rayraft.lab.simulation.workers.WorkerInvariants`).
+    Coordinators and shards use this model. It tracks sessions like `ReferenceModel` and records every emitted event.
+    Results are not computed independently, but the nodes' results must match them, and the clients check their
+    consequences. ``on_move`` is called whenever keys move into or out of the shard.
     """
 
     def __init__(self, plan: Plan) -> None:
-        super().__init__()
+        super().__init__(plan)
         self.machine = initial_machine(plan)
+        self.shard = self.machine.services.shard
         self.emitted_events: list[NumberedEvent] = []  # every event emitted so far
-        self.state = comparable_state(self.machine)
+        self.on_move: Callable[[], None] = lambda: None
+        self._rejected_sessions: set[int] = set()
+        self._cached_data: dict[str, Any] | None = None
 
-    def _apply_entry(self, entry: Entry, replies: Replies) -> str:
-        wrong = super()._apply_entry(entry, replies)
+    @property
+    def data(self) -> dict[str, Any]:
+        if self._cached_data is None:
+            self._cached_data = comparable_state(self.machine)
+        return self._cached_data
+
+    def _apply_batch(self, index: int, batch: CommandBatch, replies: Replies) -> str:
+        before = self.shard.last_move, self.shard.phase
+        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time = max(self.time, batch.time), batch.founded
+        wrong = super()._apply_batch(index, batch, replies)
         self.emitted_events += self.machine.services.feed.events_after(len(self.emitted_events))
-        self.state = comparable_state(self.machine)
+        self.version = self.machine.version
+        if (self.shard.last_move, self.shard.phase) != before:
+            self.machine.mover.check()
+            self.on_move()
         return wrong
 
+    def _is_wrong_shard(self, session: int, request: bytes) -> bool:
+        if self.shard.owned_slots is not None and session not in self._rejected_sessions:
+            try:
+                self.machine.decode_packet_calls(request_packet(request))
+            except Elsewhere:
+                self._rejected_sessions.add(session)
+        return session in self._rejected_sessions
+
     def _fire_timers(self, calls: list[bytes]) -> str:
-        self.machine.apply(pack_calls(calls))
+        self._run(calls)
         return ""
 
     def _apply_call(self, data: bytes) -> Any:
-        [result] = decode_results(self.machine.apply(pack_calls([data])))
-        return _comparable(result)
+        [result] = decode_results(self._run([data]))
+        return comparable_result(result)
+
+    def _run(self, calls: list[bytes]) -> bytes:
+        self._cached_data = None
+        self.machine.reject_calls(self.archive.fenced)
+        return self.machine.apply(pack_calls(calls))
+
+
+def model_after(plan: Plan, history: History) -> ReferenceModel:
+    """Return the model of a group that has applied ``history``."""
+    has_shadow = plan.has(Feature.COORDINATION) or plan.has(Feature.SHARDS)
+    model = ShadowMachineModel(plan) if has_shadow else ReferenceModel(plan)
+    model.skipped_commands = history.skipped_commands
+    for entry, state in zip(history.entries, history.states[1:], strict=False):
+        model.apply(entry, state.replies)
+        if state.is_backup:
+            model.sessions, model.archive = {}, ArchiveState()
+    if not history.states:
+        history.states.append(model.state([], 0))
+    return model

@@ -21,12 +21,14 @@ from rayraft.lab.simulation.effects import (
     Crash,
     SideEffectTracker,
 )
+from rayraft.lab.simulation.images import WALL_CLOCK_START, DiskImage, Replies
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.model import MAX_RETAINED_WATCH_EVENTS, Replies, comparable_state, initial_machine
+from rayraft.lab.simulation.machines import MAX_RETAINED_WATCH_EVENTS, Hazards, comparable_state, initial_machine
 from rayraft.lab.simulation.network import Clock
-from rayraft.lab.simulation.plan import Fault, random_stream
+from rayraft.lab.simulation.plan import Fault, Feature, random_stream
 from rayraft.lab.simulation.quorums import is_admin_request_survivable
-from rayraft.machine.objects import ObjectMachine
+from rayraft.lab.simulation.wrong_disks import Batch, GuardedDisk
+from rayraft.machine.archived_calls import ENVELOPE_PREFIX
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.raft import Raft
@@ -39,7 +41,6 @@ if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
 
 GROUP_NAME = "simulated"
-WALL_CLOCK_START = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch
 LOG_CHECK_INTERVAL_ITERATIONS = 16  # iterations between full checks of the in-memory log
 RESTART_DELAY_SECONDS = 0.2  # seconds before restarting a process that could not load a class
 BUSY_LOOP_ITERATIONS, BUSY_LOOP_SECONDS = 4096, 0.05  # this many iterations in this little time indicate a busy loop
@@ -66,9 +67,9 @@ class CheckedMachine(ReplicatedMachine):
 
     __slots__ = ("_node",)
 
-    def __init__(self, node: Node, machine: ObjectMachine | None = None) -> None:
-        machine = machine or initial_machine(node.world.plan)
-        if node.world.plan.with_workers:
+    def __init__(self, node: Node) -> None:
+        machine = initial_machine(node.world.plan, node.hazards)
+        if node.world.plan.has(Feature.COORDINATION):
             machine.services.feed.max_events = MAX_RETAINED_WATCH_EVENTS
         super().__init__(machine)
         self._node = node
@@ -77,13 +78,10 @@ class CheckedMachine(ReplicatedMachine):
         node = self._node
         node.effects.fault_point(APPLY_ENTRY)
         node.world.invariants.before_apply(node.id, entry)
-        replies = self.apply_unchecked(entry)
+        replies = super().apply(entry)
         node.world.invariants.after_apply(node.id, entry, replies)
         node.effects.fault_point(APPLY_ENTRY)
         return replies
-
-    def apply_unchecked(self, entry: Entry) -> Replies:
-        return super().apply(entry)
 
     def save(self, stream: BinaryIO) -> None:
         super().save(stream)
@@ -97,7 +95,8 @@ class CheckedMachine(ReplicatedMachine):
 
     def state(self) -> dict[str, Any]:
         """Return the replicated object's state, for comparison with the model."""
-        return {} if self._node.witness and self._node.world.plan.with_workers else comparable_state(self.machine)
+        is_coordinator = self._node.world.plan.has(Feature.COORDINATION)
+        return {} if self._node.witness and is_coordinator else comparable_state(self.machine)
 
 
 class Node:
@@ -107,14 +106,17 @@ class Node:
     next iteration receives them all.
     """
 
-    cluster_id = ""  # only a group with an archive needs one
+    drive: Drive
+    store: SimulatedLog
+    hazards: Hazards
+    guarded: GuardedDisk | None
 
-    def __init__(self, world: World, node: NodeId, initial_configuration: Configuration, *, witness: bool) -> None:
-        """Create a node with an empty disk. ``initial_configuration`` is empty if the node joins a running group."""
-        plan = world.plan
+    def __init__(self, world: World, node: NodeId, disk: DiskImage) -> None:
+        """Create a node with an empty disk, which its world then fills from ``disk``."""
+        plan, initial_configuration = world.plan, disk.log.snapshot().configuration
         self.id = node
         self.world = world
-        self.witness = witness
+        self.witness, self.old_image = disk.is_witness, disk
         self.identity: Identity | None = Identity(
             group=GROUP_NAME,
             cluster_id=GROUP_NAME,
@@ -128,20 +130,24 @@ class Node:
             None  # another node's disk, which the next process opens instead of its own
         )
         self._damage_disk_on_exit: Callable[[], None] | None = None  # damages the disk once the process has exited
-        self.removed = False  # removed from the group and permanently stopped
-        self.disk_damage = ""  # why the disk is permanently unusable, or empty if it is intact
+        self.removed = not disk.is_usable  # removed from the group and permanently stopped
+        self.disk_damage = (
+            "" if disk.is_usable else "its disk is lost"
+        )  # why the disk is permanently unusable, or empty if it is intact
         self.effects = SideEffectTracker()
         self.rng = random_stream(plan.seed, f"node {node}")
         self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)
         self.clock = Clock(self.rng.uniform(0, 1000), plan.draw_clock_rate(self.rng))
         self.wall_clock_skew = self.rng.uniform(-0.5, 0.5)
         self._create_empty_disk(initial_configuration)
+        self.hazards = Hazards(self)
+        self.guarded = GuardedDisk(self, disk.lineage) if plan.has(Feature.WRONG_DISKS) else None
         self.replica: Replica | None = None
         self.machine: CheckedMachine | None = None
         self.incarnation = 0
         self.snapshots_installed = 0  # snapshots received from a leader
         self.restart_after = 0.0
-        self._inbox: list[AnyMessage | ClientCall] = []
+        self._inbox: list[AnyMessage | Batch | ClientCall] = []
         self._busy_until = 0.0
         self._wake_at = math.inf
         self._iteration_count = 0
@@ -152,6 +158,15 @@ class Node:
         self.store = SimulatedLog(self.id, initial_configuration, self.drive, self.world.invariants)
         self.snapshots = SimulatedSnapshots(self.drive, self.world.plan.snapshot_chunk_bytes)
         self.poison_command_record = CrashRecord()
+
+    def image(self) -> DiskImage:
+        """Return a copy of the disk, including its unsynced writes."""
+        image = DiskImage.empty(self.store.snapshot().configuration, is_witness=self.witness)
+        image.is_usable, image.synced_writes = self.usable, self.store.synced_writes
+        if self.usable:
+            DiskImage(self.witness, self.store, self.snapshots).copy_to(image.log, image.snapshots)
+            image.lineage = None if self.guarded is None else self.guarded.files.newest
+        return image
 
     def clock_now(self) -> float:
         return self.clock.read(self.world.scheduler.now)
@@ -187,10 +202,10 @@ class Node:
         self._inbox.clear()
         self.effects.iteration_seconds = 0.0
         snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, world.scheduler)
-        self.machine = world.new_state_machine(self)
+        self.machine = CheckedMachine(self)
         try:
             self._open_disk()
-            self.replica = Replica(
+            replica = Replica(
                 world.plan.replica_config(self.id),
                 self.store,
                 self.snapshots,
@@ -201,9 +216,12 @@ class Node:
                 now=self.clock_now(),
                 wall_clock=lambda: WALL_CLOCK_START + world.now + self.wall_clock_skew,
                 clock=lambda: self.clock.read(world.scheduler.now + self.effects.iteration_seconds),
-                deaths=CrashMarker(self.poison_command_record) if world.plan.detects_poison_commands else None,
-                cluster_id=self.cluster_id,
+                deaths=CrashMarker(self.poison_command_record) if world.plan.poison_share else None,
+                cluster_id=world.cluster_id,
             )
+            if self.guarded is not None:
+                self.guarded.open(replica.raft, partial(self._receive, replica))
+            self.replica = replica
         except Crash:
             self._terminate("crash in a turn", "crashes during startup")
             return
@@ -285,6 +303,8 @@ class Node:
         self.drive.fail_next_sync = False
         self.store.crash(kept, self.rng)
         self.snapshots.crash()
+        if self.guarded is not None:
+            self.guarded.crash()
         if self._damage_disk_on_exit is not None:
             self._damage_disk_on_exit()
             self._damage_disk_on_exit = None
@@ -331,7 +351,7 @@ class Node:
 
     # --- event loop ---------------------------------------------------------------------------------------------------
 
-    def deliver(self, item: AnyMessage | ClientCall) -> None:
+    def deliver(self, item: AnyMessage | Batch | ClientCall) -> None:
         """Receive a message or a request. It is dropped if the process is down."""
         if self.replica is None:
             return
@@ -356,7 +376,7 @@ class Node:
         now = self.world.scheduler.now
         if self._busy_until > now:
             self._schedule_iteration_at(self._busy_until)
-        elif self._inbox or self.clock.read(now) >= self.replica.next_deadline:
+        elif self._inbox or self.clock.read(now) >= self._next_deadline(self.replica):
             self._run_iteration()
         else:
             self._schedule_wake()
@@ -364,9 +384,16 @@ class Node:
     def _schedule_wake(self) -> None:
         if self.replica is None:
             return
-        due = self._busy_until if self._inbox else self.clock.simulated_time_at_reading(self.replica.next_deadline)
+        due = (
+            self._busy_until if self._inbox else self.clock.simulated_time_at_reading(self._next_deadline(self.replica))
+        )
         if due < self._wake_at:
             self._schedule_iteration_at(max(due, self._busy_until, self.world.scheduler.now + 1e-6))
+
+    def _next_deadline(self, replica: Replica) -> float:
+        return (
+            replica.next_deadline if self.guarded is None else min(replica.next_deadline, self.guarded.guard.next_tick)
+        )
 
     def _run_iteration(self) -> None:
         replica, world, effects = self.replica, self.world, self.effects
@@ -377,6 +404,8 @@ class Node:
         try:
             self._drain_inbox(replica)
             replica.turn(self.clock.read(now))
+            if self.guarded is not None:
+                self.guarded.after_turn(replica.raft.now)
         except Crash:
             ended = "crash in a turn"
         except DiskFailed:
@@ -408,10 +437,13 @@ class Node:
     def _drain_inbox(self, replica: Replica) -> None:
         inbox, self._inbox = self._inbox, []
         for item in inbox:
-            if not isinstance(item, ClientCall):
-                replica.receive(item)
-                if type(item) is Heartbeat:
-                    self.world.invariants.log_time_checker.on_heartbeat(self, item)
+            if isinstance(item, Batch):
+                assert self.guarded is not None
+                self.guarded.guard.receive(item.messages)
+            elif not isinstance(item, ClientCall):
+                self._receive(replica, item)
+            elif self.guarded is not None and self.guarded.guard.error is not None:
+                self._reply_callback(item)(reply(Status.FAILED))
             elif item.kind is RequestKind.READ:
                 replica.query(item.data, self._reply_callback(item))
             elif item.kind is RequestKind.COMMAND:
@@ -420,6 +452,11 @@ class Node:
                 replica.watch(item.data, self._reply_callback(item))
             elif is_admin_request_survivable(self.world.nodes, replica.raft.configuration, item.data):
                 replica.order(item.data, self._reply_callback(item))
+
+    def _receive(self, replica: Replica, message: AnyMessage) -> None:
+        replica.receive(message)
+        if type(message) is Heartbeat:
+            self.world.invariants.log_time_checker.on_heartbeat(self, message)
 
     def _check_after_iteration(self, replica: Replica, now: float, *, completed: bool) -> None:
         world, raft, log = self.world, replica.raft, replica.raft.log
@@ -441,11 +478,14 @@ class Node:
         if completed and self._iteration_count % LOG_CHECK_INTERVAL_ITERATIONS == 0:
             try:
                 replica.check()
+                if self.guarded is not None:
+                    self.guarded.guard.check()
             except AssertionError as error:
                 raise self._unexpected_error(error) from error
 
     def _unexpected_error(self, error: Exception) -> InvariantViolated:
-        return self.world.fail("no unexpected error", f"node {self.id}: {type(error).__name__}: {error}")
+        name = "false alarm" if isinstance(error, LostDisk) else "no unexpected error"
+        return self.world.fail(name, f"node {self.id}: {type(error).__name__}: {error}")
 
     # --- outgoing messages and replies --------------------------------------------------------------------------------
 
@@ -456,9 +496,11 @@ class Node:
         at = world.scheduler.now + effects.iteration_seconds
         for message in messages:
             effects.fault_point(SEND_MESSAGE)
-            invariants.before_send(store, message)
-            dst = message.dst
-            network.send((self.id, dst), at, nodes[dst].deliver, message)
+            if self.guarded is None:
+                invariants.before_send(store, message)
+                network.send((self.id, message.dst), at, nodes[message.dst].deliver, message)
+            else:
+                self.guarded.send(message, at)
         effects.fault_point(SEND_MESSAGE)
 
     def _reply_callback(self, call: ClientCall) -> Callable[[bytes], None]:
@@ -468,7 +510,9 @@ class Node:
 
         def answer(data: bytes) -> None:
             self.effects.fault_point(SEND_REPLY)
-            if data[0] == Status.OK and call.kind is RequestKind.READ:
+            if data[0] == Status.OK and call.data[:1] == ENVELOPE_PREFIX and call.kind is RequestKind.READ:
+                invariants.on_archived_reply(self.id, committed, call.data, data)
+            elif data[0] == Status.OK and call.kind is RequestKind.READ:
                 invariants.on_read_reply(self.id, committed, call.data, data)
             elif data[0] == Status.OK and call.kind is RequestKind.COMMAND:
                 invariants.on_command_reply(self.id, call.data, data)

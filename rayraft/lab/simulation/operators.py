@@ -6,8 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rayraft.lab.simulation.invariants import is_former_member
+from rayraft.lab.simulation.machines import POISON
 from rayraft.lab.simulation.node import ClientCall, RequestKind
-from rayraft.lab.simulation.plan import AdminOperation, random_stream
+from rayraft.lab.simulation.plan import AdminOperation, Feature, random_stream
 from rayraft.lab.simulation.quorums import MAX_VOTERS
 from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
@@ -21,6 +23,7 @@ from rayraft.replica.administration import (
     TransferLeadership,
     encode_admin_request,
 )
+from rayraft.replica.call_by_call import encoded_call_at
 from rayraft.replica.repair_decision import Goal, RepairVerdict, decide, furthest_stuck
 from rayraft.replica.status import ReplicaStatus
 
@@ -41,9 +44,9 @@ class Operators:
     operation is not possible now.
     """
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._rng = random_stream(world.plan.seed, "operators")
+    def __init__(self, world: World, number: int) -> None:
+        self._world, self._number = world, number
+        self._rng = random_stream(world.plan.seed, f"operator {number}" if number else "operators")
 
     def schedule_next_request(self) -> None:
         self._world.scheduler.after(
@@ -65,6 +68,7 @@ class Operators:
         leaders = [node for node in world.usable_nodes if node.is_leader]
         node = self._rng.choice(leaders or world.usable_nodes)
         world.trace.log_fault(f"operator: {what.value}", "{}, at node {}", request, node.id)
+        world.on_operator_request(self._number)
         world.send(
             OPERATOR_NETWORK_ADDRESS,
             node.id,
@@ -75,12 +79,14 @@ class Operators:
         status = Status(data[0])
         self._world.trace.event_counts[f"admin requests: {status.name.lower()}"] += 1
         self._world.trace.log("operator: {}: {}", what.value, status.name)
+        if status is Status.OK:
+            self._world.trace.coverage.on_use(Feature.MEMBERSHIP)
 
     # --- node selection -----------------------------------------------------------------------------------------------
 
     def _new_node(self, *, witness: bool = False) -> NodeId | None:
         world = self._world
-        return world.add_node(Configuration(), witness=witness) if len(world.nodes) < MAX_NODES else None
+        return world.add_node(witness=witness) if len(world.nodes) < MAX_NODES else None
 
     def _pick_member_to_remove(self, configuration: Configuration) -> NodeId | None:
         """Return a member that can be removed, or None. Prefer a member that has lost its disk."""
@@ -163,17 +169,16 @@ class RepairOperator:
     twice or not at all. It reads the statuses one at a time, so they are never a consistent view.
     """
 
-    def __init__(self, world: World, number: int, poison: str, is_stopped: Callable[[], bool] = lambda: False) -> None:
-        """``poison`` is the text that the description of a poison command contains."""
-        self._world, self._poison, self._is_stopped = world, poison, is_stopped
-        self._address = OPERATOR_NETWORK_ADDRESS - number
+    def __init__(self, world: World, number: int) -> None:
+        self._world, self._number = world, number
+        self._address = OPERATOR_NETWORK_ADDRESS - 1 - number
         self._rng = random_stream(world.plan.seed, f"repair operator {number}")
         self._statuses: dict[NodeId, ReplicaStatus] = {}
         self._goal: Goal | None = None
         self._step()
 
     def _step(self) -> None:
-        if self._is_stopped():
+        if self._world.is_stopped:
             return
         self._read_statuses()
         stall = self._pursue_goal()
@@ -203,7 +208,8 @@ class RepairOperator:
         return stall
 
     def _is_gone(self, node: NodeId) -> bool:
-        return not self._world.nodes[node].usable
+        """A removed node that never learns of its removal keeps running."""
+        return not self._world.nodes[node].usable or is_former_member(node, self._world.invariants.configuration)
 
     def _has_mishap(self, probability: float) -> bool:
         return not self._world.faults_healed and self._rng.random() < probability
@@ -225,7 +231,8 @@ class RepairOperator:
         stuck = furthest_stuck(self._statuses.values())
         if stuck is None:
             return None
-        if self._poison not in stuck.command:
+        entry = self._world.history.entries[stuck.index - 1]
+        if stuck.place is None or POISON.encode() not in encoded_call_at(entry, stuck.place):
             return Goal()
         return Goal(Repair(stuck.index, skipped=stuck.place))
 
@@ -238,8 +245,10 @@ class RepairOperator:
                 send()
 
     def _send(self, node: NodeId, request: AdminRequest) -> None:
-        if self._is_stopped():
+        if self._world.is_stopped:
             return
+        self._world.on_operator_request(self._number)
+        self._world.trace.coverage.on_use(Feature.POISON_COMMANDS)
         self._world.trace.log_fault(f"operator: {type(request).__name__}", "{}, at node {}", request, node)
         on_reply = partial(self._on_reply, request)
         self._world.request(self._address, node, RequestKind.ADMIN, encode_admin_request(request), on_reply)

@@ -18,6 +18,33 @@ def random_stream(seed: int, name: str) -> random.Random:
     return random.Random(f"{seed}/{name}")
 
 
+class Feature(enum.Enum):
+    """What a run uses besides one Raft group with a key-value store in memory."""
+
+    DISK = "disk"  # the store keeps its data in a DiskDict
+    SHARDS = "shards"  # the object is resharded all the time
+    ARCHIVE = "archive"
+    COORDINATION = "coordination"  # the object is a Coordinator, with locks, queues, watches and workflows
+    UPGRADES = "upgrades"
+    WITNESSES = "witnesses"
+    LEASES = "leases"
+    BACKUPS = "backups"  # and restores from them
+    TWO_OPERATORS = "two-operators"  # they change members, reshard, upgrade and repair concurrently
+    WRONG_DISKS = "wrong-disks"  # foreign, cloned and rolled-back disks, which a `DiskGuard` keeps out
+    MEMBERSHIP = "membership"  # membership changes and leadership transfers
+    TIMERS = "timers"  # each append schedules a timer
+    POISON_COMMANDS = "poison-commands"
+    MISSING_MODULES = "missing-modules"  # some nodes cannot unpickle some arguments for a while
+
+
+class Poison(enum.Enum):
+    """Which nodes a poison command crashes."""
+
+    ALL = "every node, at every attempt"
+    SOME = "a node at two attempts of three, until the faults heal"
+    UNTIL_RETRY = "every node, but only at some of the attempts that an operator requests"
+
+
 class Fault(enum.Enum):
     CRASH = "crash"  # a process crashes between event-loop iterations
     CRASH_IN_TURN = "crash in a turn"  # a process crashes between two side effects of an iteration
@@ -35,6 +62,27 @@ class Fault(enum.Enum):
     ALARM = "false alarm"  # a node receives a false report that another node's process has exited
     CLOCK = "clock"  # a clock changes its rate
     WALL_CLOCK = "wall clock"  # the wall clock, which leaders write into the log, jumps
+    ROLLED_BACK_DISK = "rolled-back disk"  # the node restarts from an old copy of its disk
+    CLONED_DISK = "cloned disk"  # a second process starts from a copy, and gets the node's messages too
+    FOREIGN_DISK = "foreign disk"  # a node of another group, with a higher term, sends under this node's ID
+
+
+class Disaster(enum.Enum):
+    """What happens to a whole cluster that has an archive, or to its store."""
+
+    DESTROY = "cluster destroyed"
+    RESTART = "cluster restarted"
+    SHUT_DOWN = "cluster shut down"
+    TAKE_OVER = "live cluster taken over"
+    OLD_DISKS = "old disks come back"
+    CLONE = "disks of a live cluster copied"
+    MINORITY = "a minority of the disks survives"
+    FOREIGN_DISKS = "another group's disks"
+    STORE_OUTAGE = "store outage"
+    THROTTLING = "store throttles"
+    SLOW_PARTS = "snapshot uploads are slow"
+    STORE_DAMAGE = "store loses objects"
+    CLOCK_JUMP = "wall clocks jump"
 
 
 # Fault kinds are hashed into the digest and cannot change. Output shows these names for the less obvious ones.
@@ -83,6 +131,16 @@ class AdminOperation(enum.Enum):
 
 
 DISK_LOSS_FAULTS = {Fault.DAMAGE, Fault.LOST_DISK}
+WRONG_DISK_FAULTS = (Fault.ROLLED_BACK_DISK, Fault.CLONED_DISK, Fault.FOREIGN_DISK)
+HARMLESS_DISASTERS = (Disaster.FOREIGN_DISKS, Disaster.THROTTLING, Disaster.SLOW_PARTS, Disaster.CLOCK_JUMP)
+# A takeover of a damaged archive is outside the guarantees, so only these happen until it is repaired.
+DISASTERS_WHILE_DAMAGED = (
+    *HARMLESS_DISASTERS,
+    Disaster.RESTART,
+    Disaster.SHUT_DOWN,
+    Disaster.STORE_OUTAGE,
+    Disaster.STORE_DAMAGE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,20 +193,31 @@ class Plan:
     admin_operation_interval: float = 1.0
     max_promotion_lag: int = 1000
     idle_after: float | None = None  # idle time after which a leader sends heartbeats less often
-    with_timers: bool = False  # each append schedules a timer
-    with_disk_dict: bool = False  # the store keeps its data in a DiskDict
-    shard: tuple[int, int] | None = None  # (this group's shard number, initial shard count)
-    with_workers: bool = False  # the object is a Coordinator, and the clients use locks, queues and watches
-    detects_poison_commands: bool = False  # nodes detect poison commands
+    features: frozenset[Feature] = frozenset()  # set them with `with_features`, which adjusts the other fields
+    disasters: tuple[Disaster, ...] = ()
+    archived_share: float = 0.0  # of the commands, which wait for the archive
+    poison: Poison = Poison.ALL
+    poison_share: float = 0.0  # of the commands
+    missing_module_share: float = 0.0  # of the time
+    shard: int = 0  # this group's shard number
+
+    def has(self, feature: Feature) -> bool:
+        return feature in self.features
+
+    @property
+    def operators(self) -> int:
+        """The number of concurrent operators of each kind."""
+        return 1 + self.has(Feature.TWO_OPERATORS)
 
     def describe(self) -> str:
         """Return a human-readable summary of the plan."""
         cuts = ", ".join(cut.value for cut in self.partition_shapes) if Fault.PARTITION in self.faults else "none"
         ttl = f"{self.session_ttl_ms} ms" if self.session_ttl_ms else "default"
-        faults = ", ".join(display_name(fault.value) for fault in self.faults) or "none"
+        faults = ", ".join(display_name(fault.value) for fault in (*self.faults, *dict.fromkeys(self.disasters)))
         return (
             f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
             f" {self.election_timeout} s\n"
+            f"features: {', '.join(one.value for one in Feature if self.has(one)) or 'none'}\n"
             f"network: loss {self.message_loss_probability:.0%}, duplicates "
             f"{self.message_duplicate_probability:.0%} (late by up to "
             f"{self.max_duplicate_delay:.1f} s),"
@@ -162,7 +231,7 @@ class Plan:
             f" reads: {', '.join(one.name.lower() for one in self.consistencies)}\n"
             f"operators: {', '.join(one.value for one in self.admin_operations) or 'none'}; witnesses: "
             f"{self.witnesses}\n"
-            f"faults: {faults}; partitions: {cuts}"
+            f"faults: {faults or 'none'}; partitions: {cuts}"
         )
 
     def replica_config(self, node: int) -> ReplicaConfig:
@@ -201,6 +270,7 @@ class Plan:
 
 
 def random_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
+    """Return the settings of one group in memory. Its features are those of Raft itself, and timers."""
     rng = random_stream(seed, "plan")
     count = nodes or rng.choice((3, 3, 5))
     timeout = rng.choice((0.5, 1.0, 1.0))
@@ -209,7 +279,7 @@ def random_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         return rng.uniform(low, high) if rng.random() < probability else 0.0
 
     share = rng.choice((0.15, 0.35, 0.7))  # a run with few fault kinds explores each of them more deeply
-    faults = tuple(fault for fault in Fault if rng.random() < share)
+    faults = tuple(fault for fault in Fault if fault not in WRONG_DISK_FAULTS and rng.random() < share)
     heartbeat = timeout * rng.choice((0.2, 0.35, 0.35))
     rng.getrandbits(128)  # unused, but the regression seeds in the tests depend on this draw
     plan = Plan(
@@ -244,13 +314,18 @@ def random_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         seconds_between_fault_bursts=timeout * rng.choice((2.0, 4.0, 8.0)),
         fault_interval=timeout * rng.choice((0.5, 1.0, 2.0, 4.0)),
         idle_after=random_stream(seed, "idle").choice((None, 0.0, timeout / 2)),
-        with_timers=random_stream(seed, "rings").random() < 0.3,
     )
     plan = _with_optional_raft_features(plan, random_stream(seed, "features"))
     theme = rng.random()
-    if theme < 0.15:
-        return _with_stale_leaders(plan, rng)
-    return _with_stale_leases(plan, rng) if theme < 0.25 else plan
+    if theme < 0.25:
+        plan = _with_stale_leaders(plan, rng) if theme < 0.15 else _with_stale_leases(plan, rng)
+    is_used = {
+        Feature.WITNESSES: plan.witnesses or AdminOperation.ADD_WITNESS in plan.admin_operations,
+        Feature.LEASES: plan.max_clock_drift is not None,
+        Feature.MEMBERSHIP: plan.admin_operations,
+        Feature.TIMERS: random_stream(seed, "rings").random() < 0.3,
+    }
+    return replace(plan, features=frozenset(feature for feature, used in is_used.items() if used))
 
 
 def _with_optional_raft_features(plan: Plan, rng: random.Random) -> Plan:
@@ -282,27 +357,6 @@ def _with_optional_raft_features(plan: Plan, rng: random.Random) -> Plan:
         max_promotion_lag=rng.choice((0, 5, 1000)),
         session_end_probability=rng.choice((0.0, 0.0, 0.2)),
     )
-
-
-def with_workers(plan: Plan) -> Plan:
-    """Return a variant of ``plan`` whose clients use locks, queues and workflows instead of a key-value store."""
-    return replace(plan, with_workers=True, with_timers=False, session_ttl_ms=0, session_end_probability=0.0)
-
-
-def shard_plan(plan: Plan, number: int, initial_shards: int) -> Plan:
-    """Return the simulation settings for one shard, which has its own faults but no clients of its own."""
-    other = random_plan(plan.seed + (number << 32), 3, plan.seconds)
-    other = replace(
-        other,
-        shard=(number, initial_shards),
-        with_timers=False,
-        with_disk_dict=plan.with_disk_dict,
-        clients=0,
-        session_ttl_ms=0,
-        session_end_probability=0.0,
-    )
-    # Snapshots are larger because they list the shard's slots.
-    return replace(other, snapshot_chunk_bytes=max(other.snapshot_chunk_bytes, 10_000))
 
 
 def _with_stale_leaders(plan: Plan, rng: random.Random) -> Plan:

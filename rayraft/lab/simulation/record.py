@@ -1,83 +1,40 @@
-"""The output of a run: the client history, a human-readable trace, and a digest of all events."""
+"""The output of a run: a human-readable trace, a digest of all events, and the features that met under a fault."""
 
 from __future__ import annotations
 
+import copy
 import hashlib
-import random
 import struct
 from collections import Counter
-from typing import Any, Final, NamedTuple
+from typing import Final
 
-from rayraft.lab.history import Kind, Recording, Report, check
-from rayraft.lab.history.models import KeyValueEntry
 from rayraft.lab.simulation.network import Scheduler
-from rayraft.lab.simulation.plan import display_name
-from rayraft.machine.calls import encode_call, unwrap_result
+from rayraft.lab.simulation.plan import Feature, display_name
 
-OPERATIONS_PER_KEY: Final = 100
-COUNTER_KEYS: Final = ("apples", "pears")
-LIST_KEYS: Final = ("north", "south")
-REGISTER_KEYS: Final = ("left", "right")
 _NODE_STATE_STRUCT: Final = struct.Struct("<dqqqqq")
 
-_METHOD_NAME_BY_KIND: Final = {
-    Kind.READ: "get",
-    Kind.WRITE: "put",
-    Kind.CAS: "compare_and_swap",
-    Kind.APPEND: "append",
-    Kind.INCREMENT: "increment",
-}
+FeaturePair = frozenset[Feature]
 
 
-class Call(NamedTuple):
-    """One command or query on one key."""
+class PairCoverage:
+    """Finds the pairs of features that were both at work during one unbroken period of faults."""
 
-    kind: Kind
-    key: str
-    input: Any = None
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.pairs: set[FeaturePair] = set()
+        self._scheduler = scheduler
+        self._used: set[Feature] = set()  # in the current period
+        self._period_ends_at = -1.0
 
-    def encode(self) -> bytes:
-        arguments: tuple[Any, ...] = (self.input,)
-        if self.kind in (Kind.READ, Kind.CAS):
-            arguments = self.input or ()
-        return encode_call(_METHOD_NAME_BY_KIND[self.kind], (self.key, *arguments), {})
+    def on_fault(self, seconds: float) -> None:
+        now = self._scheduler.now
+        if now > self._period_ends_at:
+            self._used.clear()
+        self._period_ends_at = max(self._period_ends_at, now + seconds)
 
-
-class ClientHistory(Recording):
-    """Records the operations of all simulated clients for the linearizability check.
-
-    Timestamps are event counts, because the simulator is sequential. Each key is replaced by a fresh one after
-    `OPERATIONS_PER_KEY` operations, because long histories are slow to check.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._operation_count_by_key: Counter[str] = Counter()
-
-    def make_call(self, kind: Kind, name: str, given: Any = None) -> Call:
-        """Return a call whose key is ``name`` plus a suffix that changes every `OPERATIONS_PER_KEY` calls."""
-        self._operation_count_by_key[name] += 1
-        return Call(kind, f"{name} {self._operation_count_by_key[name] // OPERATIONS_PER_KEY}", given)
-
-    def draw_read(self, rng: random.Random) -> Call:
-        return self.make_call(Kind.READ, rng.choice((*COUNTER_KEYS, *COUNTER_KEYS, *LIST_KEYS, *REGISTER_KEYS)))
-
-    def draw_command(self, rng: random.Random) -> Call:
-        dice = rng.random()
-        if dice < 0.5:
-            return self.make_call(Kind.INCREMENT, rng.choice(COUNTER_KEYS), rng.randint(1, 5))
-        if dice < 0.65:
-            return self.make_call(Kind.APPEND, rng.choice(LIST_KEYS), rng.randint(0, 9))
-        if dice < 0.85:
-            return self.make_call(Kind.WRITE, rng.choice(REGISTER_KEYS), rng.randint(0, 3))
-        return self.make_call(Kind.CAS, rng.choice(REGISTER_KEYS), (rng.randint(0, 3), rng.randint(0, 3)))
-
-    def end(self, ticket: int, output: Any = None) -> None:
-        value = unwrap_result(output)
-        super().end(ticket, tuple(value) if isinstance(value, list) else value)
-
-    def check(self) -> Report:
-        return check(self.history(), KeyValueEntry())
+    def on_use(self, feature: Feature) -> None:
+        if self._scheduler.now <= self._period_ends_at and feature not in self._used:
+            self.pairs.update(frozenset((feature, other)) for other in self._used)
+            self._used.add(feature)
 
 
 class EventTrace:
@@ -85,12 +42,19 @@ class EventTrace:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.event_counts: Counter[str] = Counter()  # faults and other coverage counters
-        self._scheduler = scheduler
-        self._lines: list[tuple[float, str, tuple[object, ...]]] = []
+        self.coverage = PairCoverage(scheduler)
+        self._scheduler, self._label = scheduler, ""
+        self._lines: list[tuple[float, str, str, tuple[object, ...]]] = []
         self._hash = hashlib.blake2b(digest_size=16)
 
+    def labeled(self, label: str) -> EventTrace:
+        """Return a view of this trace that puts ``label`` before each of its lines."""
+        view = copy.copy(self)
+        view._label += label
+        return view
+
     def log(self, text: str, *args: object) -> None:
-        self._lines.append((self._scheduler.now, text, args))
+        self._lines.append((self._scheduler.now, self._label, text, args))
 
     def log_fault(self, kind: str, text: str, *args: object) -> None:
         """Count a fault and add it to the trace. ``kind`` is hashed into the digest, so it must not change."""
@@ -113,4 +77,4 @@ class EventTrace:
         lines = self._lines if last is None else self._lines[-last:]
         left_out = len(self._lines) - len(lines)
         head = [f"  ... {left_out} earlier lines ..."] if left_out else []
-        return "\n".join(head + [f"{time:10.4f} s  {text.format(*args)}" for time, text, args in lines])
+        return "\n".join(head + [f"{time:10.4f} s  {label}{text.format(*args)}" for time, label, text, args in lines])

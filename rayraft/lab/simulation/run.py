@@ -4,27 +4,28 @@ from __future__ import annotations
 
 import gc
 import hashlib
-from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from itertools import count
 
-from rayraft.lab.history import Verdict
-from rayraft.lab.simulation.clients import Client, SessionClient
+from rayraft.lab.simulation.archive import ArchivedDeployment
+from rayraft.lab.simulation.backups import BackupOperator
+from rayraft.lab.simulation.clients import Client, add_client
+from rayraft.lab.simulation.deployment import RECOVERY_POLL_SECONDS, Deployment
+from rayraft.lab.simulation.features import with_features
+from rayraft.lab.simulation.images import WALL_CLOCK_START, GroupImage
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.model import ReferenceModel, ShadowMachineModel
 from rayraft.lab.simulation.network import Scheduler
-from rayraft.lab.simulation.node import CheckedMachine, Node
-from rayraft.lab.simulation.plan import Plan, random_plan, with_workers
-from rayraft.lab.simulation.record import ClientHistory
-from rayraft.lab.simulation.workers import Worker, WorkerInvariants
+from rayraft.lab.simulation.oracle import ClientHistory
+from rayraft.lab.simulation.plan import Feature, Plan, random_plan
+from rayraft.lab.simulation.record import EventTrace, FeaturePair
+from rayraft.lab.simulation.resharding import MAX_SHARDS, Resharding
 from rayraft.lab.simulation.world import World
 
 RECOVERY_ELECTION_TIMEOUTS = 20  # election timeouts allowed for recovery after healing
 RECOVERY_EXTRA_SECONDS = 15.0  # extra recovery time, because snapshot transfers are retried after several seconds
-RECOVERY_POLL_SECONDS = 0.25
 FAILURE_TRACE_LINES = 60  # trace lines shown for a failed run
 
 
@@ -44,6 +45,7 @@ class Report:
     faults: dict[str, int]
     recovery: float  # simulated seconds from healing until the replicas converged
     digest: str  # a hash of all events in the run
+    pairs: frozenset[FeaturePair]  # see `PairCoverage`
 
 
 class SimulationFailed(AssertionError):
@@ -56,30 +58,42 @@ class SimulationFailed(AssertionError):
         self.violation = violation
 
 
-class Run(ABC):
-    """Base class for a simulation: inject faults for ``plan.seconds``, undo them, then check the recovery."""
-
-    worlds: Sequence[World]
-    clients: Sequence[Any]  # each has ``stopped``, ``idle``, ``acknowledged`` and ``read``, like a `SessionClient`
-    recovery_timeout_multiplier = 1.0  # the recovery time limit, as a multiple of a single group's limit
-    recovery_timeout_reset_at = 0.0  # when a slow intervention last restarted the recovery time limit
+class Simulation:
+    """One run: inject faults for ``plan.seconds``, heal them, wait for the recovery, and check the outcome."""
 
     def __init__(self, plan: Plan) -> None:
-        self.plan = plan
-        self.scheduler = Scheduler()
-        self.history = ClientHistory()
+        self.plan, self.scheduler, self.client_history = plan, Scheduler(), ClientHistory()
+        self.trace = EventTrace(self.scheduler)
+        self.worlds: list[World] = []  # every launch of every shard
+        self.deployments: list[Deployment] = []  # by shard
+        self.copy_numbers = count(1)
+        self.is_healed = False
+        self.resharding = Resharding(self) if plan.has(Feature.SHARDS) else None
+        can_be_restored = plan.has(Feature.ARCHIVE) or plan.has(Feature.BACKUPS)
+        bootstrap_time, shards = int(WALL_CLOCK_START) * can_be_restored, MAX_SHARDS if self.resharding else 1
+        self.deploy([GroupImage.empty(plan, bootstrap_time, next(self.copy_numbers)) for _ in range(shards)])
+        if plan.has(Feature.BACKUPS):
+            BackupOperator(self)
 
-    @abstractmethod
-    def _begin_recovery(self) -> None:
-        """Start the work that must succeed now that all faults have healed."""
+    @property
+    def world(self) -> World:
+        """The latest launch."""
+        return self.worlds[-1]
 
-    @abstractmethod
-    def _recovery_blocker(self) -> str:
-        """Describe what still prevents a full recovery, or return an empty string."""
+    @property
+    def groups(self) -> list[World]:
+        """The launch that serves each shard, or an empty list until every shard has had one."""
+        groups = [each.serving for each in self.deployments if each.serving is not None]
+        return groups if len(groups) == len(self.deployments) else []
 
-    @abstractmethod
-    def _check_final_state(self) -> None:
-        """Run the subclass's own end-of-run checks. `run` itself compares the replicas and checks linearizability."""
+    def deploy(self, images: Sequence[GroupImage]) -> None:
+        """Stop the object, if it is running, and start a new one from the disks of each shard."""
+        for deployment in self.deployments:
+            deployment.stop()
+        kind = ArchivedDeployment if self.plan.has(Feature.ARCHIVE) else Deployment
+        self.deployments = [kind(self, replace(self.plan, shard=shard)) for shard in range(len(images))]
+        for deployment, image in zip(self.deployments, images, strict=True):
+            deployment.start(image)
 
     def run(self) -> Report:
         """Run the plan and return the report. Raise SimulationFailed if an invariant is violated."""
@@ -87,101 +101,76 @@ class Run(ABC):
             try:
                 self.scheduler.run_until(self.plan.seconds)
                 recovery = self._recover()
-                for world in self.worlds:
-                    world.compare_states()
-                self._check_final_state()
-                history = self.history.check()
-                if history.verdict is not Verdict.LINEARIZABLE:
-                    raise self.worlds[0].fail("linearizable history", f"{history}\n{history.explain()}")
+                if self.plan.has(Feature.ARCHIVE):
+                    for deployment in self.deployments:
+                        deployment.check_durability()
+                    self._converge()
+                self.client_history.check(self.groups)
             except InvariantViolated as violation:
                 raise SimulationFailed(self.plan, violation) from violation
         return self._report(recovery)
 
-    def converged(self) -> bool:
-        """Return whether all requests have completed and every group has converged."""
-        return all(client.idle for client in self.clients) and all(world.converged() for world in self.worlds)
-
     def _recover(self) -> float:
         """Heal all faults, wait for recovery, and return how many seconds it took."""
+        begun, self.is_healed = self.scheduler.now, True
+        for deployment in self.deployments:
+            deployment.heal()
+        for deployment in self.deployments:
+            deployment.settle()
+        self._converge()
+        return self.scheduler.now - begun
+
+    def _converge(self) -> None:
+        """Wait until a new command, or the resharding, has succeeded and all groups agree. Then check their states."""
+        if self.resharding is None:
+            probe = add_client(self.groups[0])
+            probe.stopped = True
+            self._wait_for(lambda: _has_succeeded(probe) and self.groups[0].converged(), "the group has not converged")
+        else:
+            self.resharding.restart()
+            self._wait_for(self.resharding.is_finished, "resharding or client calls have not finished")
+            self.resharding.check_final_state()
+        for group in self.groups:
+            group.check_final_state()
+
+    def _wait_for(self, is_done: Callable[[], bool], problem: str) -> None:
         scheduler, begun = self.scheduler, self.scheduler.now
-        for world in self.worlds:
-            world.heal()
-        for client in self.clients:
-            client.stopped = True
-        self._begin_recovery()
-        timeout = max(world.plan.election_timeout for world in self.worlds)
-        while outstanding := self._recovery_blocker():
-            if scheduler.now >= max(begun, self.recovery_timeout_reset_at) + self.recovery_timeout_multiplier * (
-                RECOVERY_ELECTION_TIMEOUTS * timeout + RECOVERY_EXTRA_SECONDS
-            ):
-                raise self.worlds[0].fail("liveness", f"{outstanding} {scheduler.now - begun:.1f} s after healing")
+        limit = (RECOVERY_ELECTION_TIMEOUTS * self.plan.election_timeout + RECOVERY_EXTRA_SECONDS) * len(self.groups)
+        deadline, repairs = begun + limit, self._repair_progress()
+        while not is_done():
+            if (progress := self._repair_progress()) > repairs:  # each poison command takes several crashes
+                deadline, repairs = scheduler.now + limit, progress
+            if scheduler.now >= deadline:
+                raise self.world.fail("liveness", f"{problem} {scheduler.now - begun:.1f} s after healing")
             scheduler.run_until(scheduler.now + RECOVERY_POLL_SECONDS)
-        return scheduler.now - begun
+
+    def _repair_progress(self) -> int:
+        return sum(len(calls) for group in self.groups for calls in group.history.skipped_commands.values())
 
     def _report(self, recovery: float) -> Report:
-        worlds, counts = self.worlds, Counter[str]()
-        for world in worlds:
-            counts.update(world.trace.event_counts)
-            counts.update(
-                {
-                    "lost messages": world.network.lost_message_count,
-                    "duplicated messages": world.network.duplicated_message_count,
-                }
-            )
-        digest = hashlib.blake2b("".join(world.trace.digest() for world in worlds).encode(), digest_size=16)
+        worlds, counts = self.worlds, Counter(self.trace.event_counts)
+        counts["lost messages"] = sum(world.network.lost_message_count for world in worlds)
+        counts["duplicated messages"] = sum(world.network.duplicated_message_count for world in worlds)
         return Report(
             seed=self.plan.seed,
-            nodes=sum(world.plan.nodes for world in worlds),
+            nodes=self.plan.nodes * len(self.deployments),
             simulated_seconds=self.scheduler.now,
             events=self.scheduler.events,
             terms=sum(len(world.invariants.leader_by_term) for world in worlds),
-            commits=sum(world.invariants.highest_commit_index for world in worlds),
-            acknowledged=sum(client.acknowledged for client in self.clients),
-            reads=sum(client.read for client in self.clients),
+            commits=sum(group.invariants.highest_commit_index for group in self.groups),
+            acknowledged=sum(client.acknowledged for world in worlds for client in world.clients),
+            reads=sum(client.read for world in worlds for client in world.clients),
             snapshots_installed=sum(node.snapshots_installed for world in worlds for node in world.nodes.values()),
-            faults=dict(sorted(counts.items())),
+            faults=dict(sorted((+counts).items())),
             recovery=recovery,
-            digest=digest.hexdigest(),
+            digest=hashlib.blake2b(self.trace.digest().encode(), digest_size=16).hexdigest(),
+            pairs=frozenset(self.trace.coverage.pairs),
         )
 
 
-class Simulation(Run):
-    """A simulation of one Raft group and its clients. After the faults end, the group must accept a new command."""
-
-    def __init__(self, plan: Plan) -> None:
-        super().__init__(plan)
-        model = ShadowMachineModel(plan) if plan.with_workers else ReferenceModel(rings=plan.with_timers)
-        self.world = World(plan, self.scheduler, model, self.new_machine)
-        self.worlds, self.invariants = [self.world], self.world.invariants
-        self._worker_invariants = WorkerInvariants(self.world, model) if isinstance(model, ShadowMachineModel) else None
-        self.clients = [self.new_client(number) for number in range(1, plan.clients + 1)]
-
-    def new_client(self, number: int) -> SessionClient[Any]:
-        return (
-            Worker(self.world, number, self._worker_invariants)
-            if self._worker_invariants
-            else Client(self.world, self.history, number)
-        )
-
-    def new_machine(self, node: Node) -> CheckedMachine:
-        return CheckedMachine(node)
-
-    def _begin_recovery(self) -> None:
-        self._recovery_probe_client = Client(self.world, self.history, self.plan.clients + 1)
-        self._recovery_probe_client.stopped = True
-
-    def _recovery_blocker(self) -> str:
-        self._recovery_probe_client.ensure_command_in_flight()
-        recovered = (
-            self._recovery_probe_client.acknowledged
-            and self.converged()
-            and (self._worker_invariants is None or self._worker_invariants.idle)
-        )
-        return "" if recovered else "the group has not converged"
-
-    def _check_final_state(self) -> None:
-        if self._worker_invariants is not None:
-            self._worker_invariants.check_final_state()
+def _has_succeeded(probe: Client) -> bool:
+    probe.ensure_command_in_flight()
+    return probe.acknowledged > 0
 
 
 @contextmanager
@@ -196,11 +185,9 @@ def gc_disabled() -> Iterator[None]:
             gc.enable()
 
 
-def simulate(seed: int, *, nodes: int | None = None, seconds: float = 20.0, workers: bool = False) -> Report:
+def simulate(seed: int, *features: Feature, nodes: int | None = None, seconds: float = 20.0) -> Report:
     """Run one seed: ``seconds`` of simulated time with faults, then without faults until all nodes converge.
 
-    If ``nodes`` is not given, the seed selects 3 or 5. With ``workers``, the clients use locks, queues and watches.
-    Raise SimulationFailed if an invariant is violated.
+    If ``nodes`` is not given, the seed selects 3 or 5. Raise SimulationFailed if an invariant is violated.
     """
-    plan = random_plan(seed, nodes, seconds)
-    return Simulation(with_workers(plan) if workers else plan).run()
+    return Simulation(with_features(random_plan(seed, nodes, seconds), features)).run()

@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any
 
 from rayraft.lab.simulation.clients import SessionClient
-from rayraft.lab.simulation.model import MAX_RETAINED_WATCH_EVENTS, ShadowMachineModel
+from rayraft.lab.simulation.machines import MAX_RETAINED_WATCH_EVENTS
+from rayraft.lab.simulation.model import ShadowMachineModel
 from rayraft.lab.simulation.network import links_between
 from rayraft.lab.simulation.node import RequestKind
-from rayraft.lab.simulation.plan import HEARTBEAT_TIMEOUT, random_stream
+from rayraft.lab.simulation.plan import HEARTBEAT_TIMEOUT, Feature, random_stream
 from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import Raised, encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
@@ -62,16 +63,17 @@ class WorkerInvariants:
     8. Eventual completion: at the end, every run that was started for the workers has finished.
     """
 
-    def __init__(self, world: World, shadow: ShadowMachineModel) -> None:
-        self.world = world
-        self._events = shadow.emitted_events
-        self._coordinator: Coordinator = shadow.machine._object
+    def __init__(self, world: World) -> None:
+        """Take over the jobs and runs of the group's earlier launches, whose workers have all exited."""
+        shadow = world.invariants.model
+        assert isinstance(shadow, ShadowMachineModel)
+        self.world, self._machine, self._events = world, shadow.machine, shadow.emitted_events
+        self.launch = world.plan.seed >> 32  # keeps the names of processes and runs apart
         # Decides when nodes are notified of worker exits.
         self._notification_rng = random_stream(world.plan.seed, "luck")
         self.workers: list[Worker] = []
-        self.exited_workers: set[str] = set()
-        self.enqueued_jobs: set[Any] = set()  # jobs that were definitely enqueued
-        self.possibly_enqueued_jobs: dict[Any, None] = {}  # jobs that may have been enqueued
+        self.enqueued_jobs = set(self._queued_jobs())  # jobs that were definitely enqueued
+        self.possibly_enqueued_jobs = dict.fromkeys(self._queued_jobs())  # jobs that may have been enqueued
         self.completed_jobs: set[Any] = set()
         self.jobs_reported_done: set[Any] = set()  # jobs that are done, or will be once the command arrives
         self.workflow_run_count = 0  # the number of run names issued
@@ -79,7 +81,17 @@ class WorkerInvariants:
         self._highest_fencing_tokens: dict[str, int] = {}
         self._notify_leaders_of_exits()
 
+    @property
+    def _coordinator(self) -> Coordinator:
+        coordinator: Coordinator = self._machine._object  # an upgrade replaces it
+        return coordinator
+
+    def _queued_jobs(self) -> list[Any]:
+        jobs: Any = self._coordinator._places.get(QUEUE_NAME)
+        return [value for value, _ in jobs.jobs.values()] if jobs is not None else []
+
     def on_acquired(self, worker: Worker, claim: ResourceClaim) -> None:
+        self.world.trace.coverage.on_use(Feature.COORDINATION)
         claims = [
             (other, held)
             for other in self.workers
@@ -153,7 +165,6 @@ class WorkerInvariants:
 
     def on_worker_exit(self, name: str) -> None:
         """Notify most nodes of this process's exit after a short delay, as a closed connection would."""
-        self.exited_workers.add(name)
         for node in self.world.nodes.values():
             if self._notification_rng.random() < 0.6:
                 self.world.scheduler.after(
@@ -162,11 +173,12 @@ class WorkerInvariants:
 
     def _notify_leaders_of_exits(self) -> None:
         """Periodically report exited worker processes to the leaders, in case the first notification was missed."""
+        if self.world.is_stopped:
+            return
+        running = {worker.name for worker in self.workers}
         for node in self.world.nodes.values():
             if node.is_leader and node.replica is not None:
-                node.report_process_exits(
-                    [name for name in node.replica.awaited_processes if name in self.exited_workers]
-                )
+                node.report_process_exits([name for name in node.replica.awaited_processes if name not in running])
                 self.world.trace.event_counts["workers declared dead"] += node.declare_silent_clients_dead()
         self.world.scheduler.after(EXIT_NOTIFICATION_INTERVAL, self._notify_leaders_of_exits)
 
@@ -186,8 +198,7 @@ class WorkerInvariants:
     def check_final_state(self) -> None:
         """Check that no job was lost: each one is either done or still queued."""
         self._coordinator.check()
-        jobs: Any = self._coordinator._places.get(QUEUE_NAME)
-        queued = {value for value, _ in jobs.jobs.values()} if jobs is not None else set()
+        queued = set(self._queued_jobs())
         if lost := self.enqueued_jobs - self.jobs_reported_done - queued:
             raise self.world.fail("single acknowledgment", f"jobs {lost} were lost")
         if again := self.completed_jobs & queued:
@@ -207,10 +218,10 @@ class Command:
 class Worker(SessionClient[Command]):
     """A simulated client process that uses locks, job queues and workflows. It restarts after each crash."""
 
-    def __init__(self, world: World, number: int, referee: WorkerInvariants) -> None:
-        super().__init__(world, number)
+    def __init__(self, world: World, referee: WorkerInvariants) -> None:
+        super().__init__(world, len(world.clients) + 1)
         self._invariants, self._incarnation = referee, 0
-        self._worker_rng = random_stream(world.plan.seed, f"worker {number}")
+        self._worker_rng = random_stream(world.plan.seed, f"worker {-self.id}")
         self._max_clock_rate = max(world.plan.clock_rates[1], 1.1)  # the fastest possible clock rate
         self._paused_until = self._isolated_until = 0.0
         self.fencing_tokens: set[int] = set()
@@ -221,7 +232,7 @@ class Worker(SessionClient[Command]):
 
     def _start_process(self) -> None:
         self._incarnation += 1
-        self.name = f"machine/{-self.id}/{self._incarnation}"
+        self.name = f"machine {self._invariants.launch}/{-self.id}/{self._incarnation}"
         self._ticket_counter = 0
         self.lease_until = float("inf")  # the process cannot be declared dead before this time
         self.held_claims: dict[str, ResourceClaim] = {}
@@ -240,7 +251,13 @@ class Worker(SessionClient[Command]):
 
     # --- actions ------------------------------------------------------------------------------------------------------
 
+    @property
+    def _has_lost_its_group(self) -> bool:
+        return self.world.is_stopped or bool(self.world.invariants.model.archive.fenced)
+
     def _act_and_reschedule(self) -> None:
+        if self._has_lost_its_group:
+            return
         plan, dice, now = self.world.plan, self._worker_rng, self.world.now
         if now >= self._paused_until and len(self._pending_requests) < plan.max_requests_in_flight and self._session:
             self._take_random_action()
@@ -299,7 +316,10 @@ class Worker(SessionClient[Command]):
         if dice.random() < 0.2:
             if what < 0.4 and len(self._invariants.unfinished_runs) < MAX_UNFINISHED_RUNS:
                 self._invariants.workflow_run_count += 1
-                run, delay = f"run {self._invariants.workflow_run_count}", dice.choice([0.0, 0.0, 0.5])
+                run, delay = (
+                    f"run {self._invariants.launch}.{self._invariants.workflow_run_count}",
+                    dice.choice([0.0, 0.0, 0.5]),
+                )
                 self._send_command("begin_run", ResourceClaim(ticket), run, b"code", self.world.now, delay)
             else:
                 self._request_workflow_run()
@@ -384,6 +404,8 @@ class Worker(SessionClient[Command]):
 
     def _on_results(self, command: Command, results: list[Any]) -> None:
         [result] = results
+        if self._has_lost_its_group:
+            return
         if type(result) is Raised:
             raise self.world.fail("no unexpected error", f"{command.method}: {result.error()!r}")
         if command.method == "put" and result:
@@ -431,6 +453,8 @@ class Worker(SessionClient[Command]):
 
     def _poll(self, name: str, *, mine: bool) -> None:
         """Poll for events addressed to this process, or for all events, until the process exits."""
+        if self._has_lost_its_group:
+            return
         if name != self.name:
             if mine:
                 self._start_long_polls()  # on behalf of the replacement process

@@ -1,44 +1,54 @@
-"""One simulated group with its nodes, network, faults, operators and invariant checks."""
+"""One launch of a simulated group, with its nodes, network, faults, operators and invariant checks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from rayraft.lab.simulation.faults import FaultInjector
+from rayraft.lab.simulation.images import DiskImage, GroupImage
 from rayraft.lab.simulation.invariants import Invariants, InvariantViolated, is_former_member
-from rayraft.lab.simulation.model import ReferenceModel
-from rayraft.lab.simulation.network import Network, Scheduler
-from rayraft.lab.simulation.node import CheckedMachine, ClientCall, Node, RequestKind
-from rayraft.lab.simulation.operators import Operators
-from rayraft.lab.simulation.plan import Plan, random_stream
-from rayraft.lab.simulation.record import EventTrace
+from rayraft.lab.simulation.network import Network
+from rayraft.lab.simulation.node import ClientCall, Node, RequestKind
+from rayraft.lab.simulation.operators import Operators, RepairOperator
+from rayraft.lab.simulation.plan import Feature, Plan, random_stream
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import Configuration, NodeId
 
+if TYPE_CHECKING:
+    from rayraft.lab.simulation.clients import SessionClient
+    from rayraft.lab.simulation.run import Simulation
+    from rayraft.lab.simulation.workers import WorkerInvariants
+
 
 class World:
-    """A simulated Raft group with its network and faults, whose behavior is checked against a reference ``model``.
+    """A Raft group from its start on the disks of ``image`` until its cluster is destroyed."""
 
-    Several groups can share a ``scheduler``.
-    """
+    node_type: Callable[[Any, NodeId, DiskImage], Node] = Node
+    invariants_type: Callable[[Any, GroupImage], Invariants] = Invariants
 
-    def __init__(
-        self, plan: Plan, scheduler: Scheduler, model: ReferenceModel, new_machine: Callable[[Node], CheckedMachine]
-    ) -> None:
-        self.plan, self.scheduler, self.new_state_machine = plan, scheduler, new_machine
-        self.trace = EventTrace(scheduler)
-        self.network = Network(scheduler, random_stream(plan.seed, "network"), plan)
+    def __init__(self, simulation: Simulation, plan: Plan, image: GroupImage) -> None:
+        self.plan, self.scheduler, self.client_history = plan, simulation.scheduler, simulation.client_history
+        self.cluster_id, self.copy, self.history = image.cluster_id, image.copy, image.history.copy()
+        label = f"shard {plan.shard}, " * plan.has(Feature.SHARDS) + f"launch {len(simulation.worlds)}: "
+        self.trace = simulation.trace.labeled(label if image.cluster_id or plan.has(Feature.SHARDS) else "")
+        self.network = Network(self.scheduler, random_stream(plan.seed, "network"), plan)
         self.nodes: dict[NodeId, Node] = {}
+        self.clients: list[SessionClient[Any]] = []
+        self.worker_invariants: WorkerInvariants | None = None
         self.faults_healed = False  # once set, there are no more faults or admin requests
-        peers = tuple(range(1, plan.nodes + 1))
-        initial_configuration = Configuration(peers, witnesses=peers[plan.nodes - plan.witnesses :])
-        self.invariants = Invariants(self, initial_configuration, model)
-        for peer in peers:
-            self.add_node(initial_configuration, witness=peer in initial_configuration.witnesses)
+        self.is_stopped = self.is_superseded = False
+        simulation.worlds.append(self)
+        self.invariants = self.invariants_type(self, image)
+        for node in [*map(self._create_node, image.disks)]:
+            node.start()
         if plan.faults:
             FaultInjector(self).schedule_next_fault()
-        if plan.admin_operations:
-            Operators(self).schedule_next_request()
+        for number in range(plan.operators):
+            if plan.admin_operations:
+                Operators(self, number).schedule_next_request()
+            if plan.poison_share:
+                RepairOperator(self, number)
 
     @property
     def now(self) -> float:
@@ -60,13 +70,22 @@ class World:
             self.nodes[node] for node in self.invariants.configuration.members() if not self.nodes[node].disk_damage
         ]
 
-    def add_node(self, initial_configuration: Configuration, *, witness: bool) -> NodeId:
-        """Start a node with an empty disk and a new ID. ``initial_configuration`` is empty for a joining node."""
-        node = Node(self, len(self.nodes) + 1, initial_configuration, witness=witness)
+    def _create_node(self, disk: DiskImage) -> Node:
+        node = self.node_type(self, len(self.nodes) + 1, disk)
         self.nodes[node.id] = node
-        self.invariants.register_node(node)
+        self.invariants.register_node(node, disk.log)
+        node.store.load(disk, node.snapshots)
+        return node
+
+    def add_node(self, *, witness: bool) -> NodeId:
+        """Start a node with an empty disk and a new ID, for an operator to add to the group."""
+        node = self._create_node(DiskImage.empty(Configuration(), is_witness=witness))
         node.start()
         return node.id
+
+    def on_operator_request(self, operator: int) -> None:
+        if operator:
+            self.trace.coverage.on_use(Feature.TWO_OPERATORS)
 
     def fail(self, name: str, message: str) -> InvariantViolated:
         return InvariantViolated(name, message, self)
@@ -83,8 +102,25 @@ class World:
 
     # --- end of a run -------------------------------------------------------------------------------------------------
 
+    def image(self) -> GroupImage:
+        """Copy all disks at one instant."""
+        disks, configurations = [node.image() for node in self.nodes.values()], list(self.invariants.configurations)
+        return GroupImage(self.cluster_id, self.copy, disks, configurations, self.history.copy(), is_resumed=True)
+
+    def stop(self) -> GroupImage:
+        """End all processes at once, and return their disks."""
+        image = self.image()
+        self.is_stopped = self.faults_healed = True
+        for node in self.nodes.values():
+            node.removed, node.replica = True, None
+        return image
+
     def heal(self) -> None:
-        """Stop all faults and admin requests, repair the network and disks, and start the nodes that are down."""
+        """Stop all faults, admin requests and clients, repair the network and disks, and start the nodes."""
+        for client in self.clients:
+            client.stopped = True
+        if self.is_stopped:
+            return
         self.faults_healed = True
         self.network.heal()
         self.invariants.log_time_checker.update_elapsed_time()
@@ -93,10 +129,13 @@ class World:
         self.trace.log("all faults healed")
 
     def converged(self) -> bool:
-        """Return whether all members have converged, no timer is pending, and removed nodes have stopped."""
+        """Return whether all members have converged, no request or timer is pending, and removed nodes have stopped."""
         members = self.members
         return (
-            {node.raft.log.applied if node.raft else 0 for node in members} == {self.invariants.highest_commit_index}
+            all(client.idle for client in self.clients)
+            and (self.worker_invariants is None or self.worker_invariants.idle)
+            and {node.raft.log.applied if node.raft else 0 for node in members}
+            == {self.invariants.highest_commit_index}
             and not any(node.replica is not None and node.replica.halted is not None for node in members)
             and sum(node.is_leader for node in members) == 1
             and not self.invariants.configuration.is_joint
@@ -110,9 +149,15 @@ class World:
             return False
         return any(member.id in node.raft.configuration.all_voters() for member in self.members)
 
-    def compare_states(self) -> None:
+    def leader_state(self) -> dict[str, Any]:
+        [machine] = [node.machine for node in self.members if node.is_leader and node.machine is not None]
+        return machine.state()
+
+    def check_final_state(self) -> None:
         machines = [node.machine for node in self.members if node.machine is not None and not node.witness]
         if len({machine.digest() for machine in machines}) != 1:
             raise self.fail("state machine safety", "nodes with the same applied index have different states")
-        if any(machine.state() != self.invariants.model.state for machine in machines):
+        if any(machine.state() != self.invariants.model.data for machine in machines):
             raise self.fail("reference replay", "the final state differs from the model")
+        if self.worker_invariants is not None:
+            self.worker_invariants.check_final_state()
