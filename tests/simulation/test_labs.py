@@ -117,7 +117,7 @@ class Calm(Simulation):
     def agree(self) -> None:
         """Have a command answered, and applied by all nodes."""
         self.work(1)
-        self.wait(self.converged)
+        self.wait(self.world.converged)
         self.world.compare_states()
 
 

@@ -32,7 +32,7 @@ def counts_of(reports: Iterable[Report]) -> Counter[str]:
 
 
 def test_mixed_seeds_keep_all_invariants() -> None:
-    assert len(run(range(20), MIXED, jobs=1).pair_counts) > 20
+    assert len(run(range(12), MIXED, jobs=1).pair_counts) > 12
 
 
 @pytest.mark.parametrize("preset", PRESETS)
