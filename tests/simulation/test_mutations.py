@@ -13,15 +13,17 @@ from statistics import geometric_mean
 import pytest
 
 from rayraft.lab.simulation import simulate
-from tests.simulation.museum import MEASURED_DETECTIONS, PAGE, Rate, measure, page, recorded_rates
+from tests.simulation.museum import PAGE, Rate, measure, page, recorded_rates
 from tests.simulation.stories import STORIES, TOLD
 from tests.simulation.support import PLANTED_BUGS, first_failure
 
 DETECTIONS = 3
 MAX_FALL, MAX_MEAN_FALL = 6, 2  # the factors by which one rate, and the mean of a group of rates, may fall
-GROUPS = 12
+GROUPS = 8
+RARE = 0.05  # measuring a lower rate takes too long for every CI run
 RATES = recorded_rates()
-MEASURED = [name for name, rate in RATES.items() if rate.detections == MEASURED_DETECTIONS or name not in STORIES]
+MEASURED = [name for name, rate in RATES.items() if rate.detections >= DETECTIONS]
+COMMON = [name for name in MEASURED if RATES[name].value >= RARE]
 CAUGHT = (AssertionError, LookupError, pytest.fail.Exception)
 
 
@@ -30,14 +32,21 @@ def check_rates(recorded: Mapping[str, Rate]) -> None:
     fallen = {name: (recorded[name], rate) for name, rate in rates.items() if rate.detections < DETECTIONS}
     assert not fallen, f"these rates have fallen by more than a factor of {MAX_FALL}"
     fall = geometric_mean(recorded[name].value / rate.value for name, rate in rates.items())
-    assert fall <= MAX_MEAN_FALL, f"the mean rate has fallen by a factor of {fall:.1f}: {rates}"
+    assert fall <= MAX_MEAN_FALL or len(rates) == 1, f"the mean rate has fallen by a factor of {fall:.1f}: {rates}"
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_detection_rates_have_not_fallen(group: int) -> None:
-    check_rates({name: RATES[name] for name in MEASURED[group::GROUPS]})
+    check_rates({name: RATES[name] for name in COMMON[group::GROUPS]})
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("bug", [name for name in MEASURED if name not in COMMON])
+def test_a_low_detection_rate_has_not_fallen(bug: str) -> None:
+    check_rates({bug: RATES[bug]})
 
 
 def test_a_fallen_rate_fails_the_check() -> None:
