@@ -118,7 +118,7 @@ class Calm(Simulation):
         """Have a command answered, and applied by all nodes."""
         self.work(1)
         self.wait(self.world.converged)
-        self.world.compare_states()
+        self.world.check_final_state()
 
 
 # --- chosen faults ----------------------------------------------------------------------------------------------------

@@ -55,7 +55,7 @@ def test_a_fallen_rate_fails_the_check() -> None:
 
 
 def test_every_planted_bug_has_a_rate_or_a_named_test() -> None:
-    assert list(RATES) == list(PLANTED_BUGS)
+    assert list(RATES) == sorted(PLANTED_BUGS)
     assert [name for name, rate in RATES.items() if rate.detections < DETECTIONS and name not in STORIES] == []
     assert PAGE.read_text() == page(RATES), "run python -m tests.simulation.museum"
 
