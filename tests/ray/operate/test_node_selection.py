@@ -170,6 +170,7 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1, disk_state_bytes=0))
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(group, "time", SimpleNamespace(monotonic=float))  # or the comparison gets the time of the save
     found.take_snapshot(timeout_s=patience)
     assert node.looks == 5, "it looked until it had time no more, or did not wait for what was asked for"
 
