@@ -8,11 +8,13 @@ from contextlib import contextmanager
 from functools import lru_cache
 from types import ModuleType
 from typing import Any, ClassVar
+from unittest import mock
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from cloudpickle import cloudpickle
 
 from rayraft.machine.code import classes, unpickling
+from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay, uninstall_overlay
 
 USER_MODULE = "model_store"
@@ -59,7 +61,8 @@ def separate_processes() -> Iterator[None]:
     host = Process._current = Process()
     host._values = [namespace[name] for namespace, name, _ in _VARIABLES]
     try:
-        yield
+        with mock.patch.dict(classes_by_former_name, clear=True):  # other tests have renamed classes of the same name
+            yield
     finally:
         host.activate()
         Process._current = None
