@@ -66,7 +66,9 @@ def recorded_rates() -> dict[str, Rate]:
 
 
 def page(rates: Mapping[str, Rate]) -> str:
-    return "".join(f"{line}\n" for line in _lines({name: rates[name] for name in sorted(PLANTED_BUGS) if name in rates}))
+    return "".join(
+        f"{line}\n" for line in _lines({name: rates[name] for name in sorted(PLANTED_BUGS) if name in rates})
+    )
 
 
 def _lines(rates: Mapping[str, Rate]) -> Iterator[str]:
