@@ -64,7 +64,7 @@ class Machines:
     def __init__(self) -> None:
         from ray.cluster_utils import Cluster
 
-        head = {"num_cpus": 1, "labels": {MACHINE_LABEL: "m0"}}
+        head = {"num_cpus": 1, "include_dashboard": False, "labels": {MACHINE_LABEL: "m0"}}
         self._cluster = patiently(lambda: Cluster(initialize_head=True, head_node_args=head))
         self._nodes: dict[str, Any] = {}
 
