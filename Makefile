@@ -12,6 +12,8 @@ MINUTES ?= 5
 SEED ?=
 # For `make test`: one more worker than cores, because some tests block on a disk or a subprocess.
 WORKERS ?= $(shell expr $$(nproc) + 1)
+# For `make test-long` and `make test-slow`: the Unix time after which no test starts.
+UNTIL ?=
 # For `make test-all`: PART=2/8 runs the second of eight parts.
 PART ?= 1/1
 # For `make test-seeds`: the first seed. It is a checksum of the commit ID or, without a repository, of the source.
@@ -45,11 +47,11 @@ test: $(STAMP)
 
 # Tests that would push `make test` past six minutes on two cores.
 test-long: $(STAMP)
-	$(BIN)/python -m pytest -m 'long and not slow' -n 2 --dist load
+	$(BIN)/python -m pytest -m 'long and not slow' -n 2 --dist load $(if $(UNTIL),--until $(UNTIL))
 
 test-slow: $(STAMP)
 	@echo 'To repeat this run: make test-slow SHARE=$(SHARE)'
-	$(BIN)/python -m pytest -m slow --share $(SHARE) --verbose --durations=5
+	$(BIN)/python -m pytest -m slow --share $(SHARE) --verbose --durations=5 $(if $(UNTIL),--until $(UNTIL))
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'

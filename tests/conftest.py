@@ -144,3 +144,4 @@ def starting(directory: Path, config: pytest.Config) -> Iterator[Callable[..., A
         except rayraft.NoSuchGroup:
             continue
         cluster.shutdown()
+    gc.collect()  # until they are collected, the handles of earlier tests keep looking for their nodes

@@ -1,4 +1,4 @@
-"""Options that run a part of the selected tests: `--part` for `make test-all`, and `--share` for `make test-slow`."""
+"""Options that run a part of the selected tests: `--part`, `--share`, and `--until` for a job with a time limit."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ def select_share(items: Sequence[pytest.Item], number: int) -> list[pytest.Item]
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", type=parse_part, metavar="K/N", help="Run the Kth of N parts of the selected tests.")
+    parser.addoption("--until", type=float, metavar="UNIX_TIME", help="Start no test after this time.")
     parser.addoption(
         "--share",
         type=int,
@@ -60,3 +61,5 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if time.monotonic() >= item.config.stash.get(DEADLINE, float("inf")):
         pytest.skip(f"the share has used its {SHARE_SECONDS} s: {item.nodeid}")
+    if (until := item.config.getoption("--until")) is not None and time.time() >= until:
+        pytest.skip(f"the job has run out of time: {item.nodeid}")

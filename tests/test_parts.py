@@ -98,3 +98,11 @@ def test_without_git_the_source_determines_the_share_and_the_seeds(checkout: Pat
     assert share_and_seed(checkout) == before
     (checkout / "rayraft" / "__init__.py").write_text("# changed\n")
     assert set(share_and_seed(checkout)).isdisjoint(before)
+
+
+def test_no_test_starts_after_the_time_limit_of_the_job(tmp_path: Path) -> None:
+    (tmp_path / "test_sample.py").write_text("def test_late(): assert False\n")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.parts", "--until", "1"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert "1 skipped" in done.stdout

@@ -108,7 +108,8 @@ class RayEndpoints:
                 look_up = self._refresh_nodes
                 if self.ray_client is not None:
                     look_up = self.ray_client.bind(look_up, may_block=True)
-                threading.Thread(target=look_up, args=(delay_s,), name="rayraft-look", daemon=True).start()
+                name = f"rayraft-lookup-{self._group}"
+                threading.Thread(target=look_up, args=(delay_s,), name=name, daemon=True).start()
             except BaseException as error:
                 self._refreshing.release()
                 if not isinstance(error, RuntimeError):  # cannot start a thread, as at exit; retried later

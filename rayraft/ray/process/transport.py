@@ -166,12 +166,15 @@ class RayTransport:
         links.append(link)
         if len(links) > MAX_LINKS_PER_PEER:
             links[0].drop()
+        self._start_deadman(link.node, peer)
+
+    def _start_deadman(self, node: NodeId, peer: Peer) -> None:
         if peer.offer is not None:
             try:
                 self._deadman_switch = self._deadman_switch or DeadManSwitch()
             except OSError:  # out of file descriptors; the link itself reveals a crash a few ms later
                 return
-            whom = link.node, peer.offer, self._deadman_switch
+            whom = node, peer.offer, self._deadman_switch
             threading.Thread(target=self._open_deadman, args=whom, name="rayraft-deadman-link", daemon=True).start()
 
     def _open_deadman(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
@@ -279,7 +282,10 @@ class RayTransport:
             peer.actor.refresh()
             return False
         peer.offer = offer
-        if self._offer is None or peer.offer is None or peer.links:
+        if self._offer is None or peer.offer is None:
+            return False
+        if peer.links:  # the greeting has made the peer connect, before this node knew its address
+            self._loop.post(lambda _: self._start_deadman(node, peer))
             return False
         self._loop.add_link(node, *peer.offer.connect(self._node))
         return True

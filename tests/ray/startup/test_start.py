@@ -67,7 +67,7 @@ def test_a_group_of_one_and_of_five(start_group: Start) -> None:
 
 
 def test_shutdown_ends_open_calls_and_leaves_no_actor_thread_or_lock(start_group: Start, tmp_path: Path) -> None:
-    new_threads = threads_since(threading.enumerate())
+    new_threads = threads_since(threading.enumerate(), "ends")
     ledger = start_group(Ledger, "ends", nodes=1, supervise=True)
     assert "ends:supervisor" in names_of("ends")
     (found,) = ledger.cluster.reports().values()
@@ -82,7 +82,7 @@ def test_shutdown_ends_open_calls_and_leaves_no_actor_thread_or_lock(start_group
 
 
 def test_a_dropped_handle_of_a_group_that_another_one_shut_down_leaves_no_thread(start_group: Start) -> None:
-    new_threads = threads_since(threading.enumerate())
+    new_threads = threads_since(threading.enumerate(), "gone")
     ledger = start_group(Ledger, "gone", nodes=1)
     other = rayraft.connect("gone", timeout_s=1)
     assert other.deposit("ann", 1) == 1
@@ -94,13 +94,17 @@ def test_a_dropped_handle_of_a_group_that_another_one_shut_down_leaves_no_thread
     wait_until(lambda: not new_threads(), what="the end of every thread")
 
 
-def threads_since(before: Iterable[threading.Thread]) -> Callable[[], list[str]]:
+def threads_since(before: Iterable[threading.Thread], group: str) -> Callable[[], list[str]]:
     """Return rayraft's threads that were not there ``before``.
 
-    A handle of an earlier test may still look for its nodes.
+    A handle of an earlier test may still look for its nodes, in one new thread after another.
     """
     known = set(before)
-    return lambda: [each.name for each in set(threading.enumerate()) - known if "rayraft" in each.name]
+
+    def is_ours(name: str) -> bool:
+        return name == f"rayraft-lookup-{group}" if name.startswith("rayraft-lookup-") else "rayraft" in name
+
+    return lambda: [each.name for each in set(threading.enumerate()) - known if is_ours(each.name)]
 
 
 def names_of(group: str) -> list[str]:
