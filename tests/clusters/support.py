@@ -140,9 +140,11 @@ class Autoscaled:
         wait_until(lambda: worker not in self.workers(), PATIENCE, "the end of the worker")
 
     def end(self) -> None:
-        for process in [*self._head.children(recursive=True), self._head]:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
+        with contextlib.suppress(psutil.NoSuchProcess):  # the head has exited, and has ended its children
+            for process in [*self._head.children(recursive=True), self._head]:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.kill()
+            self._head.wait()
 
 
 @contextlib.contextmanager
@@ -154,42 +156,62 @@ def autoscaled(
     import ray
 
     with own_ray_directory() as directory:
-        port, dashboard = free_port(), free_port()
-        address = f"{ray.util.get_node_ip_address()}:{port}"
-        config, log = Path(directory, "cluster.json"), Path(directory, "head.log")
-        config.write_text(json.dumps(_autoscaling_config(node_types, address, idle_s)))
-        options = {
-            "port": port,
-            "num-cpus": 0,
-            "autoscaling-config": config,
-            "labels": f"{MACHINE_LABEL}=head",
-            "include-dashboard": str(jobs).lower(),
-            "dashboard-port": dashboard,
-            "dashboard-agent-listen-port": free_port(),
-            "ray-client-server-port": free_port(),
-            "min-worker-port": 0,
-            "max-worker-port": 0,
-            "object-store-memory": SMALL_STORE,
-        }
-        environment = os.environ | {
-            "RAY_FAKE_CLUSTER": "1",
-            "AUTOSCALER_UPDATE_INTERVAL_S": "1",
-            "RAY_enable_autoscaler_v2": str(version - 1),
-            "RAY_CLOUD_INSTANCE_ID": f"{'f' * 51}00000",  # the fake provider's id of the head
-        }
-        command = [BIN / "ray", "start", "--head", "--block", *(f"--{name}={value}" for name, value in options.items())]
-        with log.open("w") as output:
-            head = subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True)
-        cluster = Autoscaled(head, address, f"http://127.0.0.1:{dashboard}")
+        cluster = _start_head(Path(directory), node_types, version, idle_s, jobs)
         try:
-            wait_until(lambda: "Ray runtime started" in log.read_text() or head.poll(), PATIENCE, "the head")
-            assert head.poll() is None, log.read_text()
-            ray.init(address, log_to_driver=False, logging_level=logging.CRITICAL)
+            ray.init(cluster.address, log_to_driver=False, logging_level=logging.CRITICAL)
             yield cluster
         finally:
             ray.shutdown()
             cluster.end()
-            head.wait()
+
+
+def _start_head(
+    directory: Path,
+    node_types: Mapping[str, Mapping[str, Any]],
+    version: int,
+    idle_s: float,
+    jobs: bool,
+    retries: int = 2,
+) -> Autoscaled:
+    """Retry if the head exits, because another test can take one of its ports, or starve it past Ray's timeouts."""
+    import ray
+
+    port, dashboard = free_port(), free_port()
+    address = f"{ray.util.get_node_ip_address()}:{port}"
+    config, log = directory / "cluster.json", directory / "head.log"
+    config.write_text(json.dumps(_autoscaling_config(node_types, address, idle_s)))
+    options = {
+        "port": port,
+        "num-cpus": 0,
+        "autoscaling-config": config,
+        "labels": f"{MACHINE_LABEL}=head",
+        "include-dashboard": str(jobs).lower(),
+        "dashboard-port": dashboard,
+        "dashboard-agent-listen-port": free_port(),
+        "ray-client-server-port": free_port(),
+        "min-worker-port": 0,
+        "max-worker-port": 0,
+        "object-store-memory": SMALL_STORE,
+    }
+    environment = os.environ | {
+        "RAY_FAKE_CLUSTER": "1",
+        "AUTOSCALER_UPDATE_INTERVAL_S": "1",
+        "RAY_enable_autoscaler_v2": str(version - 1),
+        "RAY_CLOUD_INSTANCE_ID": f"{'f' * 51}00000",  # the fake provider's id of the head
+    }
+    command = [BIN / "ray", "start", "--head", "--block", *(f"--{name}={value}" for name, value in options.items())]
+    with log.open("w") as output:
+        head = subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True)
+    cluster = Autoscaled(head, address, f"http://127.0.0.1:{dashboard}")
+    try:
+        wait_until(lambda: "Ray runtime started" in log.read_text() or head.poll() is not None, PATIENCE, "the head")
+    except BaseException:
+        cluster.end()
+        raise
+    if head.poll() is None:
+        return cluster
+    assert retries, log.read_text()
+    return _start_head(directory, node_types, version, idle_s, jobs, retries - 1)
 
 
 def _autoscaling_config(node_types: Mapping[str, Mapping[str, Any]], address: str, idle_s: float) -> dict[str, Any]:
