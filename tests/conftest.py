@@ -20,6 +20,7 @@ import typer.testing
 from hypothesis import settings
 
 from rayraft.lab.offline import offline_environment
+from rayraft.ray.process.priority import set_niceness
 
 pytest_plugins = ["tests.s3", "tests.azurite", "tests.parts", "tests.overlap"]
 
@@ -59,6 +60,15 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_finish() -> None:
     gc.freeze()  # or each collection of garbage goes through all modules and tests again
     gc.set_threshold(20_000)  # simulations and models make many objects, and few cycles
+
+
+@pytest.fixture(autouse=True)
+def _restore_niceness() -> Iterator[None]:
+    """A node or an actor that runs inside a test raises its priority, which would starve the other workers' Rays."""
+    niceness = os.nice(0)
+    yield
+    if os.nice(0) != niceness:
+        set_niceness(niceness)
 
 
 @pytest.fixture
