@@ -6,7 +6,8 @@ PINS ?=
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
-.PHONY: demo docs test test-long test-slow test-seeds test-all test-range spec bench bench-quick chaos lint format clean .venv
+.PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
+.PHONY: test test-long test-slow test-seeds test-all test-range
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
@@ -55,7 +56,7 @@ test-slow: $(STAMP)
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
-	$(BIN)/rayraft simulate --mixed --from $(FROM) --seeds 300
+	$(BIN)/rayraft simulate --from $(FROM) --seeds 300
 
 test-all: $(STAMP)
 	$(BIN)/python -m pytest --part $(PART)

@@ -41,7 +41,6 @@ from rayraft.lab.simulation.clients import add_client
 from rayraft.lab.simulation.deployment import RECOVERY_POLL_SECONDS, Deployment
 from rayraft.lab.simulation.images import WALL_CLOCK_START, GroupImage, History
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.machines import initial_machine
 from rayraft.lab.simulation.node import GROUP_NAME, RequestKind
 from rayraft.lab.simulation.plan import (
     DISASTERS_WHILE_DAMAGED,
@@ -54,9 +53,8 @@ from rayraft.lab.simulation.plan import (
 from rayraft.lab.simulation.quorums import is_quorum
 from rayraft.machine.archive_state import ArchiveSettings, Attach, Attachment, encode_control
 from rayraft.machine.archived_calls import ArchivedCall, envelop
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import encode_queries, pack_calls
-from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
+from rayraft.raft.types import SnapshotMeta
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.run import Simulation
@@ -257,9 +255,7 @@ class ArchivedDeployment(Deployment):
         retrying = RetryingBucket(connection, clock=lambda: self.scheduler.now, sleep=self.store.wait, rng=self._rng)
         for disk in image.disks:
             if disk.is_witness:
-                meta = SnapshotMeta(closing.index, closing.term, image.configuration)
-                disk.snapshots.save(meta, ReplicatedMachine(initial_machine(self.plan)).save)
-                disk.log.install(meta, HardState(meta.term, NO_NODE, meta.index))
+                disk.seed_witness(self.plan, SnapshotMeta(closing.index, closing.term, image.configuration))
             else:
                 chain = SequentialChain(retrying) if disk is image.disks[0] else self.rules.chain  # the rest is quick
                 try:

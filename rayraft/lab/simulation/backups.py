@@ -7,12 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from rayraft.lab.simulation.images import WALL_CLOCK_START, GroupImage, History
-from rayraft.lab.simulation.machines import initial_machine
 from rayraft.lab.simulation.node import Node, RequestKind
 from rayraft.lab.simulation.operators import OPERATOR_NETWORK_ADDRESS
 from rayraft.lab.simulation.plan import Feature, random_stream
 from rayraft.lab.simulation.world import World
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
 from rayraft.storage.identity import cluster_creation_time, successor_time
@@ -111,11 +109,11 @@ class BackupOperator:
         meta = SnapshotMeta(file.meta.index, file.meta.term, image.configuration)
         for disk in image.disks:
             if disk.is_witness:
-                disk.snapshots.save(meta, ReplicatedMachine(initial_machine(source.plan)).save)
+                disk.seed_witness(source.plan, meta)
             else:
                 disk.snapshots.receive(meta, 0, file.content)
                 disk.snapshots.finish(meta)
-            disk.log.install(meta, HardState(meta.term, NO_NODE, meta.index))
+                disk.log.install(meta, HardState(meta.term, NO_NODE, meta.index))
         history = file.history.copy()
         history.states[-1] = history.states[-1]._replace(sessions={}, fenced="", is_backup=True)
         token = max(world.history.states[-1].last_token for world in earlier)

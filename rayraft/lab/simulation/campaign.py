@@ -65,9 +65,14 @@ class Setting:
 
     def replay_command(self, seed: int) -> str:
         """Return the command line that replays one seed."""
-        options = [f"--seed {seed}", *[f"--nodes {self.nodes}"] * bool(self.nodes), f"--seconds {self.seconds:g}"]
-        options += [*(f"--{name}" for name in self.presets), *["--mixed"] * bool(self.presets and self.is_mixed)]
-        options += [f"--only {','.join(self.only) or NOTHING}"] * (self.only != INGREDIENTS)
+        options = [f"--seed {seed}"]
+        if self.nodes:
+            options.append(f"--nodes {self.nodes}")
+        options += [f"--seconds {self.seconds:g}", *(f"--{name}" for name in self.presets)]
+        if self.presets and self.is_mixed:
+            options.append("--mixed")
+        if self.only != INGREDIENTS:
+            options.append(f"--only {','.join(self.only) or NOTHING}")
         return f"rayraft simulate {' '.join(options)} --trace"
 
 
@@ -129,9 +134,11 @@ def run_seed(seed: int, setting: Setting) -> Outcome:
 
 def reduce_failure(failure: Failure, setting: Setting) -> Setting:
     """Return a setting whose run violates the same invariant, and does not if any one feature or fault is removed."""
-    kept, size = ingredients_of(setting.plan(failure.seed)), 0
-    while size != (size := len(kept)):
-        for name in list(kept):
+    kept = ingredients_of(setting.plan(failure.seed))
+    tried: list[str] = []
+    while tried != kept:
+        tried = kept
+        for name in tried:
             trial = replace(setting, only=tuple(other for other in kept if other != name))
             result = run_seed(failure.seed, trial).result if name in kept else None
             if isinstance(result, Failure) and result.invariant == failure.invariant:

@@ -113,10 +113,8 @@ class SessionClient(Generic[Purpose]):
         self._last_sequence_number += 1
         key = self._session, self._last_sequence_number
         _, first_open = min([key, *self._pending_commands()])
-        data, recorded = (
-            encode_request(*key, first_open - 1, calls),
-            self.history.begin(self.world, self.id, key, checked),
-        )
+        data = encode_request(*key, first_open - 1, calls)
+        recorded = self.history.begin(self.world, self.id, key, checked)
         is_archived = bool(self.archived_share) and self._rng.random() < self.archived_share
         self._send(key, Request(data, purpose, None, recorded, is_archived))
 

@@ -42,9 +42,6 @@ class Deployment:
     def settle(self) -> None:
         """Run the simulation until the launch that serves is the last one."""
 
-    def check_durability(self) -> None:
-        """Run the simulation to check that the group outlives its disks, if it promises to."""
-
     def _plan_of_next_launch(self) -> Plan:
         """Give each launch its own random streams."""
         return replace(self.plan, seed=self.plan.seed + (len(self.simulation.worlds) << 32))

@@ -100,7 +100,8 @@ def _with_large_snapshots(plan: Plan) -> Plan:
 
 
 def _with_shards(plan: Plan) -> Plan:
-    return replace(_with_large_snapshots(plan), clients=1 + plan.clients // 5)  # per shard
+    # Each shard has its own clients, which skip the calls whose keys are in another shard.
+    return replace(_with_large_snapshots(plan), clients=1 + plan.clients // 5, think_time=plan.think_time / 2)
 
 
 def _with_archive(plan: Plan) -> Plan:

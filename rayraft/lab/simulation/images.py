@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, NamedTuple, TypeAlias
 
+from rayraft.lab.simulation.machines import initial_machine
 from rayraft.lab.simulation.plan import Plan
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestKey
-from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
+from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.identity import new_cluster_id
 from rayraft.storage.lineage_store import LineageRecord
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
@@ -86,6 +88,11 @@ class DiskImage:
     def empty(cls, configuration: Configuration, *, is_witness: bool) -> DiskImage:
         """``configuration`` is empty for a node that joins a running group."""
         return cls(is_witness, MemoryLogStore(configuration))
+
+    def seed_witness(self, plan: Plan, meta: SnapshotMeta) -> None:
+        """Start a witness at the index of a restored state, without that state."""
+        self.snapshots.save(meta, ReplicatedMachine(initial_machine(plan)).save)
+        self.log.install(meta, HardState(meta.term, NO_NODE, meta.index))
 
     def copy_to(self, log: MemoryLogStore, snapshots: MemorySnapshotStore) -> None:
         """Fill an empty disk, without the faults and the latency of a simulated one."""

@@ -51,7 +51,7 @@ from typing import TYPE_CHECKING
 from rayraft.lab.simulation.disk import SimulatedLog
 from rayraft.lab.simulation.images import GroupImage, Replies, effect_of
 from rayraft.lab.simulation.logtime import LogTimeChecker
-from rayraft.lab.simulation.model import comparable_result, model_after, replies_equal
+from rayraft.lab.simulation.model import comparable_result, model_after
 from rayraft.lab.simulation.plan import Feature
 from rayraft.lab.simulation.quorums import is_quorum, quorums_overlap
 from rayraft.machine.calls import decode_call, decode_results
@@ -493,7 +493,7 @@ class Invariants:
             return
         if index == len(self._history.states):
             self._on_first_apply(self._nodes[node], entry, replies)
-        elif not replies_equal(self._history.states[index].replies, replies):
+        elif not self.model.replies_equal(self._history.states[index].replies, replies):
             raise self.fail(
                 "state machine safety", f"node {node} produced different replies at index {index}: {replies}"
             )

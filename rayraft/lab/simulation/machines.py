@@ -80,6 +80,7 @@ class Hazards:
         return is_missing
 
     def crashes_on_poison(self) -> bool:
+        self._node.world.trace.coverage.on_use(Feature.POISON_COMMANDS)
         if self._plan.poison is Poison.ALL:
             return True
         if self._node.world.faults_healed:  # the broken library has been replaced

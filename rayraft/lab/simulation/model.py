@@ -61,6 +61,7 @@ class ReferenceModel:
 
     def __init__(self, plan: Plan) -> None:
         self._has_timers = plan.has(Feature.TIMERS)
+        self._has_shards = plan.has(Feature.SHARDS)
         self.pending_timers: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
         self._timers_scheduled = 0
         self._data: dict[str, Any] = {}
@@ -154,7 +155,18 @@ class ReferenceModel:
         return "" if results == expected else f"got {results}; expected {expected}"
 
     def is_first_reply(self, key: RequestKey, answer: bytes) -> bool:
-        return key in self.first_reply and replies_equal([(key, self.first_reply[key])], [(key, answer)])
+        return key in self.first_reply and self.replies_equal([(key, self.first_reply[key])], [(key, answer)])
+
+    def replies_equal(self, replies: Replies, others: Replies) -> bool:
+        return replies == others or [*map(self._comparable, replies)] == [*map(self._comparable, others)]
+
+    def _comparable(self, reply: tuple[RequestKey, bytes]) -> Any:
+        """Decode a reply only if its bytes may differ: by an error's traceback, or by the pickle of moved values."""
+        key, answer = reply
+        if answer[0] != Status.OK or len(answer) < 2 or key[0] == NEW_SESSION:
+            return reply
+        results = decode_results(answer[1:])
+        return (key, [*map(comparable_result, results)]) if self._has_shards or Raised in map(type, results) else reply
 
     def _is_wrong_shard(self, session: int, request: bytes) -> bool:
         """Return whether this request, or an earlier one in its session, uses keys that another shard owns."""
@@ -211,18 +223,6 @@ def comparable_result(result: Any) -> Any:
     if isinstance(error := result.error(), UpgradeFailed):
         return REFUSED_UPGRADE_RESULT
     return SKIPPED_COMMAND_RESULT if SKIPPED_COMMAND_RESULT in str(error) else str(error)
-
-
-def replies_equal(replies: Replies, others: Replies) -> bool:
-    """Return whether the replies are equal, ignoring pickle encoding and where errors were raised."""
-    return replies == others or [*map(_decode_reply, replies)] == [*map(_decode_reply, others)]
-
-
-def _decode_reply(reply: tuple[RequestKey, bytes]) -> Any:
-    key, answer = reply
-    if answer[0] != Status.OK or len(answer) < 2 or key[0] == NEW_SESSION:
-        return reply
-    return key, [*map(comparable_result, decode_results(answer[1:]))]
 
 
 class ShadowMachineModel(ReferenceModel):

@@ -131,9 +131,7 @@ class Node:
         )
         self._damage_disk_on_exit: Callable[[], None] | None = None  # damages the disk once the process has exited
         self.removed = not disk.is_usable  # removed from the group and permanently stopped
-        self.disk_damage = (
-            "" if disk.is_usable else "its disk is lost"
-        )  # why the disk is permanently unusable, or empty if it is intact
+        self.disk_damage = "" if disk.is_usable else "its disk is lost"  # why the disk is permanently unusable
         self.effects = SideEffectTracker()
         self.rng = random_stream(plan.seed, f"node {node}")
         self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)

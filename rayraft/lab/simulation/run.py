@@ -101,8 +101,8 @@ class Simulation:
             try:
                 self.scheduler.run_until(self.plan.seconds)
                 recovery = self._recover()
-                if self.plan.has(Feature.ARCHIVE):
-                    for deployment in self.deployments:
+                if archived := [each for each in self.deployments if isinstance(each, ArchivedDeployment)]:
+                    for deployment in archived:
                         deployment.check_durability()
                     self._converge()
                 self.client_history.check(self.groups)
@@ -135,7 +135,9 @@ class Simulation:
 
     def _wait_for(self, is_done: Callable[[], bool], problem: str) -> None:
         scheduler, begun = self.scheduler, self.scheduler.now
-        limit = (RECOVERY_ELECTION_TIMEOUTS * self.plan.election_timeout + RECOVERY_EXTRA_SECONDS) * len(self.groups)
+        limit = RECOVERY_ELECTION_TIMEOUTS * self.plan.election_timeout + RECOVERY_EXTRA_SECONDS
+        if self.resharding is not None:  # it may have to finish first
+            limit *= 2
         deadline, repairs = begun + limit, self._repair_progress()
         while not is_done():
             if (progress := self._repair_progress()) > repairs:  # each poison command takes several crashes

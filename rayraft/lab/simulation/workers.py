@@ -316,10 +316,8 @@ class Worker(SessionClient[Command]):
         if dice.random() < 0.2:
             if what < 0.4 and len(self._invariants.unfinished_runs) < MAX_UNFINISHED_RUNS:
                 self._invariants.workflow_run_count += 1
-                run, delay = (
-                    f"run {self._invariants.launch}.{self._invariants.workflow_run_count}",
-                    dice.choice([0.0, 0.0, 0.5]),
-                )
+                run = f"run {self._invariants.launch}.{self._invariants.workflow_run_count}"
+                delay = dice.choice([0.0, 0.0, 0.5])
                 self._send_command("begin_run", ResourceClaim(ticket), run, b"code", self.world.now, delay)
             else:
                 self._request_workflow_run()

@@ -94,11 +94,14 @@ class GuardedDisk:
     def _receive(self, raft: Raft, receive: Callable[[AnyMessage], None], message: AnyMessage) -> None:
         if message.term >= FOREIGN_TERM:
             raise self._world.fail("wrong disk", f"node {raft.id} accepted {message} from another group")
-        is_acknowledgment = isinstance(message, AppendResponse) and message.success and message.term == raft.term
-        if is_acknowledgment and raft.leading is not None:
-            assert isinstance(message, AppendResponse)
-            if message.index >= raft.leading.noop_index:
-                self._acknowledged[message.src] = message.term, message.index
+        if (
+            isinstance(message, AppendResponse)
+            and message.success
+            and message.term == raft.term
+            and raft.leading is not None
+            and message.index >= raft.leading.noop_index
+        ):
+            self._acknowledged[message.src] = message.term, message.index
         receive(message)
 
     def after_turn(self, now: float) -> None:
