@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
@@ -163,3 +164,21 @@ def test_a_peer_that_has_not_answered_yet_is_not_missing() -> None:
     peer.links.append(Any)  # type: ignore[arg-type]
     peer.record_send_and_check_overdue(time.monotonic())
     assert not sender._is_peer_disconnected(2, peer)
+
+
+def test_the_deadman_link_opens_if_the_peer_connects_during_the_greeting(monkeypatch: pytest.MonkeyPatch) -> None:
+    offer, opened = SimpleNamespace(), SimpleQueue[tuple[int, Any]]()
+    sender = transport_of_first_node(SimpleNamespace(), SimpleNamespace(post=lambda action: action(0.0)))
+    peer = sender._peer(2)
+    peer.actor.handle = Actor()
+
+    def greet(*_: Any) -> Any:
+        sender.add_link(SimpleNamespace(node=2))
+        return offer
+
+    monkeypatch.setattr(sender._runtime, "greet", greet)
+    monkeypatch.setattr(sender, "is_foreign", lambda _: False)
+    monkeypatch.setattr(transport, "DeadManSwitch", object)
+    monkeypatch.setattr(sender, "_open_deadman", lambda node, address, switch: opened.put((node, address)))
+    assert not sender._connect(2, peer, force_lookup=False)
+    assert opened.get(timeout=30) == (2, offer)
