@@ -16,8 +16,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -75,36 +74,13 @@ def load_if_ray_is_imported() -> None:
         load_everything()
 
 
-@contextmanager
-def _raylet_priority() -> Iterator[None]:
-    """In a Ray worker, run the block at the priority of its raylet, if permitted.
-
-    A worker imports Ray at that priority, and then drops to a niceness of 15, where it gets 3% of a busy core. A node
-    can set its own priority only after the imports, which would thus delay a restart by half a minute.
-    """
-    own = None
-    with suppress(KeyError, ValueError, OSError):
-        raylet = os.getpriority(os.PRIO_PROCESS, int(os.environ["RAY_RAYLET_PID"]))
-        if raylet < (niceness := os.getpriority(os.PRIO_PROCESS, 0)):
-            os.setpriority(os.PRIO_PROCESS, 0, raylet)
-            own = niceness
-    try:
-        yield
-        if own is not None and (ray := sys.modules["ray"]).is_initialized():
-            # This changes nothing, but makes Ray import its serializers now instead of for the task's arguments.
-            ray.util.deregister_serializer(type("Unused", (), {}))
-    finally:
-        if own is not None:
-            os.setpriority(os.PRIO_PROCESS, 0, own)
-
-
-@_raylet_priority()
 def load_everything() -> None:
     """Import all modules behind the public API, with Ray and RocksDB, and bind the public names."""
     global _is_fully_loaded
-    _bind_public_names(with_ray=True)
-    import_module("rayraft.ray.spread.cluster")
-    import_module("rayraft.ray.flows")  # installs the workflow backend
+    with import_module("rayraft.ray.process.priority").raylet_priority():
+        _bind_public_names(with_ray=True)
+        import_module("rayraft.ray.spread.cluster")
+        import_module("rayraft.ray.flows")  # installs the workflow backend
     _is_fully_loaded = True
 
 

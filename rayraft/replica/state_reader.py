@@ -114,6 +114,10 @@ class StateReader:
         if self._last_thread is not None:
             self._last_thread.join()
 
+    def check(self) -> None:
+        assert self.busy == (self.worker is not None), "1: the work has a child or a thread"
+        assert not (self.skips_next_fork and isinstance(self.worker, ForkedChild)), "2: it does not fork"
+
 
 class InlineReader:
     """A `StateReader` that works synchronously, so it is deterministic. It suits the simulator and small states."""

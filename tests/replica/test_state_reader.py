@@ -29,6 +29,7 @@ from tests.storage.helpers import join_threads, open_files
 def forking() -> Iterator[StateReader]:
     reader = StateReader()
     yield reader
+    reader.check()
     reader.cancel()
 
 
@@ -55,6 +56,7 @@ def child_of(reader: StateReader) -> ForkedChild:
 
 
 def outcome(reader: StateReader) -> bytes | None:
+    reader.check()
     select.select([child_of(reader).pipe], [], [], 30)  # until it has reported something or ended
     return reader.poll()
 

@@ -12,6 +12,7 @@ import os
 import platform
 import struct
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -75,3 +76,26 @@ def set_niceness(niceness: int) -> bool:
         with contextlib.suppress(ProcessLookupError):  # the thread has exited
             os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
     return True
+
+
+@contextlib.contextmanager
+def raylet_priority() -> Iterator[None]:
+    """In a Ray worker, run the block at the priority of its raylet, if permitted.
+
+    A worker imports Ray at that priority, and then drops to a niceness of 15, where it gets 3% of a busy core. A node
+    can set its own priority only after the imports, which would thus delay a restart by half a minute.
+    """
+    own = None
+    with contextlib.suppress(KeyError, ValueError, OSError):
+        raylet = os.getpriority(os.PRIO_PROCESS, int(os.environ["RAY_RAYLET_PID"]))
+        if raylet < (niceness := os.getpriority(os.PRIO_PROCESS, 0)):
+            os.setpriority(os.PRIO_PROCESS, 0, raylet)
+            own = niceness
+    try:
+        yield
+        if own is not None and (ray := sys.modules["ray"]).is_initialized():
+            # This changes nothing, but makes Ray import its serializers now instead of for the task's arguments.
+            ray.util.deregister_serializer(type("Unused", (), {}))
+    finally:
+        if own is not None:
+            os.setpriority(os.PRIO_PROCESS, 0, own)
