@@ -325,7 +325,8 @@ class DiskGuard:
         if leader != NO_NODE and raft.log.term(raft.log.commit) == term:
             self._acknowledgments[leader] = max(self._acknowledgments.get(leader, (0, 0)), (term, raft.log.commit))
         for node, acknowledgment in self._acknowledgments.items():
-            if not (lineage := self._lineage_of(node)).forked:
+            # A former member's messages pass unchecked, so they may come from a later process than the known one.
+            if not (lineage := self._lineage_of(node)).forked and not self._is_former_member(node):
                 self._lineages[node] = lineage.advanced(Position(*acknowledgment))
         self._acknowledgments.clear()
 

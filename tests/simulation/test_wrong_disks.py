@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from rayraft.raft.log import RaftLog
+from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.replica import disk_guard
 from rayraft.replica.disk_guard import DiskGuard, HostMemory
 from rayraft.storage.lineage import DiskLineage
@@ -27,6 +28,26 @@ def test_a_seed_replays_exactly() -> None:
 def test_no_wrong_disk_is_served_from(seeds: range) -> None:
     counts = sum(map(simulate, seeds), Counter[str]())
     assert all(counts[name] for name in ("refusals", "splits", "stale starts", *(fault.value for fault in Fault)))
+
+
+def test_a_node_that_restarts_after_its_removal_is_not_taken_for_a_clone() -> None:
+    """Its acknowledgments must not be credited to its previous process, the only one that the members know."""
+    group = wrong_disks.Group(0)
+    group.load = 1.0
+    group._tick()
+    group.scheduler.run_until(5.0)
+    leader = next(process for process in group.processes if process.raft.is_leader)
+    removed = next(node for node in group.nodes if node != leader.node)
+    group.kill(group.disks[removed])
+    leader.raft.propose_membership_changes([MembershipChange(ChangeKind.REMOVE, removed)])
+    group.scheduler.run_until(5.3)
+    group.start(removed)
+    group.scheduler.run_until(15.0)
+    on_disk = group.disks[removed].load(wrong_disks.CLUSTER_ID)
+    assert not on_disk.split
+    assert removed not in group.processes[-1].raft.configuration.members()
+    for process in group.processes:
+        assert not process.guard._lineage_of(removed).conflicts_with(on_disk.lineages[removed])
 
 
 def cluster_id_ignored(patch: pytest.MonkeyPatch) -> None:
