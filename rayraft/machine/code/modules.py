@@ -350,8 +350,7 @@ class StoredSourceLoader(SourceFileLoader):
             raise ClassNotLoadable(
                 f"the file {self.path} has changed since the class was sent to the group. The group does not store "
                 f"modules larger than {MAX_MODULE_CHARS >> 20} MiB, so it needs the original file. Restore the file, "
-                "and "
-                "move the code that you want to change into a smaller module"
+                "and move the code that you want to change into a smaller module"
             )
         return text
 

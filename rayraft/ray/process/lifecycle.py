@@ -123,6 +123,8 @@ class Lifecycle:
         if spec.niceness is not None:
             set_niceness(spec.niceness)
         self._open()
+        # Loading a class swaps modules, so `report` must not do it while another thread imports them.
+        self._initial_methods = _declared_methods(self._spec.machine) if self._machine is None else {}
         if self._may_recover():
             threading.Thread(target=self._open_again, name="rayraft-open", daemon=True).start()
 
@@ -432,13 +434,7 @@ class Lifecycle:
         )
 
     def _methods(self) -> dict[str, bool]:
-        if self._machine is not None:
-            return self._machine.methods
-        try:
-            founding, *_ = open_initial_class(self._spec.machine)
-        except ClassNotLoadable:  # already reported by `format` or when the disk was opened
-            return {}
-        return {name: mark.is_command for name, mark in marked_methods(founding).items()}
+        return self._machine.methods if self._machine is not None else self._initial_methods
 
     # --- shutdown -----------------------------------------------------------------------------------------------------
 
@@ -487,6 +483,14 @@ def _holding_lease(node: Lifecycle) -> Iterator[None]:
     except BaseException:
         lease.release()
         raise
+
+
+def _declared_methods(founding: bytes) -> dict[str, bool]:
+    try:
+        cls, *_ = open_initial_class(founding)
+    except ClassNotLoadable:  # reported by `format`, or when the disk is opened
+        return {}
+    return {name: mark.is_command for name, mark in marked_methods(cls).items()}
 
 
 def _replica_status(node: Lifecycle) -> ReplicaStatus | None:

@@ -14,6 +14,8 @@ import cloudpickle
 import pytest
 
 import rayraft
+from rayraft.machine.code.modules import Overlay, restoring_overlay, uninstall_overlay
+from rayraft.ray.founding import attach_module_sources
 from rayraft.ray.node import Node
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from tests.disks.support import Order, solo_spec
@@ -111,6 +113,16 @@ def elsewhere(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     exec("import rayraft\nclass Shy:\n    @rayraft.command\n    def change(self): ...\n", vars(module))
     monkeypatch.setitem(sys.modules, "only_at_home", module)
     return lambda: monkeypatch.delitem(sys.modules, "only_at_home")
+
+
+def test_a_report_swaps_no_modules_under_a_node_that_is_loading_its_class(nodes: list[Node], tmp_path: Path) -> None:
+    """A supervisor may ask for a report, on another thread, while the node joins."""
+    spec = spec_of(tmp_path / "node", Counted)
+    with restoring_overlay():
+        nodes.append(Node(replace(spec, machine=attach_module_sources(spec.machine))))
+        uninstall_overlay()
+        assert nodes[0].report().methods == {"change": True}
+        assert Overlay.current is None
 
 
 def test_a_module_that_a_node_lacks_is_named_with_what_to_do(
