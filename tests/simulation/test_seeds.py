@@ -58,6 +58,10 @@ def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
     assert simulate(18237, seconds=10.0).acknowledged > 0
 
 
+def test_the_loss_window_is_checked_after_a_late_rollback_is_repaired() -> None:
+    assert simulate(1003039, seconds=10.0).faults[Damage.ROLLBACK.value]
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", range(MIXED_SEEDS, MIXED_SEEDS + SLOW_SEEDS, SLOW_CHUNK))

@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 START_RETRY_SECONDS = 0.3
 START_TIMEOUT_SECONDS = 3.0  # then the user passes ``takeover=True``
-RECOVERY_SECONDS = 120.0  # for each phase of the recovery; every poison command takes several restarts
+RECOVERY_SECONDS = 120.0  # for each phase of the recovery
 REPAIR_SECONDS = 10.0  # for the snapshot that repairs an archive
 _FLUSH = envelop(ArchivedCall.QUERY, encode_queries(pack_calls([])))
 
@@ -422,6 +422,7 @@ class ArchivedDeployment(Deployment):
         assert group is not None
         if not self.plan.has(Feature.SHARDS):  # a shard may own none of the clients' keys
             self._check_outage(group)
+            self._wait_for_repair()  # until then, commands wait for a snapshot
             self._check_loss_window(group, LOSS_WINDOW)
             if Disaster.SLOW_PARTS in self.plan.disasters:
                 self._check_slow_store(group)
@@ -435,11 +436,8 @@ class ArchivedDeployment(Deployment):
     def _wait(
         self, condition: Callable[[], bool], invariant: str, problem: str, seconds: float = RECOVERY_SECONDS
     ) -> None:
-        deadline = self.scheduler.now + seconds
-        while not condition():
-            if self.scheduler.now >= deadline:
-                raise self._fail(invariant, f"{problem} after {seconds:g} s without faults")
-            self.scheduler.run_until(self.scheduler.now + RECOVERY_POLL_SECONDS)
+        if not self.simulation.run_until(condition, seconds):
+            raise self._fail(invariant, f"{problem} after {seconds:g} s without faults")
 
     def _wait_for_single_group(self) -> None:
         def is_settled() -> bool:
@@ -508,9 +506,12 @@ class ArchivedDeployment(Deployment):
     def _check_repair(self, group: ArchivedGroup) -> None:
         """Check that the writer finds and repairs a lost object. Lose another one just before the shutdown."""
         self._store_damage(group, Damage.LOST_OBJECT)
+        self._wait_for_repair()
+        self._store_damage(group, Damage.LOST_OBJECT)
+
+    def _wait_for_repair(self) -> None:
         seconds = self.tuning.base_check_seconds + REPAIR_SECONDS
         self._wait(lambda: self.rules.is_intact, RESTORABLE, "the archive is not repaired", seconds)
-        self._store_damage(group, Damage.LOST_OBJECT)
 
 
 def _has_quorum(image: GroupImage) -> bool:

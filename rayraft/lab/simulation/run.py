@@ -134,17 +134,24 @@ class Simulation:
             group.check_final_state()
 
     def _wait_for(self, is_done: Callable[[], bool], problem: str) -> None:
-        scheduler, begun = self.scheduler, self.scheduler.now
+        begun = self.scheduler.now
         limit = RECOVERY_ELECTION_TIMEOUTS * self.plan.election_timeout + RECOVERY_EXTRA_SECONDS
         if self.resharding is not None:  # it may have to finish first
             limit *= 2
-        deadline, repairs = begun + limit, self._repair_progress()
+        if not self.run_until(is_done, limit):
+            raise self.world.fail("liveness", f"{problem} {self.scheduler.now - begun:.1f} s after healing")
+
+    def run_until(self, is_done: Callable[[], bool], timeout: float) -> bool:
+        """Return False on a timeout. Each repair restarts it, because a poison command takes several crashes."""
+        scheduler = self.scheduler
+        deadline, repairs = scheduler.now + timeout, self._repair_progress()
         while not is_done():
-            if (progress := self._repair_progress()) > repairs:  # each poison command takes several crashes
-                deadline, repairs = scheduler.now + limit, progress
+            if (progress := self._repair_progress()) > repairs:
+                deadline, repairs = scheduler.now + timeout, progress
             if scheduler.now >= deadline:
-                raise self.world.fail("liveness", f"{problem} {scheduler.now - begun:.1f} s after healing")
+                return False
             scheduler.run_until(scheduler.now + RECOVERY_POLL_SECONDS)
+        return True
 
     def _repair_progress(self) -> int:
         return sum(len(calls) for group in self.groups for calls in group.history.skipped_commands.values())
