@@ -8,7 +8,6 @@ import inspect
 import time
 from concurrent import futures
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 from tests.coordination.differential.world import world
@@ -93,10 +92,6 @@ def as_completed(steps: list[Future]) -> Any:
 
 def wait_first(steps: list[Future]) -> Future:
     return next(as_completed(steps))
-
-
-def this_step() -> Any:
-    return SimpleNamespace(attempt=1, fence="")
 
 
 class Both:

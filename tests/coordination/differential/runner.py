@@ -63,7 +63,7 @@ def outcome_of(call: Any) -> Any:
 
 def run_plainly(program: Generator) -> tuple[Any, list[Effect], list[str]]:
     sink: list[str] = []
-    world.reset(plain.this_step)
+    world.reset()
     world.actions = {"sink": sink.append} | dict.fromkeys(("posted", "cancel", "expire"), lambda: None)
     workflow = load(program.source, is_plain=True)
 
@@ -159,7 +159,7 @@ class Harness:
     def _run(self, program: Generator, mode: str, seed: int) -> Any:
         coord, is_started = self.coord, mode != "in the program"
         world.open_all()
-        world.reset(rayraft.this_step)
+        world.reset(self.faults.completed)
         world.coordinator = coord
         for name, _ in rayraft.Flows(coord).list():
             coord.cancel_run(name, False)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import random
 import threading
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, NamedTuple
+
+import rayraft
 
 PATIENCE = 20.0
 
@@ -21,8 +23,9 @@ class Effect(NamedTuple):
 class World:
     """There is one, and workflows refer to it by name wherever they are pickled to."""
 
-    def reset(self, this_step: Callable[[], Any]) -> None:
-        self.this_step = this_step
+    def reset(self, executions: Container[str] = ()) -> None:
+        """Begin a run. ``executions`` will hold the fences of its executions, of which a plain run has none."""
+        self._executions = executions
         self.effects: list[Effect] = []
         self.outbox: list[str] = []
         self.disagreements: list[Any] = []
@@ -37,10 +40,19 @@ class World:
         return "world"
 
     def effect(self, label: str, value: Any = None) -> None:
-        this = self.this_step()
-        self.effects.append(Effect(label, repr(value), this.attempt, this.fence))
+        self.effects.append(Effect(label, repr(value), *self._attempt_and_execution()))
+
+    def _attempt_and_execution(self) -> tuple[int, str]:
+        try:
+            this = rayraft.this_step()
+        except rayraft.BadCall:  # a plain run
+            return 1, ""
+        if this.fence not in self._executions:
+            raise RuntimeError("this step was in flight when an earlier run crashed, and must not affect the next run")
+        return this.attempt, this.fence
 
     def fails(self, label: str, times: int) -> bool:
+        self._attempt_and_execution()
         self._failures[label] += 1
         return self._failures[label] <= times
 
