@@ -33,7 +33,6 @@ settings.register_profile("rayraft", deadline=None, derandomize=True)
 settings.load_profile("rayraft")
 # For the Ray of the tests, which has the processors of one small machine.
 LIGHT_RAY = {
-    "RAY_worker_niceness": "5",  # at 15 a node that starts again waits for the load of the test
     "RAY_task_events_report_interval_ms": "0",
     "RAY_enable_timeline": "0",
     "RAY_event_stats": "0",
@@ -55,6 +54,7 @@ def pytest_configure(config: pytest.Config) -> None:
     home = tempfile.TemporaryDirectory(prefix="rayraft-home-", ignore_cleanup_errors=True)
     config.add_cleanup(home.cleanup)
     os.environ.update(offline_environment(Path(home.name)))
+    os.environ["RAY_worker_niceness"] = "5"  # noqa: SIM112  # at Ray's 15, the tests that run alongside starve a worker
 
 
 def pytest_collection_finish() -> None:

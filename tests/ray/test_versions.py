@@ -98,13 +98,13 @@ PROGRAM = """
     handle.increment("count")
 
     def versions():
-        return sorted(report.protocol for report in handle.cluster.reports().values())
+        return sorted(report.protocol for report in handle.cluster.reports(60).values())
 
     def switch(told):
         if told.startswith("restarting"):  # the next process of a node finds another version
             if not os.path.samefile(link, newer):
-                os.unlink(link)
-                os.symlink(newer, link)
+                os.symlink(newer, f"{link}.new")
+                os.replace(f"{link}.new", link)
             seen.append(versions())
         handle.increment("count")
 
@@ -115,7 +115,7 @@ PROGRAM = """
     assert seen == [[PROTOCOL_VERSION] * (3 - new) + [PROTOCOL_VERSION + 1] * new for new in range(4)], seen
     counted = handle.increment("count")
     assert len({state for _, state in handle.cluster.wait_until_equal().values()}) == 1
-    print("counted", counted, handle.get("count"))
+    assert handle.get("count") == counted
 """
 
 
@@ -147,8 +147,6 @@ def test_a_group_moves_to_the_next_version_while_it_serves(tmp_path: Path) -> No
         timeout=240,
     )
     assert done.returncode == 0, done.stderr[-3000:]
-    _, counted, found = done.stdout.split()
-    assert counted == found
 
 
 def change(file: Path, old: str, new: str) -> None:
