@@ -56,7 +56,7 @@ test-slow: $(STAMP)
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
-	$(BIN)/rayraft simulate --from $(FROM) --seeds 300
+	$(BIN)/rayraft simulate --from $(FROM) --seeds 300 --seconds 10
 
 test-all: $(STAMP)
 	$(BIN)/python -m pytest --part $(PART)

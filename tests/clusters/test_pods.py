@@ -103,6 +103,7 @@ def copy_and_drain(path: Path) -> None:
         assert ledger.deposit("ann", 1) == 2
 
 
+@pytest.mark.slow
 def test_a_new_cluster_resumes_on_late_workers_and_never_on_the_head(tmp_path: Path) -> None:
     alone(resume_late, tmp_path)
 

@@ -179,7 +179,7 @@ def run_programs(ray_tmpdir: str, home: Path) -> None:
         assert "scores 4 9" in run("python", "tuning.py", data)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 def test_programs_run_from_serve_a_job_and_tune(tmp_path: Path) -> None:

@@ -125,7 +125,7 @@ UPGRADE = """
 
 @pytest.mark.long
 @pytest.mark.cluster
-@pytest.mark.parametrize(("shards", "links"), [(0, True), (0, False), (2, True)])
+@pytest.mark.parametrize(("shards", "links"), [(0, True), pytest.param(0, False, marks=pytest.mark.slow), (2, True)])
 def test_a_rolling_upgrade_from_the_last_release_under_load(shards: int, links: bool, tmp_path: Path) -> None:
     """A client of the release keeps writing while every node moves to this version."""
     installed = tmp_path / "installed"

@@ -84,7 +84,7 @@ def lose_a_machine(path: Path) -> None:
         assert find_supervisor("heals") is None
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_group_leaves_a_machine_that_is_drained(tmp_path: Path) -> None:
     alone(drain_a_machine, tmp_path)

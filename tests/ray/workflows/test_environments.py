@@ -222,7 +222,7 @@ def stay_within_the_placement(path: Path) -> None:
         assert rayraft.Flow(coord, "suspect", suspect).start().result(PATIENCE) in allowed
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_workflow_actors_stay_within_the_placement(tmp_path: Path) -> None:
     alone(stay_within_the_placement, tmp_path)
 
