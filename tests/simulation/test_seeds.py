@@ -59,7 +59,7 @@ def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
 
 
 def test_the_loss_window_is_checked_after_a_late_rollback_is_repaired() -> None:
-    assert simulate(1003039, seconds=10.0).faults[Damage.ROLLBACK.value]
+    assert Simulation(MIXED.plan(1003039)).run().faults[Damage.ROLLBACK.value]
 
 
 @pytest.mark.slow
