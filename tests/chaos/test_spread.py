@@ -124,7 +124,7 @@ def test_killed_nodes_and_moving_keys(ray_cluster: None, tmp_path: Path) -> None
 
 @pytest.mark.cluster
 @pytest.mark.slow
-@pytest.mark.timeout(1200)
-def test_the_same_for_longer(ray_cluster: None, tmp_path: Path) -> None:
-    for seed in range(2, 6):
-        run(tmp_path / f"data-{seed}", 120.0, seed)
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(2, 6))
+def test_two_minutes_of_kills_and_resharding(ray_cluster: None, tmp_path: Path, seed: int) -> None:
+    run(tmp_path / "data", 120.0, seed)

@@ -9,7 +9,7 @@ import pytest
 
 from rayraft.lab.chaos.machines import Machines
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 def test_a_bench_over_machines() -> None:

@@ -22,7 +22,11 @@ def test_a_seed_replays_exactly() -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(range(150), marks=pytest.mark.long), pytest.param(range(150, 5000), marks=pytest.mark.slow)]
+    "seeds",
+    [
+        pytest.param(range(150), marks=pytest.mark.long),
+        *(pytest.param(range(first, first + 485), marks=pytest.mark.slow) for first in range(150, 5000, 485)),
+    ],
 )
 @pytest.mark.timeout(1800)
 def test_no_wrong_disk_is_served_from(seeds: range) -> None:
