@@ -14,12 +14,13 @@ from msgspec import structs
 
 from rayraft.client.client import Client
 from rayraft.client.durability import archived_client
-from rayraft.errors import CommandTimeout, NoQuorum, RayraftError, WrongVersion
+from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, WrongVersion
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.machine.routing_table import Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
+from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import describe_class, open_initial_class
 from rayraft.ray.names import list_groups, object_name_of, shard_numbers_in
 from rayraft.ray.operate.actors import create_nodes, gather, map_concurrently
@@ -30,7 +31,7 @@ from rayraft.ray.operate.group import GroupActors, new_client, newest_class_repo
 from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
+from rayraft.ray.startup.launch import BLANK_STATES, abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.wire import MOVE_PROTOCOL
 from rayraft.spread.operations import Concurrently, Operation, Pause, ShardCommand, StartShards, Steps
@@ -40,7 +41,8 @@ from rayraft.storage.identity import successor_cluster_id
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
 ABORT_TIMEOUT_SECONDS = 10.0  # for ending the move in progress after a timeout or Ctrl-C
 MAX_START_ATTEMPTS = 5  # attempts to start new shards
-FindShard: TypeAlias = Callable[[int], GroupActors]  # looks up one of the object's shards by number
+BOOTSTRAP_ABANDONED_AFTER_SECONDS = 30.0  # until then, another client may be bootstrapping a new shard
+FindShard: TypeAlias = Callable[[int], Cluster]  # looks up one of the object's shards by number
 
 
 def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: ProgressCallback) -> None:
@@ -123,6 +125,7 @@ def _start_shards(shard: FindShard, numbers: Sequence[int], archive: ArchiveSett
     """Start the shards that are not running, modeled on the first shard. Retry if a node fails meanwhile."""
     for attempt in range(1, MAX_START_ATTEMPTS + 1):
         try:
+            map_concurrently(partial(_stop_if_abandoned, shard), numbers)
             first, running = shard(0), list_groups()
             if missing := sorted({*numbers} - {*shard_numbers_in(running, object_name_of(first.name))}):
                 with restoring_overlay():  # otherwise a later upgrade from this process would ship the stored modules
@@ -133,6 +136,19 @@ def _start_shards(shard: FindShard, numbers: Sequence[int], archive: ArchiveSett
         except NoQuorum:
             if attempt == MAX_START_ATTEMPTS or deadline_expired():
                 raise
+
+
+def _stop_if_abandoned(shard: FindShard, number: int) -> None:
+    """Stop a new shard whose nodes run although nobody bootstraps them, so that it is started again."""
+    with contextlib.suppress(NoSuchGroup):
+        group = shard(number)
+        try:
+            group.leader(seconds_left(BOOTSTRAP_ABANDONED_AFTER_SECONDS))
+        except NoQuorum:
+            states = {report.state for report in received_reports(group.reports()).values()}
+            if deadline_expired() or states.isdisjoint(BLANK_STATES):
+                raise
+            group._terminate()
 
 
 def _attach_shard(shard: FindShard, archive: ArchiveSettings, number: int) -> None:

@@ -49,7 +49,7 @@ from rayraft.ray.survey import DiskSurvey
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
-_BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
+BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +290,7 @@ def _check_disks(
     if nodes not in (len(first), len(voters)):
         raise _size_mismatch_error(group, len(voters), nodes)
     lost = {node: absent.get(node) or _node_down_reason(reports.get(node)) for node in sorted(voters - up.keys())}
-    blank = any(reports[node].state in _BLANK_STATES for node in lost.keys() & reports.keys())
+    blank = any(reports[node].state in BLANK_STATES for node in lost.keys() & reports.keys())
     for node in lost.keys() & aside.keys():
         lost[node] += f" (if {aside[node]} is its renamed disk and not a copy, rename it back to node-{node})"
     if vote_result(configuration, {voter: voter in up for voter in voters}) is not VoteResult.WON:
@@ -308,7 +308,7 @@ def _check_disks(
 def _node_down_reason(report: NodeReport | None) -> str:
     if report is None:
         return "it has no directory under data_dir; if its directory is elsewhere, add a symlink to it"
-    if report.state in _BLANK_STATES:
+    if report.state in BLANK_STATES:
         return f"its directory {report.directory} is missing or empty"
     return str(report.error or report.state.value)
 

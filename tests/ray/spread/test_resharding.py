@@ -18,7 +18,7 @@ import rayraft
 from rayraft import BadCall, BadConfiguration, KeyValue
 from rayraft.machine.code.modules import Overlay, uninstall_overlay
 from rayraft.ray.names import list_groups, shard_numbers_in
-from rayraft.ray.spread import balancer
+from rayraft.ray.spread import balancer, resharding
 from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.startup import launch
 from tests.ray.spread.test_sharding import Bank, options
@@ -161,6 +161,32 @@ MOVER = """
 import sys, rayraft
 rayraft.connect("spread").cluster.reshard(4, on_progress=lambda table: print("moved", flush=True))
 """
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("phase", ["format", "seal"])
+def test_a_reshard_restarts_a_shard_whose_bootstrap_was_abandoned(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch, phase: str
+) -> None:
+    kv = rayraft.start(KeyValue, shards=1, **options)
+    kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
+    run_phase = launch._run_bootstrap_phase
+
+    def die_before(cluster: Any, nodes: Any, name: str, *rest: Any) -> Any:
+        if name == phase:
+            raise SystemExit
+        return run_phase(cluster, nodes, name, *rest)
+
+    with monkeypatch.context() as killed:
+        killed.setattr(launch, "_run_bootstrap_phase", die_before)
+        killed.setattr(launch.Cluster, "_terminate", lambda _: None)  # a killed process does not clean up
+        with pytest.raises(SystemExit):
+            kv.cluster.reshard(2)
+    assert shard_numbers_in(list_groups(), "spread") == [0, 1]
+    monkeypatch.setattr(resharding, "BOOTSTRAP_ABANDONED_AFTER_SECONDS", 1.0)
+    kv.cluster.reshard(2)
+    assert kv.cluster.table().groups == 2
+    assert kv.count() == len(KEYS)
 
 
 @pytest.mark.long
