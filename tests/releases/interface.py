@@ -10,10 +10,8 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import Any
 
-import typer.main
-
 import rayraft
-from rayraft.cli import app
+from rayraft.cli import all_commands
 from tests.releases.calls import HERE, commit, outcome_of
 
 FILE = "interface.json"  # in the folder of each release that has changed it
@@ -78,7 +76,7 @@ def describe() -> dict[str, Any]:
     public = {name: getattr(rayraft, name) for name in sorted(rayraft.__all__)}
     classes = {name: item for name, item in public.items() if inspect.isclass(item)}
     store = rayraft.KeyValue()
-    commands = dict(of_commands(typer.main.get_command(app), "rayraft"))  # first: this loads the lab, for `find`
+    commands = dict(of_commands(all_commands(), "rayraft"))  # first: this loads the lab, for `find`
     return {
         "functions": {name: signature(item, name) for name, item in public.items() if name not in classes},
         "classes": {name: of_class(name, item) for name, item in classes.items()},
