@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
 
@@ -155,6 +155,11 @@ def marked_methods(cls: type) -> dict[str, Mark]:
     if not any(mark.is_command for mark in marks.values()):
         raise BadConfiguration(f"{cls.__name__} has no method marked with @rayraft.command")
     return marks
+
+
+def command_flags(marks: Mapping[str, Mark]) -> dict[str, bool]:
+    """Map the name of each marked method to whether it is a command."""
+    return {name: mark.is_command for name, mark in marks.items()}
 
 
 def _find_inherited_mark(cls: type, name: str) -> Mark | None:

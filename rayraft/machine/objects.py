@@ -57,7 +57,7 @@ from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows, cu
 from rayraft.machine.disk.tables import loading_state
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
 from rayraft.machine.marks import command as command
-from rayraft.machine.marks import marked_methods, method_route
+from rayraft.machine.marks import command_flags, marked_methods, method_route
 from rayraft.machine.marks import query as query
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.moves.commands import READ_PAGE, Mover
@@ -139,7 +139,7 @@ class ObjectMachine:
     @property
     def methods(self) -> dict[str, bool]:
         """A map from the name of each marked method to whether it is a command."""
-        return {name: mark.is_command for name, mark in self._marked_methods.items()}
+        return command_flags(self._marked_methods)
 
     @property
     def sealed(self) -> SealedArguments:

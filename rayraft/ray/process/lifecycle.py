@@ -36,7 +36,7 @@ from rayraft.errors import (
     WrongDirectory,
 )
 from rayraft.machine.code.classes import is_python_compatible
-from rayraft.machine.marks import marked_methods
+from rayraft.machine.marks import command_flags, marked_methods
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.founding import (
@@ -490,7 +490,7 @@ def _declared_methods(founding: bytes) -> dict[str, bool]:
         cls, *_ = open_initial_class(founding)
     except ClassNotLoadable:  # reported by `format`, or when the disk is opened
         return {}
-    return {name: mark.is_command for name, mark in marked_methods(cls).items()}
+    return command_flags(marked_methods(cls))
 
 
 def _replica_status(node: Lifecycle) -> ReplicaStatus | None:

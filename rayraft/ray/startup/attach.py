@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rayraft.errors import GroupExists, LostDisk, NoQuorum, NoSuchGroup, UpgradeFailed, WrongGroup
-from rayraft.machine.marks import marked_methods
+from rayraft.machine.marks import command_flags, marked_methods
 from rayraft.raft.types import NodeId
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
@@ -119,7 +119,7 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
             "new group"
         )
     name = options.class_description.name
-    methods = {method: mark.is_command for method, mark in marked_methods(options.cls).items()}
+    methods = command_flags(marked_methods(options.cls))
     if newest.machine != name and newest.methods != methods and not options.upgrade:
         raise GroupExists(
             f"group {cluster.name!r} is already running with the class {newest.machine} (methods: "
