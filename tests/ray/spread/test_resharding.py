@@ -164,11 +164,15 @@ rayraft.connect("spread").cluster.reshard(4, on_progress=lambda table: print("mo
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("phase", ["format", "seal"])
+@pytest.mark.parametrize(
+    ("phase", "cls", "is_archived"),
+    [("format", KeyValue, False), ("seal", KeyValue, False), ("seal", rayraft.DiskKeyValue, True)],
+    ids=["format", "seal", "seal, on disk and archived"],
+)
 def test_a_reshard_restarts_a_shard_whose_bootstrap_was_abandoned(
-    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch, phase: str
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, phase: str, cls: type, is_archived: bool
 ) -> None:
-    kv = rayraft.start(KeyValue, shards=1, **options)
+    kv = rayraft.start(cls, shards=1, archive=tmp_path / "archive" if is_archived else None, **options)
     kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
     run_phase = launch._run_bootstrap_phase
 
