@@ -15,7 +15,7 @@ from typing import Any
 from rayraft.links import descriptors
 from rayraft.links.credentials import TlsCredentials
 from rayraft.links.eviction import warn_descriptor_limit
-from rayraft.links.frames import BrokenFrame, Frame, FrameWriter, new_frame_reader, new_read_buffer
+from rayraft.links.frames import BrokenFrame, Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
 from rayraft.links.handshake import (
     ACCEPT_PAUSE_SECONDS,
     HANDSHAKE_TIMEOUT_SECONDS,
@@ -26,6 +26,7 @@ from rayraft.links.handshake import (
     accept_socket,
 )
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
+from rayraft.links.round_trips import min_round_trip
 from rayraft.links.tls import AnySocket, TlsSocket
 from rayraft.links.tls_acceptor import TlsAcceptor
 
@@ -73,6 +74,12 @@ class Connection:
             return
         if self.writer.buffered_bytes:
             self._hub.flush_when_writable(self)
+
+    def round_trip(self) -> float | None:
+        return min_round_trip(self.sock)
+
+    def request_round_trips(self) -> None:
+        self.send(Kind.ROUND_TRIPS_REQUEST, 0, b"")
 
     def drop(self) -> None:
         """Close the connection. The next `Hub.poll` calls ``on_end``."""

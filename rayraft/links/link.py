@@ -8,8 +8,6 @@ import logging
 import os
 import select
 import socket
-import struct
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +17,7 @@ from msgspec import Struct
 
 from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
+from rayraft.links.round_trips import min_round_trip
 from rayraft.links.tls import AnySocket
 
 log = logging.getLogger("rayraft")
@@ -28,9 +27,7 @@ ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
 # after a leader change: a killed leader's connection may stay open until after its successor is elected.
 INLINE_READ_SECONDS = 0.005
 MAX_BUFFERED_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
-TCP_INFO_MIN_RTT = struct.Struct("=148xI")  # `tcpi_min_rtt` in Linux's `struct tcp_info`, in microseconds
 _REPLY = int(Kind.REPLY)
-NO_RTT_SAMPLE = 0xFFFFFFFF
 NO_EVENTS, READ, READ_WRITE = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
 
 
@@ -126,15 +123,7 @@ class Link:
             self.close(LinkLost(str(error)))
 
     def round_trip(self) -> float | None:
-        """Return the kernel's minimum round trip for this connection in seconds, or None if it is not available."""
-        if sys.platform != "linux" or not hasattr(socket, "TCP_INFO"):
-            return None
-        try:
-            info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_MIN_RTT.size)
-            (microseconds,) = TCP_INFO_MIN_RTT.unpack(info)
-        except (OSError, struct.error):  # closed, not TCP, or a kernel without this field
-            return None
-        return None if microseconds == NO_RTT_SAMPLE else microseconds / 1e6
+        return min_round_trip(self._sock)
 
     # --- replies ------------------------------------------------------------------------------------------------------
 

@@ -582,6 +582,15 @@ class LeaderRole:
         configuration = self._raft.configuration
         return node in configuration.voters and node in self.progress and node not in configuration.witnesses
 
+    def is_ready_to_lead(self, node: NodeId) -> bool:
+        """Return whether ``node`` may lead, has responded recently and is nearly caught up."""
+        if not self.may_lead(node):
+            return False
+        raft, progress = self._raft, self.progress[node]
+        lag = raft.log.commit - progress.match  # under load, a slow follower is always a few entries behind
+        close = progress.state is REPLICATE and lag <= raft.config.max_promotion_lag
+        return close and progress.last_response >= raft.now - 3 * raft.config.heartbeat_interval
+
     def _send_timeout_now_if_ready(self) -> None:
         """Send TimeoutNow to the transfer target once it has the whole log."""
         transfer = self.transfer
@@ -613,16 +622,10 @@ class LeaderRole:
         preferred, retry_interval = raft.configuration.preferred, 5 * raft.config.election_timeout
         if self.transfer is not None or raft.now - self._transfer_attempted_at < retry_interval:
             return
-        recently = raft.now - 3 * raft.config.heartbeat_interval
         for node in preferred:
             if node == raft.id:
                 return
-            progress = self.progress.get(node)
-            if progress is None or not self.may_lead(node):
-                continue
-            lag = raft.log.commit - progress.match  # under load, a slow follower is always a few entries behind
-            close = progress.state is REPLICATE and lag <= raft.config.max_promotion_lag
-            if close and progress.last_response >= recently:
+            if self.is_ready_to_lead(node):
                 self._transfer_attempted_at = raft.now
                 self.transfer_to(node)
                 return

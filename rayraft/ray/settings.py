@@ -84,6 +84,8 @@ class Settings:
     # An object with a `DiskDict` also takes a snapshot once the entries since the last one took this long to apply,
     # which limits the replay after a crash. None disables these snapshots.
     max_replay_time: float | None = 1.0
+    # Whether leadership moves to a voter that would serve most calls clearly faster, such as one in the callers' zone.
+    follow_workload: bool = True
 
     def __post_init__(self) -> None:
         for name in ("replace_after", "rebuild_after", "restart_after", "max_replay_time"):
@@ -123,4 +125,5 @@ class Settings:
             snapshot_trailing_bytes=self.snapshot_trailing_bytes,
             snapshot_bytes_per_second=self.snapshot_bytes_per_second,
             max_replay_time=self.max_replay_time,
+            follow_workload=self.follow_workload,
         )

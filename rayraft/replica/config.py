@@ -44,6 +44,8 @@ class ReplicaConfig:
     # A state on disk also gets a snapshot once the entries since the last one took this long to apply, or as long as
     # that snapshot took if that is longer. None disables this.
     max_replay_time: float | None = None
+    # Whether leadership moves to a voter that is closer to most callers (`rayraft.replica.locality`).
+    follow_workload: bool = True
 
     def __post_init__(self) -> None:
         for name in ("snapshot_entries", "snapshot_bytes", "max_entry_bytes"):

@@ -262,6 +262,12 @@ class Replica:
         """Return the poison entry that this node has stopped applying after repeated crashes, if any."""
         return self._health.stuck
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether this node is healthy and has no work that a leadership transfer would interrupt or wait for."""
+        is_busy = self.snapshot_sender.transfers_by_follower or self._admin_handler.pending_requests
+        return self._health.halted is None and not (is_busy or self.apply_pause.readers or self.archiving.is_draining)
+
     def enable_latency_sampling(self, every_s: float) -> None:
         """Trace one request every ``every_s`` seconds while leading, for the latency spans in the status."""
         self._tracing.sample_interval, self._tracing.next_sample_at = every_s, 0.0

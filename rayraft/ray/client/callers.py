@@ -16,7 +16,7 @@ from rayraft.backoff import Backoff
 from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.leader import View
 from rayraft.errors import CommandFailed
-from rayraft.links.frames import Kind
+from rayraft.links.frames import Frame, Kind
 from rayraft.links.link import Link, LinkLost
 from rayraft.ray.client.connection import RayClientConnection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
@@ -36,10 +36,16 @@ def link_lost_error(error: LinkLost) -> BaseException:
 class NodeCaller:
     """Calls one node. Every call completes exactly once, with an exception if its outcome is unknown."""
 
-    def __init__(self, handle: ActorHandle, on_link: Callable[[Link], None], on_failure: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        handle: ActorHandle,
+        on_link: Callable[[Link], None],
+        on_failure: Callable[[], None],
+        on_frame: Callable[[Link, Frame], None] = lambda link, frame: None,
+    ) -> None:
         """``on_failure`` is called whenever a remote call fails, because the node may have a new actor."""
         self.handle = handle
-        self._on_link, self._on_failure = on_link, on_failure
+        self._on_link, self._on_failure, self._on_frame = on_link, on_failure, on_frame
         self.link: Link | None = None
         self._link_opening_lock = threading.Lock()
         self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
@@ -98,7 +104,7 @@ class NodeCaller:
     def _connect(self, offer: Offer) -> None:
         try:
             sock, _ = offer.connect()
-            self.link = Link(sock, self._on_link_closed, link_lost_error)
+            self.link = Link(sock, self._on_link_closed, link_lost_error, self._on_frame)
             self._backoff.reset()
             if self._closed:  # closed while connecting
                 self.close()

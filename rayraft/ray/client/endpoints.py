@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
@@ -12,8 +13,9 @@ from typing import Any
 from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.leader import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import NoSuchGroup, WrongGroup
-from rayraft.links.frames import Kind
+from rayraft.links.frames import Frame, Kind
 from rayraft.links.link import Link
+from rayraft.links.round_trips import encode_round_trips
 from rayraft.machine.steps import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
@@ -156,7 +158,17 @@ class RayEndpoints:
         on_failure = partial(self.refresh, REFRESH_DELAY_SECONDS)
         if self.ray_client is not None:
             return RayClientCaller(handle, self.ray_client, on_failure)
-        return NodeCaller(handle, partial(self._resend_watches, node), on_failure)
+        return NodeCaller(handle, partial(self._resend_watches, node), on_failure, self._on_frame)
+
+    def _on_frame(self, link: Link, frame: Frame) -> None:
+        """Tell the leader how far each node is, so that it can follow the workload (`rayraft.replica.locality`)."""
+        if frame.kind != Kind.ROUND_TRIPS_REQUEST:
+            return
+        link.send(Kind.ROUND_TRIPS, 0, encode_round_trips(self.round_trips()))
+        for caller in [self._callers[node] for node in self.nodes]:
+            if caller.link is None or caller.link.lost:  # in a large group, the nearest node may not have one yet
+                with contextlib.suppress(Exception):  # Ray is shutting down
+                    caller.open_link()
 
     def _resend_watches(self, node: NodeId, link: Link) -> None:
         """Resend pending leader-change long polls over the new link to ``node``, which is faster than Ray calls."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import struct
 import threading
 import time
 import traceback
@@ -22,6 +23,7 @@ from rayraft.client.uptime import uptime as raft_time
 from rayraft.errors import RayraftError, StorageError
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.hub import Connection, Hub
+from rayraft.links.round_trips import decode_round_trips, encode_round_trips
 from rayraft.links.tls import AnySocket
 from rayraft.machine.calls import encode_node_error
 from rayraft.machine.determinism import Evidence
@@ -29,6 +31,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.machine.user_code import UserCall
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.ray.names import is_shard
 from rayraft.ray.offers import Offer, listen_for_links, local_link_party, ray_credentials
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
@@ -44,6 +47,7 @@ from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.disk_guard import DiskGuard, HostMemory
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.locality import LeaderLocality
 from rayraft.replica.state_reader import StateReader
 from rayraft.replica.status import Stuck
 from rayraft.storage.crash_marker import CrashMarker
@@ -90,7 +94,7 @@ class RaftLoop:
     5. Each term's leader is announced at most once. A term already on disk is not announced after a restart.
     6. ``fence`` returns between the arrival of any input and its handling, so a node without its directory lease
        neither serves nor sends.
-    7. All messages between nodes pass through the `DiskGuard`, and no client is served while it reports an error.
+    7. All Raft messages pass through the `DiskGuard`, and no client is served while it reports an error.
     """
 
     def __init__(
@@ -165,6 +169,14 @@ class RaftLoop:
         self.archiving = self._replica.archiving
         self._replica.query_runner.run_event_loop = self._main
         self._failure_detector = FailureDetector(self._replica, self._query_machines)
+        self._locality = LeaderLocality(
+            self._replica.raft,
+            self._transport.peer_links,
+            lambda: self._replica.is_settled and self.guard.error is None,
+            random.Random(),
+            is_enabled=spec.config.follow_workload and not is_shard(spec.group),  # shards balance their leaders
+        )
+        self.events: deque[tuple[float, str]] = deque(maxlen=1000)  # wall-clock time and text, for the `Observer`
         self.leader_changes = 0  # the number of leader changes that this process has seen
         self.new_leaders: deque[LeaderChange] = deque(maxlen=1000)  # queued for the `Observer`
         self._announced_term = self._replica.raft.term  # the latest term whose leader needs no announcement
@@ -249,6 +261,7 @@ class RaftLoop:
             slot.put(reply(Status.FAILED, encode_node_error(error)))
 
         def handle(replica: Replica) -> None:
+            self._locality.requests[None] += kind in ("submit", "query")
             if self.guard.error is None:
                 getattr(replica, kind)(data, slot.put)
             else:
@@ -393,10 +406,13 @@ class RaftLoop:
                 elif self.guard.error is not None and kind in _CLIENT_REQUESTS:
                     link.send(Kind.REPLY, number, reply(Status.FAILED, encode_node_error(self.guard.error)))
                 elif kind == Kind.SUBMIT:
+                    self._locality.requests[link] += 1
                     replica.submit(body, partial(link.send, Kind.REPLY, number))
                 elif kind == Kind.TRACED:
+                    self._locality.requests[link] += 1
                     replica.submit_traced(body, partial(link.send, Kind.REPLY, number))
                 elif kind == Kind.QUERY:
+                    self._locality.requests[link] += 1
                     replica.query(body, partial(link.send, Kind.REPLY, number))
                 elif kind == Kind.WATCH:
                     known = View.decode(body)
@@ -408,7 +424,11 @@ class RaftLoop:
                     self._transport.register_deadman(number, link)
                 elif kind == Kind.LIFELINE:
                     self._failure_detector.connected(link, body.decode())
-            except (msgspec.DecodeError, UnicodeDecodeError):
+                elif kind == Kind.ROUND_TRIPS_REQUEST and self._locality.is_available:
+                    link.send(Kind.ROUND_TRIPS, 0, encode_round_trips(self._locality.round_trips()))
+                elif kind == Kind.ROUND_TRIPS:
+                    self._locality.on_report(link, decode_round_trips(body))
+            except (msgspec.DecodeError, UnicodeDecodeError, struct.error):
                 link.drop()
                 return
 
@@ -455,6 +475,9 @@ class RaftLoop:
             self._announce_leader_and_members()
         if raft.now >= self._transport.next_reconnect:
             self._transport.reconnect_missing_peers(raft.now)
+        if raft.now >= self._locality.window_ends_at and (move := self._locality.end_window()):
+            self.events.append((time.time(), str(move)))
+            self._hub.wake()  # the next iteration sends the transfer's messages
         if raft.leader != self._watched_leader:
             self._watch_leader_liveness(raft.leader)
         if raft.leading is not None:
@@ -477,6 +500,7 @@ class RaftLoop:
             self._leader_loss_reason = ""
         elif raft.leader not in (self.view.leader, NO_NODE):
             self._leader_loss_reason = ""  # still the leader
+        self._locality.on_leader_change()
         self._configuration = raft.configuration
         members = raft.configuration.members()
         self.view = View(raft.term, raft.leader, tuple(members))

@@ -55,6 +55,9 @@ class Observer:
                 self.record_changes()
 
     def record_changes(self) -> None:
+        while self._loop.events:
+            at, what = self._loop.events.popleft()
+            self._event_log.record(what, at=at)
         while self._loop.new_leaders:
             change = self._loop.new_leaders.popleft()
             if change.reason:

@@ -160,6 +160,10 @@ class RayTransport:
         peer = self._peers.get(node)
         return peer is not None and bool(peer.links)
 
+    def peer_links(self) -> dict[NodeId, Connection]:
+        """Return the link in use to each member that has one."""
+        return {node: peer.links[-1] for node, peer in self._peers.items() if peer.links and node in self._members}
+
     def add_link(self, link: Connection) -> None:
         link.peer = peer = self._peer(link.node)
         links = peer.links

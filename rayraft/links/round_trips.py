@@ -1,0 +1,38 @@
+"""Network round trips, as the kernel measures them and as one process reports them to another."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import sys
+from collections.abc import Mapping
+
+from rayraft.links.tls import AnySocket
+
+TCP_INFO_MIN_RTT = struct.Struct("=148xI")  # `tcpi_min_rtt` in Linux's `struct tcp_info`, in microseconds
+NO_RTT_SAMPLE = 0xFFFFFFFF
+_ROUND_TRIP = struct.Struct("<QI")  # a node and its round trip in microseconds
+
+
+def min_round_trip(sock: AnySocket) -> float | None:
+    """Return the kernel's minimum round trip for a connection in seconds, or None if it is not available.
+
+    Unlike a timed request, it does not depend on how busy the two processes are.
+    """
+    if sys.platform != "linux" or not hasattr(socket, "TCP_INFO"):
+        return None
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_MIN_RTT.size)
+        (microseconds,) = TCP_INFO_MIN_RTT.unpack(info)
+    except (OSError, struct.error):  # closed, not TCP, or a kernel without this field
+        return None
+    return None if microseconds == NO_RTT_SAMPLE else microseconds / 1e6
+
+
+def encode_round_trips(by_node: Mapping[int, float]) -> bytes:
+    return b"".join(_ROUND_TRIP.pack(node, round(seconds * 1e6)) for node, seconds in by_node.items())
+
+
+def decode_round_trips(data: bytes) -> dict[int, float]:
+    """Raise struct.error if ``data`` is truncated."""
+    return {node: microseconds / 1e6 for node, microseconds in _ROUND_TRIP.iter_unpack(data)}
