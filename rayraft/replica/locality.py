@@ -44,7 +44,7 @@ class Caller(NamedTuple):
     round_trips: RoundTrips
 
 
-class Move(NamedTuple):
+class LeaderMove(NamedTuple):
     """A better leader, with the mean network time of the requests that it makes clearly faster."""
 
     target: NodeId
@@ -67,7 +67,7 @@ def quorum_round_trip(node: NodeId, round_trips: RoundTrips, voters: Collection[
 
 def choose_move(
     leader: NodeId, voters: Collection[NodeId], nodes: Mapping[NodeId, RoundTrips], callers: Iterable[Caller]
-) -> Move | None:
+) -> LeaderMove | None:
     """Return the move that saves the most time, among those that make `MIN_SHARE` of the requests clearly faster.
 
     ``nodes`` holds the round trips of the leader and of each candidate. Requests that ``callers`` does not account for
@@ -91,7 +91,7 @@ def choose_move(
                 share += caller.share
                 total_before, total_after = total_before + caller.share * before, total_after + caller.share * after
         if share >= MIN_SHARE and saving > best_saving:
-            best, best_saving = Move(target, share, total_before / share, total_after / share), saving
+            best, best_saving = LeaderMove(target, share, total_before / share, total_after / share), saving
     return best
 
 
@@ -160,7 +160,7 @@ class LeaderLocality:
             self._cooldown.reset()
         self._cooldown.postpone(self._raft.now)
 
-    def end_window(self) -> Move | None:
+    def end_window(self) -> LeaderMove | None:
         """Judge the last survey and start the next. Return the move if a transfer has started."""
         raft, requests = self._raft, dict(self.requests)
         self.window_ends_at = raft.now + WINDOW_ELECTION_TIMEOUTS * raft.config.election_timeout
@@ -201,7 +201,7 @@ class LeaderLocality:
             for link in (*distant, *self._peer_links().values()):
                 link.request_round_trips()
 
-    def _judge_survey(self) -> Move | None:
+    def _judge_survey(self) -> LeaderMove | None:
         raft, leading = self._raft, self._raft.leading
         assert leading is not None
         responsive = {node for node, is_responsive in leading.responsiveness_by_node().items() if is_responsive}

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from rayraft.raft.types import NodeId, TimeoutNow
 from rayraft.replica import locality
 from rayraft.replica.health import HaltReason
-from rayraft.replica.locality import Caller, LeaderLocality, Move, RoundTrips, choose_move
+from rayraft.replica.locality import Caller, LeaderLocality, LeaderMove, RoundTrips, choose_move
 from tests.replica import support
 
 STEP = 0.1
@@ -55,7 +55,7 @@ class World:
         self.parts: dict[NodeId, LeaderLocality] = {}
         for node in self.zones:
             self.start(node)
-        self.moves: list[tuple[float, Move]] = []
+        self.moves: list[tuple[float, LeaderMove]] = []
         self.old_clients: set[str] = set()
         self.survey_requests = 0
         self.group[1].raft.campaign()
@@ -101,7 +101,7 @@ def test_leadership_moves_to_the_zone_of_the_callers_and_stays() -> None:
     assert support.result_of(_read(world, "key")) == 1
     assert world.run(200, c=10) == 3
     [(_, move)] = world.moves
-    assert move == pytest.approx(Move(3, 1.0, 0.010, 0.005 + LOCAL))
+    assert move == pytest.approx(LeaderMove(3, 1.0, 0.010, 0.005 + LOCAL))
     assert "node 3 to follow the workload: 100% of the requests" in str(move)
 
 

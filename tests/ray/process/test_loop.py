@@ -13,10 +13,13 @@ import pytest
 
 from rayraft.client.leader import View
 from rayraft.errors import DiskFailed, RayraftError, StorageError
+from rayraft.links import hub
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost
+from rayraft.links.round_trips import encode_round_trips
 from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.ray.process import loop as loop_module
+from rayraft.replica import locality
 from tests.ray.loops import PATIENCE, Caller, Loops
 
 Make = Callable[..., Loops]
@@ -62,6 +65,26 @@ def test_a_node_whose_process_ends_is_followed_at_once(make: Make, monkeypatch: 
     leader.stop()
     assert View.decode(views.get(timeout=PATIENCE)).leader in survivors
     assert loops.put("b", 2) in survivors.values()
+
+
+def test_the_leader_surveys_its_links_and_moves_to_the_caller(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each node measures 5 ms on all its links, and the caller reports that it is next to one follower."""
+    monkeypatch.setattr(hub, "min_round_trip", lambda _: 0.005)
+    monkeypatch.setattr(locality, "WINDOW_ELECTION_TIMEOUTS", 0.05)
+    monkeypatch.setattr(locality, "MIN_REQUESTS_PER_WINDOW", 1)
+    monkeypatch.setattr(locality, "MIN_COOLDOWN_SECONDS", 0.0)
+    loops = make(nodes=3)
+    leader = loops.put("a", 1)
+    near = next(node for node, loop in loops.loops.items() if loop is not leader)
+    report = encode_round_trips({node: 0.005 * (node != near) for node in loops.loops})
+    assert leader.offer is not None
+    link = Link(leader.offer.connect()[0], on_frame=lambda link, _: link.send(Kind.ROUND_TRIPS, 0, report))
+    answers: SimpleQueue[Any] = SimpleQueue()
+    while leader.is_leader:
+        link.call(Kind.QUERY, encode_queries(pack_calls([])), answers.put)
+        answers.get(timeout=PATIENCE)
+    assert loops.put("b", 2) is loops.loops[near]
+    assert f"transferring leadership to node {near} to follow the workload" in leader.events[0][1]
 
 
 def test_a_node_that_starts_again_does_not_take_an_old_election_for_news(make: Make) -> None:
