@@ -42,7 +42,7 @@ breakdown:
 
 kills:
   table: "README: downtime after a leader crash"
-  command: rayraft bench --only kills
+  command: rayraft bench --only failover
 
 failover:
   table: "Failover without links"

@@ -19,6 +19,7 @@ import pytest
 import typer.testing
 from hypothesis import settings
 
+from rayraft.lab.bench import quiet
 from rayraft.lab.offline import offline_environment
 from rayraft.ray.process.priority import set_niceness
 
@@ -71,6 +72,12 @@ def _restore_niceness() -> Iterator[None]:
         set_niceness(niceness)
 
 
+@pytest.fixture(autouse=True)
+def _benchmarks_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other tests keep the machine busy."""
+    monkeypatch.setattr(quiet, "MAX_SAMPLES", 0)
+
+
 @pytest.fixture
 def with_links(pytestconfig: pytest.Config) -> None:
     if pytestconfig.getoption("--no-links"):
@@ -105,9 +112,9 @@ def ray_cluster() -> Iterator[None]:
             starting_ray.setenv("PYTHONPATH", str(WORKER_SITE), prepend=os.pathsep)
             # Run Ray's agents as they run without `ray[default]`: they start sooner, and collect no statistics.
             starting_ray.setattr(ray._private.utils, "get_dashboard_dependency_error", ImportError, raising=False)
-            quiet = {"include_dashboard": False, "log_to_driver": False, "logging_level": logging.ERROR}
+            silent = {"include_dashboard": False, "log_to_driver": False, "logging_level": logging.ERROR}
             no_metrics = {"enable_metrics_collection": False}
-            patiently(lambda: ray.init("local", num_cpus=4, _system_config=no_metrics, **quiet))
+            patiently(lambda: ray.init("local", num_cpus=4, _system_config=no_metrics, **silent))
         with contextlib.suppress(AttributeError):  # it opens the logs of all past workers ten times a second
             ray._private.worker._global_node.kill_log_monitor()
         yield

@@ -419,7 +419,7 @@ def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, m
     assert "cannot write the report to" in " ".join(result.output.split())
     result = invoke("bench", "--only", "callers", "--records", "10")
     assert result.exit_code == 2
-    assert "section callers: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
+    assert "section threads: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
     monkeypatch.setattr("rayraft.lab.bench.report.outputs.find_spec", lambda name: None)
     result = invoke("bench", "--html", str(tmp_path / "out"))
     assert result.exit_code == 2

@@ -11,7 +11,8 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from rayraft.cli import app
+from rayraft.cli import all_commands, app
+from rayraft.cli.lab.bench import HELP_PANELS, OTHER_OPTIONS_PANEL
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import SECTION_ALIASES
 from rayraft.lab.bench.plan import Plan
@@ -23,7 +24,7 @@ from tests.bench.test_report import SURROUNDINGS, everything
 from tests.bench.test_sections import named, text
 
 
-@pytest.mark.parametrize(("alias", "key"), [("breakdown", "anatomy"), ("sharding", "shards")])
+@pytest.mark.parametrize(("alias", "key"), SECTION_ALIASES.items())
 def test_an_alias_runs_the_section_and_saves_it_under_its_key(
     alias: str, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -41,12 +42,20 @@ def test_an_alias_runs_the_section_and_saves_it_under_its_key(
 
 def test_messages_and_reports_show_the_aliases() -> None:
     assert SECTIONS.keys().isdisjoint(SECTION_ALIASES)
-    with pytest.raises(BadConfiguration, match="choose from sequential, breakdown, links"):
+    with pytest.raises(BadConfiguration, match="choose from sequential, reads, open-loop, breakdown, pipelined"):
         check_sections(["speed"])
     page = render_page(Report(SURROUNDINGS, plan_settings_as_json(Plan()), [everything(1.0)]), [])
     for alias, key in SECTION_ALIASES.items():
         assert f'<h2 id="{key}">{alias}</h2>' in page
         assert f"--only {alias}<" in page
+
+
+def test_help_starts_with_the_common_commands_and_groups_the_options() -> None:
+    shown = CliRunner().invoke(app, ["bench", "--help"], env={"COLUMNS": "120"}).output
+    marks = ["rayraft bench --only peers", "Latency", *HELP_PANELS, OTHER_OPTIONS_PANEL]
+    assert sorted(marks, key=shown.index) == marks
+    options = {option.name for option in all_commands().commands["bench"].params}
+    assert {name for names in HELP_PANELS.values() for name in names} <= options
 
 
 def test_peer_labels_do_not_change_metric_names() -> None:

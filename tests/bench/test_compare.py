@@ -109,7 +109,7 @@ def test_what_no_figure_says_is_told(tmp_path: Path) -> None:
     report.save(tmp_path / "b.json")
     assert compare(before, before).warnings == []
     told = "\n".join(compare(before, tmp_path / "b.json").warnings)
-    assert "b.json: acknowledged writes were lost in kills" in told
+    assert "b.json: acknowledged writes were lost in failover" in told
     assert "b.json: the run ended early in section peers: NoQuorum" in told
     assert f"only in {tmp_path / 'b.json'}: memory" in told
 

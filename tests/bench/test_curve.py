@@ -81,7 +81,7 @@ def test_a_list_of_sizes_applies_to_every_section(nodes: Any) -> None:
     [
         ({"nodes": "3,4"}, "even number"),
         ({"nodes": "3,x"}, "x"),
-        ({"rate": 100}, "--rate applies to the sections offered, curve, workload, not kills"),
+        ({"rate": 100}, "--rate applies to the sections open-loop, curve, ycsb, not failover"),
         ({"rate": float("inf")}, "rate must be a number"),
         ({"warmup": -1}, "warmup must be a number, 0 or more"),
         ({"delay_ms": 5}, "add --machines"),

@@ -45,7 +45,7 @@ def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch
 
 
 def test_the_quick_bench_has_all_contests() -> None:
-    many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers"]
+    many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers", "threads"]
     assert [*scenarios(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
 
 

@@ -23,6 +23,7 @@ from rayraft.lab.bench.peers.systems import LoadShape
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.html_report import comparison_results, highlights, render_page, write_report
 from rayraft.lab.bench.report.metrics import Latency, Metric, Unit
+from rayraft.lab.bench.report.plots import Plot
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
@@ -160,6 +161,7 @@ def everything(speed: float) -> dict[str, Results]:
         "gateway": example_gateway_results(speed),
         "imports": import_results({"ray": [0.5, 1.0], "import": [0.05, 0.1], "help": [0.35, 0.7]}),
         "network": plain("1.p50", 0.01),
+        "locality": plain("puts.rayraft.p50", 0.005),
         "coordination": replace(
             locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05] * 2, 0.5, [1.5] * 2)]
         ),
@@ -195,7 +197,7 @@ class Page(HTMLParser):
 
 
 def test_every_section_is_in_it(report: Report) -> None:
-    assert list(report.sections) == list(SECTIONS)
+    assert sorted(report.sections) == sorted(SECTIONS)
     assert not report.broken
     for section in report.sections.values():
         assert text(section.table()).strip()
@@ -224,6 +226,12 @@ def test_every_figure_can_be_copied_with_its_command(report: Report) -> None:
         [line] = [line for line in copied if line.startswith(f"{name}: ")]
         assert str(series) in line
         assert line.endswith(f"2 cores: rayraft bench --repeats 3 --only {section_label(section)})")
+
+
+def test_the_html_report_opens_with_the_latency_throughput_plot(report: Report) -> None:
+    page = render_page(report, [Plot(name, f"plot of {name}", b"") for name in ("sequential", "curve")])
+    assert page.index('alt="plot of curve"') < page.index("<ul>") < page.index('alt="plot of sequential"')
+    assert page.count("<img") == 2
 
 
 def test_one_figure_for_one_thing(report: Report) -> None:

@@ -30,6 +30,7 @@ from rayraft.lab.bench.sections.latency import OfferedLoadResult, open_loop_resu
 from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
 from rayraft.lab.bench.sections.processes import ClientProcessResult, CombinedResult
 from rayraft.lab.bench.suite import run_sections
+from rayraft.lab.cpu import CpuTicks
 
 GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
 FAILOVER = GAPS.results(Verification(keys=10))
@@ -141,8 +142,10 @@ def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.Monke
 def test_a_run_says_if_its_processors_were_taken_away(
     monkeypatch: pytest.MonkeyPatch, stolen: int, warns: bool
 ) -> None:
-    assert 0 <= suite.cpu_ticks()[0] < suite.cpu_ticks()[1]
-    monkeypatch.setattr(suite, "cpu_ticks", iter([(7_000, 9_000), (7_000 + stolen, 10_000)]).__next__)
+    assert 0 <= suite.cpu_ticks().steal < suite.cpu_ticks().total
+    monkeypatch.setattr(
+        suite, "cpu_ticks", iter([CpuTicks(0, 7_000, 9_000), CpuTicks(0, 7_000 + stolen, 10_000)]).__next__
+    )
     printed = io.StringIO()
     report = run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
     assert report.as_json()["surroundings"]["steal"] == pytest.approx(stolen / 1000)
@@ -160,9 +163,9 @@ def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, t
 
 def test_a_plan_names_the_section_that_has_too_few_records() -> None:
     Plan(records=64).validate(SECTIONS)
-    with pytest.raises(BadConfiguration, match="section callers: 64 writers need at least 64 records, not 50"):
+    with pytest.raises(BadConfiguration, match="section threads: 64 writers need at least 64 records, not 50"):
         Plan(records=50).validate(["packed", "callers"])
-    with pytest.raises(BadConfiguration, match="section packed: 8 writers"):
+    with pytest.raises(BadConfiguration, match="section batched: 8 writers"):
         Plan(records=1).validate(["packed"])
     Plan(records=1).validate(["peers"])  # which has as many of its own as it needs
     assert Plan(records=5).put_many_size == 1

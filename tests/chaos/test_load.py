@@ -12,6 +12,7 @@ import pytest
 from rayraft.lab.chaos import load
 from rayraft.lab.chaos.load import MIN_SHARE, PERIOD_SECONDS, LoadController, Throttle, next_share, rest_seconds
 from rayraft.lab.chaos.run import ChaosPlan
+from rayraft.lab.cpu import CpuTicks, cpu_ticks
 
 
 @pytest.mark.parametrize(("other_load", "lowest", "highest"), [(0.1, 0.15, 0.36), (1.0, MIN_SHARE, MIN_SHARE)])
@@ -54,14 +55,14 @@ def test_fault_begins_under_full_load(tmp_path: Path) -> None:
 def test_controller_publishes_what_the_idle_time_allows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ticks, shares, done = count(), list[float](), threading.Event()
 
-    def idle_cpu() -> tuple[int, int]:
+    def idle_cpu() -> CpuTicks:
         shares.append(Throttle(tmp_path).share)
         if (now := next(ticks)) == 50:
             done.set()
-        return now, now
+        return CpuTicks(now, 0, now)
 
     monkeypatch.setattr(load, "PERIOD_SECONDS", 0.0)
-    monkeypatch.setattr(load, "_cpu_ticks", idle_cpu)
+    monkeypatch.setattr(load, "cpu_ticks", idle_cpu)
     with LoadController(tmp_path).adapting():
         done.wait()
     assert (shares[0], shares[50], Throttle(tmp_path).share) == (MIN_SHARE, 1.0, MIN_SHARE)
@@ -69,5 +70,5 @@ def test_controller_publishes_what_the_idle_time_allows(tmp_path: Path, monkeypa
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc/stat")
 def test_idle_time_is_part_of_the_total() -> None:
-    idle, total = load._cpu_ticks()
+    idle, _, total = cpu_ticks()
     assert 0 <= idle < total

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 from rich.markup import escape
+from typer.core import TyperGroup
 
 from rayraft.cli.common import (
     HELP_PANEL_BENCH_AND_TEST,
@@ -31,20 +32,27 @@ from rayraft.lab.bench.report.outputs import Outputs
 from rayraft.lab.bench.report.report import Report, without_options
 from rayraft.lab.bench.report.targets import QUICK_SECTIONS, quick_plan, targets_table
 from rayraft.lab.bench.sections.archive.store import with_archive_store
-from rayraft.lab.bench.sections.index import SECTIONS
+from rayraft.lab.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_plan, check_sections, default_sections, run_sections
 
-# Help panel titles.
-HELP_PANEL_GROUP_AND_LOAD: Final = "Group and load"
-HELP_PANEL_SECTION_OPTIONS: Final = "Section options"
-HELP_PANEL_PLACEMENT: Final = "Placement"
+# The help panels by task, in order, each with its options. The remaining options tune single sections.
+HELP_PANELS: Final = {
+    "Choose what to measure": ("only", "nodes", "seconds", "repeats", "warmup"),
+    "Choose where to run": ("address", "machines", "delay_ms", "jitter_ms", "cores", "data_dir", "keep"),
+    "Save the results": ("html", "json_file", "csv_file", "hdr"),
+    "Shape the load": ("rate", "value_size", "records", "callers", "outstanding", "batch", "in_flight", "seed"),
+    "Run YCSB workloads": ("workload", "properties", "clients"),
+    "Compare with etcd or other settings": ("etcd", "fsync", "links"),
+}
+OTHER_OPTIONS_PANEL: Final = "Size one section"
 METAVARS: Final = {
     "seconds": "SECONDS",
     "warmup": "SECONDS",
     "nodes": "LIST",
     "delay_ms": "MS",
     "jitter_ms": "MS",
+    "etcd": "PATH",
     "archive": "URL",
     "archive_gb": "GB",
     "disk_minutes": "MINUTES",
@@ -52,28 +60,41 @@ METAVARS: Final = {
 
 
 def _bench_help_text() -> str:
-    """Return the help text, including the first line of each section's docstring."""
+    """Return the help text: the common commands, then the first line of each section's docstring."""
     width = max(len(section_label(name)) for name in SECTIONS)
-    sections = (
-        f"  {section_label(name):<{width}}  {(measure.__doc__ or '').partition(chr(10))[0]}"
-        for name, measure in SECTIONS.items()
-    )
+    topics = [
+        [topic, *(f"  {section_label(one.__name__):<{width}}  {(one.__doc__ or '').splitlines()[0]}" for one in each)]
+        for topic, each in SECTIONS_BY_TOPIC.items()
+    ]
+    paragraphs = [
+        "Measure latency, throughput and failover time.",
+        "  rayraft bench                            # the default sections: four minutes\n"
+        "  rayraft bench --nodes 3,5,7 --html out   # plot latency against throughput\n"
+        "  rayraft bench --only peers               # compare with etcd\n"
+        "  rayraft bench --address HEAD:6379        # run on your Ray cluster",
+        "Each section measures one thing and prints a table. Choose sections with --only:",
+        *("\n".join(f"  {line}" for line in lines) for lines in topics),
+    ]
     return build_help(
-        """Measure latency, throughput and failover time.
-
-        Each section measures one thing and prints a table. Most also measure a baseline of equivalent Ray calls and
-        synced writes without rayraft, which separates rayraft's overhead from the machine's. The default sections take
-        about four minutes.
-
-        Sections:
-
-        """
-        + ("\n" + " " * 8).join(sections),
+        "\n\n".join(paragraphs) + "\n\nMost sections also measure a baseline without rayraft, which separates "
+        "rayraft's overhead from the machine's.",
         "0 on success; 1 if the run failed or an acknowledged write was lost; 2 for an invalid option.",
     )
 
 
-bench = typer.Typer(invoke_without_command=True)
+class BenchGroup(TyperGroup):
+    """Sorts the options into `HELP_PANELS`, wherever they are declared."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        panels = {name: panel for panel, names in HELP_PANELS.items() for name in names}
+        for option in self.params:
+            option.rich_help_panel = panels.get(option.name or "", OTHER_OPTIONS_PANEL)  # type: ignore[attr-defined]
+        ranks = {name: rank for rank, name in enumerate(panels)}
+        self.params.sort(key=lambda option: ranks.get(option.name or "", len(ranks)))
+
+
+bench = typer.Typer(cls=BenchGroup, invoke_without_command=True)
 app.add_typer(bench, name="bench", help=_bench_help_text(), rich_help_panel=HELP_PANEL_BENCH_AND_TEST)
 
 
@@ -105,14 +126,12 @@ def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[st
     elif isinstance(default, tuple):  # show the default with spaces so that it can wrap
         parts = [getattr(part, "name", str(part)) for part in default]
         kind, default, shown, metavar = str, ",".join(parts), ", ".join(parts), "LIST"
-    panel = HELP_PANEL_PLACEMENT if name in ("delay_ms", "jitter_ms") else HELP_PANEL_GROUP_AND_LOAD
     option = typer.Option(
         *flags,
         metavar=metavar,
         help=f"{section}: {about['help']}" if section else about["help"],
         min=about["least"],
         show_default=shown or True,
-        rich_help_panel=HELP_PANEL_SECTION_OPTIONS if section else panel,
     )
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
 
@@ -126,9 +145,9 @@ def measure(
         str,
         typer.Option(
             metavar="LIST",
-            help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs the workload "
-            "section, a list of --nodes runs curve, and --rate runs offered.",
-            show_default=", ".join(DEFAULT_SECTIONS),
+            help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs the ycsb "
+            "section, a list of --nodes runs curve, and --rate runs open-loop.",
+            show_default=", ".join(map(section_label, DEFAULT_SECTIONS)),
         ),
     ] = ",".join(DEFAULT_SECTIONS),
     repeats: Annotated[
@@ -171,7 +190,6 @@ def measure(
         flag(
             "--fsync/--no-fsync",
             help="Whether nodes sync to disk before replying. Turn it off to see the cost of durability.",
-            panel=HELP_PANEL_GROUP_AND_LOAD,
         ),
     ] = True,
     links: Annotated[
@@ -179,25 +197,21 @@ def measure(
         flag(
             "--links/--no-links",
             help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
-            panel=HELP_PANEL_GROUP_AND_LOAD,
         ),
     ] = True,
     channels: Annotated[bool, typer.Option("--channels/--no-channels", hidden=True)] = True,  # alias of --links
     memory: Annotated[
         bool,
-        flag(
-            "--memory", help="Run the memory section in addition to those in --only.", panel=HELP_PANEL_SECTION_OPTIONS
-        ),
+        flag("--memory", help="Run the memory section in addition to those in --only."),
     ] = False,
     address: OptionalClusterAddressOption = None,
     machines: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            help="Run across this many simulated machines on this host, each with its own network and disk. Requires "
+            help="Run across this many emulated machines on this host, each with its own network and disk. Requires "
             "Linux and root.",
             min=1,
-            rich_help_panel=HELP_PANEL_PLACEMENT,
         ),
     ] = None,
     cores: Annotated[
@@ -207,7 +221,6 @@ def measure(
             help="With --machines: the fraction of a core that each machine gets, such as 0.15. Clients run on an "
             "extra machine with no limit. With 0, all machines share the CPUs freely.",
             min=0.0,
-            rich_help_panel=HELP_PANEL_PLACEMENT,
         ),
     ] = 0.0,
     data_dir: DataDirOption = None,
@@ -287,11 +300,15 @@ def compare_runs(
     "option.",
     bench,
 )
-@_with_plan_options(seconds=2, records=16_000, commands=600)
+@_with_plan_options(seconds=2, records=16_000, commands=600, etcd=None)
 def quick_run(
     only: Annotated[
         str,
-        typer.Option(metavar="LIST", help="Comma-separated sections to run.", show_default=", ".join(QUICK_SECTIONS)),
+        typer.Option(
+            metavar="LIST",
+            help="Comma-separated sections to run.",
+            show_default=", ".join(map(section_label, QUICK_SECTIONS)),
+        ),
     ] = ",".join(QUICK_SECTIONS),
     keys: Annotated[
         int,

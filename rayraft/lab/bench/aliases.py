@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-SECTION_ALIASES: Final = {"breakdown": "anatomy", "sharding": "shards"}  # alias: key
+SECTION_ALIASES: Final = {  # alias: key
+    "batched": "packed",
+    "breakdown": "anatomy",
+    "failover": "kills",
+    "group-size": "nodes",
+    "open-loop": "offered",
+    "pipelined": "single",
+    "sharding": "shards",
+    "threads": "callers",
+    "value-size": "sizes",
+    "write-amplification": "writes",
+    "ycsb": "workload",
+}
 _ALIAS_BY_SECTION_KEY: Final = {key: alias for alias, key in SECTION_ALIASES.items()}
 
 
@@ -20,7 +32,7 @@ def section_label(key: str) -> str:
 
 
 def with_size(section: str, nodes: int | None) -> str:
-    """Return the key of a section's results at one of several group sizes, such as ``single@5``."""
+    """Return the key of a section's results at one of several group sizes, such as ``reads@5``."""
     return f"{section}@{nodes}" if nodes else section
 
 

@@ -28,7 +28,7 @@ def benchmark(
 
     Args:
         what: Methods of a handle, such as ``bank.deposit``, or names of `rayraft bench` sections, such as
-            ``"sequential"``, ``"peers"`` or ``"kills"``. Method calls are real and modify the object. Each section
+            ``"sequential"``, ``"peers"`` or ``"failover"``. Method calls are real and modify the object. Each section
             starts its own group. If omitted, the default sections run.
         arguments: The arguments for the methods: a tuple, or a function that builds one from the call's sequence
             number. Use a dictionary for per-method arguments: ``{"deposit": …, "balance": …}``. Arguments

@@ -15,13 +15,14 @@ from rayraft.archive.urls import normalize_url
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.load.bottleneck import collect_warnings
+from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
 from rayraft.lab.bench.load.definition import ClientStyle, Load, LoadResult
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
+from rayraft.lab.bench.peers.etcd_binary import check_etcd_path
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.session import DataDirSettings, temporary_group
+from rayraft.lab.bench.session import DataDirSettings, machine_count, temporary_group
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
 
@@ -102,7 +103,7 @@ class Plan:
     warmup: float = option(0, "Duration of the unmeasured load before each measurement.", least=0)
     rate: float | None = option(
         None,
-        "Send this many calls per second in an open loop. Applies to the offered, curve and workload sections.",
+        "Send this many calls per second in an open loop. Applies to the open-loop, curve and ycsb sections.",
         least=1,
     )
     nodes: int = option(
@@ -122,6 +123,10 @@ class Plan:
     batch: int = option(2_000, "Number of puts per explicit batch.", least=1)
     in_flight: int = option(8, "Number of batches in flight.", least=1)
     seed: int = option(0, "Seed for the random keys and values.")
+    etcd: str | None = option(
+        None,
+        "The etcd server binary to compare with. It must exist on every machine. Default: etcd on the PATH.",
+    )
     sequential: int = option(
         1_000,
         "number of commands of each kind, or of workflow steps.",
@@ -129,40 +134,40 @@ class Plan:
         name="commands",
         section="sequential, reads, workflows, disk, tls",
     )
-    callers: int = option(64, "number of threads or coroutines.", least=1, section="links, callers, coroutines, peers")
+    callers: int = option(64, "number of threads or coroutines.", least=1, section="links, threads, coroutines, peers")
     offered: tuple[float, ...] = option(
         (0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 1.0, 1.1),
         "offered loads, as fractions of the peak throughput, which is measured first.",
-        section="offered",
+        section="open-loop",
     )
     processes: tuple[int, ...] = option((1, 4, 16, 64), "numbers of client processes.", section="processes")
     value_sizes: tuple[int, ...] = option(
-        (16, 256, 4 << 10, 64 << 10, 1 << 20), "value sizes in bytes.", section="sizes"
+        (16, 256, 4 << 10, 64 << 10, 1 << 20), "value sizes in bytes.", section="value-size"
     )
-    group_sizes: tuple[int, ...] = option((1, 3, 5, 7), "numbers of nodes.", section="nodes")
+    group_sizes: tuple[int, ...] = option((1, 3, 5, 7), "numbers of nodes.", section="group-size")
     workloads: tuple[Workload | Path, ...] = option(
         tuple(WORKLOADS[name] for name in "ABCFD"),  # D runs last, as in YCSB, because it inserts
         "paths of YCSB workload files, or built-in workloads: A (50% reads, 50% updates), B (95% reads), C "
         "(read-only), D (reads of recent records), E (scans), F (read-modify-write), W (write-only) or put "
         "(write-only, uniform keys).",
         name="workload",
-        section="workload",
+        section="ycsb",
     )
     properties: tuple[str, ...] = option(
-        (), "set a YCSB property, overriding the workload's value. Repeat it for each property.", section="workload"
+        (), "set a YCSB property, overriding the workload's value. Repeat it for each property.", section="ycsb"
     )
     clients: int | None = option(
         None,
         "number of closed-loop threads. Default: one pipelining thread; see --outstanding.",
         least=1,
-        section="workload",
+        section="ycsb",
     )
     shards: int = option(8, "number of shards across all machines.", least=1, section="sharding, reshard, idle")
     snapshot_keys: int = option(1_000_000, "number of records in the store.", least=64, section="snapshots")
     recovery_commands: int = option(
         1_000_000, "maximum number of commands that the node replays.", least=8, section="recovery"
     )
-    kills: int = option(10, "number of times to kill the leader.", least=1, section="kills")
+    kills: int = option(10, "number of times to kill the leader.", least=1, section="failover")
     memory_commands: int = option(1_000_000, "total number of commands.", least=8, section="memory")
     runs: int = option(500, "number of runs started per round.", least=1, section="workflows")
     archive: str | None = option(
@@ -269,13 +274,16 @@ class Plan:
         if self.shared is not None:
             self.shared.close()
 
-    def start_group(self, stage: ProgressDisplay, cls: type = KeyValue, **options: Any) -> AbstractContextManager[Any]:
+    @contextlib.contextmanager
+    def start_group(self, stage: ProgressDisplay, cls: type = KeyValue, **options: Any) -> Iterator[Any]:
         """Start a group (or a sharded object, with ``shards``) with `rayraft.start` options; yield its handle."""
         self.shut_down_shared_group()
         title = f"Starting {options['shards']} shards" if "shards" in options else f"Starting {self.nodes} nodes"
-        return stage.enter_with_progress(
-            title, temporary_group(self.disks, cls, nodes=self.nodes, settings=self.settings, **options)
-        )
+        group = temporary_group(self.disks, cls, nodes=self.nodes, settings=self.settings, **options)
+        with stage.enter_with_progress(title, group) as handle:
+            if 1 < (machines := machine_count(handle)) < self.nodes:  # the report's heading covers a single machine
+                warn(f"{self.nodes} nodes", f"The {self.nodes} nodes shared {machines} machines.")
+            yield handle
 
     @contextlib.contextmanager
     def preloaded_group(
@@ -310,6 +318,8 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
         return _parse_group_sizes(given)
     if name == "archive":
         return None if given is None else normalize_url(given)
+    if name == "etcd":
+        return None if given is None else check_etcd_path(given)
     if name == "delay_ms":  # `Delay.parse` validates it
         return None if given is None else ",".join(map(str, given)) if isinstance(given, (list, tuple)) else str(given)
     if not isinstance(option.default, tuple):

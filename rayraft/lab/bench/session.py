@@ -118,6 +118,12 @@ def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any
             handle.cluster.shutdown()
 
 
+def machine_count(handle: Handle) -> int:
+    """Return the number of machines on which a group, or the first shard of an object, was started."""
+    found: Any = handle.cluster.found
+    return len(set((found[0] if isinstance(found, dict) else found).places.values()))
+
+
 def node_reports(handle: Handle) -> list[NodeReport]:
     """Return the reports of the reachable nodes."""
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]

@@ -13,23 +13,27 @@ from rich.markup import escape
 
 from rayraft.console import format_duration, make_table
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.aliases import section_key, section_label, with_size
+from rayraft.lab.bench.aliases import section_key, section_label, split_size, with_size
 from rayraft.lab.bench.emulated import measured_round_trips
 from rayraft.lab.bench.load.bottleneck import collect_warnings
+from rayraft.lab.bench.peers.etcd_binary import etcd_version
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Unit, cpu_ticks, describe_machines
+from rayraft.lab.bench.quiet import wait_until_idle
+from rayraft.lab.bench.report.metrics import Unit, describe_machines
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.lab.bench.sections.workloads import check_workloads
 from rayraft.lab.bench.session import reserve_machines
+from rayraft.lab.cpu import cpu_ticks
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
 ALL_SECTIONS_KEYWORD: Final = "all"
 OPEN_LOOP_SECTIONS: Final = ("offered", "curve", "workload")  # the sections that `Plan.rate` applies to
 # These run once for a list of group sizes: they compare the sizes themselves, or always use three nodes.
-RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "gateway", "imports", "network", "workflows")
+RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "gateway", "imports", "network", "locality", "workflows")
+ETCD_SECTIONS: Final = ("anatomy", "curve", "disk", "gateway", "locality", "network", "peers")
 
 
 def run_sections(
@@ -47,7 +51,11 @@ def run_sections(
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
+    if not chosen.keys().isdisjoint(ETCD_SECTIONS) and (version := etcd_version(plan.etcd or "etcd")):
+        report.surroundings["etcd"] = version
     with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
+        host = report.surroundings
+        host["was_idle"] = wait_until_idle(host["load_average"] / host["cores"])
         return _run_and_print_sections(plan, expand_sizes(plan, chosen), console, repeats, report, stage)
 
 
@@ -102,7 +110,7 @@ def _run_and_print_sections(
     console.print(heading)
     for warning in report.warnings():
         console.print(f"[yellow]{warning}[/]")
-    stolen, ticks = cpu_ticks()
+    ticks = cpu_ticks()
     try:
         for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
             try:
@@ -110,14 +118,16 @@ def _run_and_print_sections(
             except BaseException as error:
                 report.ended_early = f"in section {section_label(name)}: {type(error).__name__}: {error}"
                 raise
+            if split_size(name)[0] in ETCD_SECTIONS and "etcd" in report.surroundings:
+                results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
             report.add(repeat, name, results)
             console.print(results.table())
             for warning in results.warnings:
                 console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
     finally:
         plan.shut_down_shared_group()
-    stolen_now, ticks_now = cpu_ticks()
-    report.surroundings["steal"] = round((stolen_now - stolen) / max(1, ticks_now - ticks), 3)
+    _, steal = cpu_ticks().fractions_since(ticks)
+    report.surroundings["steal"] = round(steal, 3)
     if warning := report.steal_warning:
         console.print(f"[yellow]{warning}[/]")
     if repeats > 1:
@@ -156,7 +166,7 @@ def check_plan(plan: Plan, names: Collection[str]) -> None:
     plan.validate(names)
     if plan.rate and names and not {*names} & {*OPEN_LOOP_SECTIONS}:
         raise BadConfiguration(
-            f"--rate applies to the sections {', '.join(OPEN_LOOP_SECTIONS)}, not "
+            f"--rate applies to the sections {', '.join(map(section_label, OPEN_LOOP_SECTIONS))}, not "
             f"{', '.join(map(section_label, names))}: choose one of those, or remove --rate"
         )
     if "workload" in names:

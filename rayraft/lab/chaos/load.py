@@ -7,12 +7,13 @@ keeps their calls concurrent at any rate. The run publishes the share in a file;
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+from rayraft.lab.cpu import cpu_ticks
 
 SHARE_FILE: Final = "share"
 PERIOD_SECONDS: Final = 0.5
@@ -84,10 +85,11 @@ class LoadController:
         time.sleep(PERIOD_SECONDS)
 
     def _adapt(self, stop: threading.Event) -> None:
-        idle, total = _cpu_ticks()
+        ticks = cpu_ticks()
         while not stop.wait(PERIOD_SECONDS):
-            (idle_before, total_before), (idle, total) = (idle, total), _cpu_ticks()
-            self._share = next_share(self._share, (idle - idle_before) / max(1, total - total_before))
+            before, ticks = ticks, cpu_ticks()
+            idle, _ = ticks.fractions_since(before)
+            self._share = next_share(self._share, idle)
             self._publish()
 
     def _publish(self) -> None:
@@ -95,11 +97,3 @@ class LoadController:
             draft = self._file.with_suffix(".new")
             draft.write_text(str(1.0 if time.monotonic() < self._surge_until else self._share))
             draft.replace(self._file)
-
-
-def _cpu_ticks() -> tuple[int, int]:
-    """Return the idle and total time of the CPUs that this process may use."""
-    names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
-    lines = map(str.split, Path("/proc/stat").read_text().splitlines())
-    rows = [list(map(int, ticks[:8])) for name, *ticks in lines if name in names]
-    return sum(row[3] + row[4] for row in rows), sum(map(sum, rows))  # idle and iowait

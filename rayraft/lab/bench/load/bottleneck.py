@@ -1,4 +1,4 @@
-"""Detect when the load generator, rather than the system under test, limits a measurement."""
+"""Collect warnings about a measurement, and detect when the load generator is what limits it."""
 
 from __future__ import annotations
 

@@ -35,9 +35,11 @@ from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends
 from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.peers.etcd_binary import etcd_version, find_etcd
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled, PeerCluster, wait_until_up
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.session import DataDirSettings, node_reports
+from rayraft.lab.bench.session import node_reports
 
 LOAD_GENERATOR_DIR: Final = Path(__file__).parent / "clients"
 DEBIAN_GO_SOURCE_DIR: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
@@ -55,6 +57,7 @@ class LoadShape:
     reads: bool = False  # linearizable reads instead of puts
     pause_seconds: float = 0.0  # each caller pauses for a random time of up to this long before a call
     rate: float = 0.0  # puts per second in an open loop over ``clients`` connections; 0 means a closed loop
+    use_threads: bool = False  # use one thread per client; only affects rayraft
 
     def __str__(self) -> str:
         return f"{self.clients:,} x {self.puts_per_call:,}"
@@ -81,16 +84,16 @@ def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
 
 @contextlib.contextmanager
 def start_peers(
-    handle: Handle, disks: DataDirSettings, stage: ProgressDisplay, *names: str, size: int = PEER_CLUSTER_SIZE
+    handle: Handle, plan: Plan, stage: ProgressDisplay, *names: str, size: int = PEER_CLUSTER_SIZE
 ) -> Iterator[tuple[list[PeerSystem], dict[str, str]]]:
     """Start the systems to compare with on the same machines as rayraft's nodes. ``size`` applies to etcd.
 
     Yield the systems that started, and the reason why each of the others was skipped.
     """
     hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
-    with disks.directory() as directory, contextlib.ExitStack() as stack:
+    with plan.disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
-            start = partial(start_etcd, size=size) if name == "etcd" else start_pysyncobj
+            start = partial(start_etcd, plan.etcd, size=size) if name == "etcd" else start_pysyncobj
             try:
                 peers.append(
                     stack.enter_context(stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts)))
@@ -159,34 +162,36 @@ def run_etcd_load(
 
 @contextlib.contextmanager
 def start_etcd(
-    directory: Path, hosts: Sequence[str], size: int = PEER_CLUSTER_SIZE, certificate: Path | None = None
+    path: str | None,
+    directory: Path,
+    hosts: Sequence[str],
+    size: int = PEER_CLUSTER_SIZE,
+    certificate: Path | None = None,
 ) -> Iterator[PeerSystem]:
     """Start an etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled.
 
     With ``certificate``, a file that holds a self-signed certificate and its key, clients connect with TLS.
     """
-    if not shutil.which("etcd"):
-        raise NotInstalled("etcd is not installed (Debian: etcd-server)")
+    binary = find_etcd(path)
     build_etcd_client()
     with contextlib.closing(PeerCluster(hosts, directory, size)) as members:
         scheme = "https" if certificate else "http"
         urls = [(f"http://{peer}", f"{scheme}://{client}") for peer, client in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
         tls = [f"--cert-file={certificate}", f"--key-file={certificate}"] if certificate else []
-        commands = members.start([command + tls for command in etcd_commands(directory, peers, clients)])
+        commands = members.start([command + tls for command in etcd_commands(binary, directory, peers, clients)])
         run_load = partial(run_etcd_load, clients, ca_file=certificate)
         wait_until_up("etcd", lambda: run_load([], LoadShape(1), 16, 1, 0.01).rate)
-        about = subprocess.run(["etcd", "--version"], capture_output=True, text=True, timeout=30).stdout
-        yield PeerSystem("etcd", about.partition("\n")[0], commands, partial(run_load, commands))
+        yield PeerSystem("etcd", f"etcd {etcd_version(binary)}", commands, partial(run_load, commands))
 
 
 def etcd_commands(
-    directory: Path, peers: list[str], clients: list[str], quota: int = ETCD_QUOTA_BYTES
+    binary: str, directory: Path, peers: list[str], clients: list[str], quota: int = ETCD_QUOTA_BYTES
 ) -> list[list[str]]:
     together = ",".join(f"m{number}={url}" for number, url in enumerate(peers))
     return [
         [
-            "etcd",
+            binary,
             *("--name", f"m{number}", "--data-dir", str(directory / f"etcd-{number}"), "--log-level", "error"),
             *("--listen-peer-urls", peers[number], "--initial-advertise-peer-urls", peers[number]),
             *("--listen-client-urls", clients[number], "--advertise-client-urls", clients[number]),

@@ -41,6 +41,7 @@ ENVIRONMENT_KEYS: Final = (
     "ray",
     "rocksdict",
     "python",
+    "etcd",
     "system",
     "processor",
     "cores",

@@ -21,6 +21,12 @@ class Point(NamedTuple):
     saturated: bool
 
 
+def describe_size(nodes: int, machines: int) -> str:
+    """Return the size of a group, with the number of its machines if they are shared."""
+    shared = f" on {machines} machine{'s' * (machines > 1)}" if 0 < machines < nodes else ""
+    return f"{nodes} node{'s' * (nodes > 1)}{shared}"
+
+
 def points_until_saturation(repeats: Sequence[Sequence[Mapping[str, Any]]]) -> list[Point]:
     """Return the medians over the repeats in order of offered load, ending at saturation.
 
@@ -44,19 +50,27 @@ def points_until_saturation(repeats: Sequence[Sequence[Mapping[str, Any]]]) -> l
 def draw_curves(repeats: Sequence[Mapping[str, Any]]) -> bytes:
     """Return a PNG of the `curve` section, given that section's JSON in each repeat."""
     steps: dict[tuple[str, int], list[Any]] = {}
+    labels: dict[tuple[str, int], str] = {}
     for repeat in repeats:
         for curve in repeat["curves"]:
-            steps.setdefault((curve["system"], curve["nodes"]), []).append(curve["points"])
-    return _draw({key: points_until_saturation(each) for key, each in steps.items()}, repeats[0]["value_size"])
+            system, nodes = key = curve["system"], curve["nodes"]
+            steps.setdefault(key, []).append(curve["points"])
+            name = repeat.get("versions", {}).get(system, system).replace(" Version:", "")
+            labels[key] = f"{name}, {describe_size(nodes, curve.get('machines', 0))}"
+    curves = {key: points_until_saturation(each) for key, each in steps.items()}
+    return _draw(curves, labels, repeats[0]["value_size"])
 
 
 def draw_offered(repeats: Sequence[Mapping[str, Any]], nodes: int) -> bytes:
-    """Return a PNG of the `offered` section, given that section's JSON in each repeat."""
+    """Return a PNG of the `open-loop` section, given that section's JSON in each repeat."""
     points = points_until_saturation([repeat["steps"] for repeat in repeats])
-    return _draw({("rayraft", nodes): points}, repeats[0]["value_size"])
+    key = "rayraft", nodes
+    return _draw({key: points}, {key: f"rayraft, {describe_size(nodes, 0)}"}, repeats[0]["value_size"])
 
 
-def _draw(curves: Mapping[tuple[str, int], Sequence[Point]], value_size: int) -> bytes:
+def _draw(
+    curves: Mapping[tuple[str, int], Sequence[Point]], labels: Mapping[tuple[str, int], str], value_size: int
+) -> bytes:
     drawing = new_figure(10, 4.8, f"Latency against throughput: open-loop puts, {value_size}-byte values")
     colors = dict(zip(sorted({nodes for _, nodes in curves}), SIZE_COLORS, strict=False))
     every = [point for points in curves.values() for point in points]
@@ -73,7 +87,7 @@ def _draw(curves: Mapping[tuple[str, int], Sequence[Point]], value_size: int) ->
                 markerfacecolor=colors[nodes] if ours else "white",
                 markersize=3.5,
                 linewidth=1.6 if ours else 1.1,
-                label=f"{system}, {nodes} node{'s' * (nodes > 1)}",
+                label=labels[system, nodes],
             )
         axes.set_title(f"{percentile} latency: lower is better", loc="left", fontsize=10, color=TEXT_COLOR)
         axes.set_xlabel("Achieved throughput (ops/s)", color=TEXT_COLOR)

@@ -20,6 +20,7 @@ from rayraft.lab.bench.report.plots import Plot, plot_report
 from rayraft.lab.bench.report.report import Report, without_options
 from rayraft.lab.bench.report.results import Results, Row, as_html
 
+LEAD_PLOTS: Final = ("curve", "offered")  # the report opens with one of these, or else with its first plot
 MAX_HIGHLIGHTS: Final = 4  # not counting the line that describes the setup
 # Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
 HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
@@ -28,7 +29,7 @@ HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
     ("Put throughput is {single.rate} ops/s pipelined from one thread and {packed.rate} ops/s in batches.",
      "Pipelined puts from one thread reach {single.rate} ops/s.",
      "Batched puts reach {packed.rate} ops/s."),
-    ("Closed-loop clients reach {peers.callers.rayraft.rate} puts/s, compared with {peers.callers.etcd.rate} on "
+    ("Closed-loop coroutines reach {peers.callers.rayraft.rate} puts/s, compared with {peers.callers.etcd.rate} on "
     "etcd.",
      "Closed-loop coroutines reach {coroutines.rate} puts/s.",
      "Closed-loop threads reach {callers.rate} puts/s."),
@@ -50,7 +51,8 @@ COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
         "pipe": "sequential.of_pipe.p50",
     },
     "read latency, p50": {"etcd": "peers.sequential_reads.etcd.ours_p50", "call": "sequential.read_of_call.p50"},
-    "put throughput, closed loop": {"etcd": "peers.callers.etcd.ours"},
+    "put throughput, coroutines": {"etcd": "peers.callers.etcd.ours"},
+    "put throughput, threads": {"etcd": "peers.threads.etcd.ours"},
     "put throughput, 1,000 in flight": {
         "etcd": "peers.1000_singly.etcd.ours",
         "PySyncObj": "peers.1000_singly.PySyncObj.ours",
@@ -88,10 +90,15 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
     figures, commands, versions = report.figures(), [report.surroundings["command"]], list[tuple[str, str]]()
     for peers in filter(None, map(report.sections.get, ("peers", "curve"))):
         commands += peers.details.get("commands", [])
-        versions += [(name, text) for name, text in peers.details.get("versions", {}).items() if name != "rayraft"]
+        versions += [
+            (name, text) for name, text in peers.details.get("versions", {}).items() if name not in report.surroundings
+        ]
         versions += [(name, f"not measured: {why}") for name, why in peers.details["left_out"].items()]
     about = "".join(f"<li>{escape(line)}</li>" for line in [report.about, *highlights(figures)])
-    parts = [*_render_warnings(report), f"<ul>{about}</ul>"]
+    lead = min(drawn, key=lambda plot: split_size(plot.name)[0] not in LEAD_PLOTS, default=None)
+    parts = [f"<p>{_render_plot(lead)}</p>"] if lead else []
+    parts += [*_render_warnings(report), f"<ul>{about}</ul>"]
+    drawn = [plot for plot in drawn if plot is not lead]
     if (comparison := comparison_results(figures)).rows:
         parts.append(as_html(comparison.table()))
     for name in report.sections:
@@ -164,13 +171,15 @@ def _render_warnings(report: Report) -> Iterator[str]:
 
 
 def _render_section(report: Report, name: str, drawn: Iterable[Plot]) -> str:
-    images = "".join(
-        f'<img alt="{escape(picture.caption)}" title="{escape(picture.caption)}" style="max-width: 100%" '
-        f'src="data:image/png;base64,{base64.b64encode(picture.png).decode()}">'
-        for picture in drawn
-        if picture.name in (name, f"{name}-timeline")
+    images = "".join(_render_plot(plot) for plot in drawn if plot.name in (name, f"{name}-timeline"))
+    return f"<p>{images}</p>{as_html(report.results(name).table())}"
+
+
+def _render_plot(plot: Plot) -> str:
+    return (
+        f'<img alt="{escape(plot.caption)}" title="{escape(plot.caption)}" style="max-width: 100%" '
+        f'src="data:image/png;base64,{base64.b64encode(plot.png).decode()}">'
     )
-    return f"{as_html(report.results(name).table())}<p>{images}</p>"
 
 
 def _copyable_metrics(report: Report, name: str, command: str) -> str:

@@ -228,15 +228,6 @@ def describe_environment() -> dict[str, Any]:
     }
 
 
-def cpu_ticks() -> tuple[int, int]:
-    """Return this machine's steal time and total CPU time since boot, in clock ticks."""
-    try:
-        ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
-    except OSError:  # a sandboxed service may see only process entries in /proc
-        return 0, 0
-    return ticks[-1], sum(ticks)
-
-
 def describe_machines() -> list[str]:
     """Describe the machines in the Ray cluster, omitting their names."""
     if not ray.is_initialized():

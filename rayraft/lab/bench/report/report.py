@@ -23,6 +23,7 @@ from rayraft.lab.bench.report.results import TEXT_WIDTH, Results, as_text
 from rayraft.ray.ground import file_system
 
 JSON_FORMAT_VERSION: Final = 2  # JSON format version
+VERSION_KEYS: Final = ("rayraft", "ray", "rocksdict", "python", "etcd")
 NUMBER_COLUMNS_WIDTH: Final = 48  # in the table of medians
 CPU_STEAL_WARNING_THRESHOLD: Final = 0.05  # fraction of total CPU time
 
@@ -129,7 +130,7 @@ class Report:
             yield f"The run ended early {self.ended_early}."
         if self.broken:
             yield f"{self.complaint.capitalize()}."
-        if self.surroundings["load_average"] > self.surroundings["cores"] / 2:
+        if not self.surroundings.get("was_idle", True):
             yield "This machine was busy when the run started, so the results are unreliable."
         if self.steal_warning:
             yield self.steal_warning
@@ -173,7 +174,9 @@ class Report:
         count = len(self.repeats)
         repeats = f"medians of {count} repeats" if count > 1 else "one repeat"
         size = self.settings["value_size"] or DEFAULT_PUT_VALUE_BYTES
-        return f"{dict(self.heading())['group']}; {size}-byte values; {self.surroundings['cores']} cores; {repeats}."
+        etcd = f"; etcd {self.surroundings['etcd']}" if "etcd" in self.surroundings else ""
+        setup = f"{dict(self.heading())['group']}; {size}-byte values; {self.surroundings['cores']} cores"
+        return f"{setup}{etcd}; {repeats}."
 
     def heading(self) -> list[tuple[str, str]]:
         """Return the environment and the main settings as (label, text) pairs."""
@@ -184,7 +187,8 @@ class Report:
         if not chosen["links"]:
             durable += ", Ray remote calls only"
         sizes = ", ".join(map(str, settings.get("node_counts") or [settings["nodes"]]))
-        versions = ", ".join(f"{name} {host[name]}" for name in ("rayraft", "ray", "rocksdict", "python"))
+        shared = " on one machine" * (len(host.get("machines", ())) == 1)
+        versions = ", ".join(f"{name} {host[name]}" for name in VERSION_KEYS if name in host)
         return [
             ("command", host["command"]),
             ("commit", host["commit"]),
@@ -193,7 +197,7 @@ class Report:
             *([("Ray machines", "; ".join(others))] if len(others := host.get("machines", [])) > 1 else []),
             *([("network", self._describe_network())] if host.get("round_trip_ms") else []),
             ("load average", f"{host['load_average']} before the run"),
-            ("group", f"{sizes} nodes, {durable}, {settings['file_system']}"),
+            ("group", f"{sizes} nodes{shared}, {durable}, {settings['file_system']}"),
             ("niceness", f"{host['niceness']} for nodes (by default), baselines and peers"),
             ("Ray workers", f"niceness {host['RAY_worker_niceness']}"),
         ]

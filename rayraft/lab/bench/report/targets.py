@@ -181,6 +181,34 @@ TARGETS: Final = (
         "sequential put, p99 / etcd", at_most(0.4), "peers.sequential.etcd.ours_p99", PEER_COMPARISON_CONDITIONS, "etcd"
     ),
     PerformanceTarget(
+        "sequential read, p50 / etcd",
+        at_most(0.45),
+        "peers.sequential_reads.etcd.ours_p50",
+        PEER_COMPARISON_CONDITIONS,
+        "etcd",
+    ),
+    PerformanceTarget(
+        "sequential read, p99 / etcd",
+        at_most(0.6),
+        "peers.sequential_reads.etcd.ours_p99",
+        PEER_COMPARISON_CONDITIONS,
+        "etcd",
+    ),
+    PerformanceTarget(
+        "puts from {callers} coroutines / etcd",
+        at_least(4.5),
+        "peers.callers.etcd.ours",
+        (*PEER_COMPARISON_CONDITIONS, REQUIRES_64_CALLERS),
+        "etcd",
+    ),
+    PerformanceTarget(
+        "puts from {callers} threads / etcd",
+        at_least(3),
+        "peers.threads.etcd.ours",
+        (*PEER_COMPARISON_CONDITIONS, REQUIRES_64_CALLERS),
+        "etcd",
+    ),
+    PerformanceTarget(
         "pipelined puts / etcd with 1,000 clients",
         at_least(12),
         "peers.best_singly.etcd.ours",
@@ -359,7 +387,8 @@ TARGETS: Final = (
 
 def targets_table(report: Report) -> Table:
     """Return a table of the targets and whether each is met, based on the median over the repeats."""
-    output = make_table("Performance targets", "", "target", "measured", "met")
+    etcd = f" (etcd {report.surroundings['etcd']})" if "etcd" in report.surroundings else ""
+    output = make_table(f"Performance targets{etcd}", "", "target", "measured", "met")
     output.caption = "\n".join(
         (
             TARGETS_FOOTNOTE,

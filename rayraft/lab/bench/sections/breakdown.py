@@ -63,7 +63,7 @@ def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     size, value, rounds = plan.put_value_bytes, bytes(plan.put_value_bytes), plan.turns
     alone, plain, theirs = list[Trace](), list[Latency](), list[Latency]()
     peer_names = ["etcd"] if plan.settings.fsync else []
-    with plan.shared_group(stage) as target, start_peers(target.handle, plan.disks, stage, *peer_names) as (peers, why):
+    with plan.shared_group(stage) as target, start_peers(target.handle, plan, stage, *peer_names) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
         target.warm_up(target.put_only_load(ClientStyle.CLOSED, 1, operations=1))

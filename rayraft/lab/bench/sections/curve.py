@@ -14,8 +14,10 @@ from rayraft.lab.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadRes
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
+from rayraft.lab.bench.report.curve_plot import describe_size
 from rayraft.lab.bench.report.metrics import rate_metric
 from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.session import machine_count
 
 RATES_PER_DECADE: Final = (1, 1.5, 2, 3, 5, 7)
 LOW_RATES: Final = (200.0, 500.0)  # latency changes little here, so the steps are wider
@@ -31,6 +33,7 @@ class Curve:
     system: str
     nodes: int
     points: list[OfferedLoadResult]
+    machines: int = 0  # that the nodes ran on; 0 if unknown
 
 
 def curve(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -41,10 +44,12 @@ def curve(plan: Plan, stage: ProgressDisplay) -> Results:
     for nodes in plan.sizes_to_measure:
         with (
             replace(plan, nodes=nodes).preloaded_group(stage) as target,
-            start_peers(target.handle, plan.disks, stage, *names, size=nodes) as (peers, missing),
+            start_peers(target.handle, plan, stage, *names, size=nodes) as (peers, missing),
         ):
             measured = measure_curves(plan, stage, _open_loops(plan, target, peers), nodes)
-            curves += [Curve(system, nodes, points) for system, points in measured.items()]
+            curves += [
+                Curve(system, nodes, points, machine_count(target.handle)) for system, points in measured.items()
+            ]
             intact &= target.verify().intact
         versions |= {peer.name: peer.version for peer in peers}
         left_out |= missing if names else {"etcd": "it always runs with fsync"}
@@ -96,7 +101,7 @@ def measure_curves(
 def curve_results(size: int, seconds: float, curves: Sequence[Curve], left_out: Mapping[str, str]) -> Results:
     rows, peaks = [], []
     for one in curves:
-        rows.append(Row(f"{one.system}, {one.nodes} node{'s' * (one.nodes > 1)}"))
+        rows.append(Row(f"{one.system}, {describe_size(one.nodes, one.machines)}"))
         for point in one.points:
             name = f"{one.system}.{one.nodes}.{point.offered:.0f}"
             cells = {"achieved": rate_metric(f"{name}.rate", point.achieved), **point.latency.p50_p99_cells(name)}

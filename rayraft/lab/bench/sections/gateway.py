@@ -48,7 +48,7 @@ def gateway(plan: Plan, stage: ProgressDisplay) -> Results:
         for name, start in {
             GATEWAY: outside.start_gateway(directory / "gateway", group, certificate),
             RAY_CLIENT: outside.start_ray_client(directory / "ray-client", group),
-            "etcd": start_etcd(directory / "etcd", (), certificate=certificate),
+            "etcd": start_etcd(plan.etcd, directory / "etcd", (), certificate=certificate),
         }.items():
             try:
                 systems.append(stack.enter_context(stage.enter_with_progress(f"Starting {name}", start)))

@@ -17,6 +17,7 @@ from rayraft.lab.bench.sections.failures import kills, recovery, snapshots
 from rayraft.lab.bench.sections.gateway import gateway
 from rayraft.lab.bench.sections.imports import imports
 from rayraft.lab.bench.sections.latency import offered, reads, sequential
+from rayraft.lab.bench.sections.locality import locality
 from rayraft.lab.bench.sections.memory import idle, memory, writes
 from rayraft.lab.bench.sections.network import network
 from rayraft.lab.bench.sections.peer_comparison import peers
@@ -29,11 +30,13 @@ from rayraft.lab.bench.sections.workloads import workload
 
 SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
 
-SECTIONS: Final[dict[str, SectionFunction]] = {
-    measure.__name__: measure
-    for measure in (
-        sequential, anatomy, links, packed, single, callers, coroutines, offered, curve, processes, sizes, nodes,
-        shards, reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers,
-        gateway, imports, network, coordination, workflows, archive, disk, tls,
-    )
-}  # fmt: skip
+SECTIONS_BY_TOPIC: Final[dict[str, tuple[SectionFunction, ...]]] = {
+    "Latency": (sequential, reads, offered, anatomy),
+    "Throughput": (single, packed, callers, coroutines, processes, sizes, workload),
+    "Scaling": (curve, nodes, shards, reshard),
+    "Comparisons with etcd": (peers, network, locality, gateway, disk),
+    "Failures and recovery": (kills, recovery, snapshots, archive),
+    "Coordination": (coordination, workflows),
+    "Overhead": (links, tls, memory, writes, idle, imports),
+}
+SECTIONS: Final = {measure.__name__: measure for topic in SECTIONS_BY_TOPIC.values() for measure in topic}

@@ -81,7 +81,7 @@ Rounds = Mapping[tuple[str, str], Sequence[CallStats]]
 
 
 def network(plan: Plan, stage: ProgressDisplay) -> Results:
-    """Latency of 1 to 64 callers across a network, compared with etcd; use --machines 4 and --delay-ms.
+    """1 to 64 remote callers; add --machines 4 --delay-ms 5.
 
     Each system has three members, and rayraft runs with fsync, regardless of the plan.
     """
@@ -97,7 +97,7 @@ def network(plan: Plan, stage: ProgressDisplay) -> Results:
     placement: dict[str, Any] = {"placement": [machine.name for machine in others]} if is_separate else {}
     with (
         plan.preloaded_group(stage, max(plan.peer_record_count, largest, *CALLER_COUNTS), **placement) as target,
-        start_peers(target.handle, plan.disks, stage, ETCD) as (peers, left_out),
+        start_peers(target.handle, plan, stage, ETCD) as (peers, left_out),
     ):
         nodes = {report.host: report.node_id for report in node_reports(target.handle)}
         leader = min(nodes, key=round_trips.__getitem__)
@@ -283,7 +283,7 @@ def _scenario_rows(scenario: Scenario, rounds: Rounds) -> list[Row]:
         cells["ops/s"] = rate_metric(f"{name}.rate", median(calls.rate for calls in measured))
         cells |= Latency.median([calls.latency for calls in measured]).p50_p99_cells(name)
         if scenario.baseline:
-            ratio = _latency_ratio("p50", measured, rounds[scenario.baseline, system])
+            ratio = percentile_ratio("p50", measured, rounds[scenario.baseline, system])
             cells["p50 / 1 caller"] = latency_ratio(f"{name}.p50_over_one_caller", ratio)
         rows.append(Row(f"  {system}", cells))
         if errors := sum(calls.error_count for calls in measured):
@@ -293,12 +293,12 @@ def _scenario_rows(scenario: Scenario, rounds: Rounds) -> list[Row]:
         ratio = median_ratio((calls.rate for calls in ours), (calls.rate for calls in theirs))
         cells = {"ops/s": throughput_ratio(f"{name}.rate", ratio)}
         if scenario.shapes[RAYRAFT] == scenario.shapes[ETCD]:  # the latencies of different loads are not comparable
-            cells |= {p: latency_ratio(f"{name}.{p}", _latency_ratio(p, ours, theirs)) for p in ("p50", "p99")}
+            cells |= {p: latency_ratio(f"{name}.{p}", percentile_ratio(p, ours, theirs)) for p in ("p50", "p99")}
         rows.append(Row(f"  {RAYRAFT} / {ETCD}", cells))
     return rows
 
 
-def _latency_ratio(percentile: str, ours: Sequence[CallStats], theirs: Sequence[CallStats]) -> float:
+def percentile_ratio(percentile: str, ours: Sequence[CallStats], theirs: Sequence[CallStats]) -> float:
     """Return the median of the per-round ratios, or the ratio of the pooled rounds if each has too few samples."""
     pairs = [(mine.latency, other.latency) for mine, other in zip(ours, theirs, strict=True)]
     if not all(getattr(latency, percentile) > 0 for pair in pairs for latency in pair):

@@ -35,7 +35,8 @@ DISPLAY_NAMES: Final = {
     "best batch": "batches, tuned per system",
     "1000 singly": "pipelined, 1,000 in flight",
     "best singly": "pipelined, tuned per system",
-    "callers": "closed loop",
+    "callers": "closed loop, coroutines",
+    "threads": "closed loop, threads",
 }
 TABLE_FOOTNOTES: Final = (
     "calls x puts: calls in flight x puts per call; ops/s, min, max: median and range of the throughput over the "
@@ -43,6 +44,7 @@ TABLE_FOOTNOTES: Final = (
     "rayraft / peer: the median of the per-round ratios",
     "batch: one transaction; separate commands: one call with many commands, each with its own result",
     "pipelined: unbatched puts, many in flight; closed loop: each caller waits for a reply before its next put",
+    "each system's callers share one process: Python coroutines or threads for rayraft, goroutines for etcd",
 )
 
 
@@ -75,6 +77,7 @@ def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
             "PySyncObj": LoadShape(10_000),
         },
         "callers": {RAYRAFT_SYSTEM_KEY: awaited, "etcd": LoadShape(plan.callers)},
+        "threads": {RAYRAFT_SYSTEM_KEY: LoadShape(plan.callers, use_threads=True), "etcd": LoadShape(plan.callers)},
         "sequential reads": dict.fromkeys(
             (RAYRAFT_SYSTEM_KEY, "etcd"), LoadShape(1, reads=True)
         ),  # reads what was put before
@@ -124,7 +127,7 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
     plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
     with (
         plan.shared_group(stage, plan.peer_record_count) as target,
-        start_peers(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
+        start_peers(target.handle, plan, stage, "etcd", "PySyncObj") as (others, left_out),
     ):
         systems = [
             PeerSystem(RAYRAFT_SYSTEM_KEY, "this", [], partial(_run_load_on_rayraft, target, ClientStyle.MANY)),
@@ -179,7 +182,7 @@ def _run_load_on_rayraft(
     style = batch_style if shape.puts_per_call > 1 else ClientStyle.PIPELINED
     if shape.use_coroutines:
         style = ClientStyle.AWAITED
-    elif shape == LoadShape(1):
+    elif shape.use_threads or shape.clients == shape.puts_per_call == 1:
         style = ClientStyle.CLOSED
     load = Load(
         WORKLOADS["C"] if shape.reads else PUT_ONLY_WORKLOAD,

@@ -1,4 +1,4 @@
-"""The `workload` section: built-in YCSB workloads and YCSB workload files."""
+"""The `ycsb` section: built-in YCSB workloads and YCSB workload files."""
 
 from __future__ import annotations
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 from urllib.request import Request, urlopen
 
-from rayraft.lab.bench.peers.processes import LOOPBACK, NotInstalled, PeerProcess
+from rayraft.lab.bench.peers.etcd_binary import find_etcd
+from rayraft.lab.bench.peers.processes import LOOPBACK, PeerProcess
 from rayraft.lab.bench.peers.systems import ETCD_QUOTA_BYTES, LoadShape, build_etcd_client, etcd_commands, run_etcd_load
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.metrics import Latency
@@ -36,7 +36,7 @@ class GrowingEtcd:
         urls = [f"http://{address}" for address in self._members[0].free_addresses(LOOPBACK, 2 * plan.nodes)]
         self._endpoints = urls[plan.nodes :]
         quota = max(ETCD_QUOTA_BYTES, round(4 * size))
-        commands = etcd_commands(directory, urls[: plan.nodes], self._endpoints, quota)
+        commands = etcd_commands(find_etcd(plan.etcd), directory, urls[: plan.nodes], self._endpoints, quota)
         self._commands = [[*command, "--snapshot-count", str(ETCD_SNAPSHOT_ENTRIES)] for command in commands]
         self._keys = batch_count(size) * FILL_BATCH_KEYS
         self._first_term = 0
@@ -112,8 +112,7 @@ class GrowingEtcd:
 @contextlib.contextmanager
 def growing_etcd(plan: Plan, size: float) -> Iterator[GrowingEtcd]:
     """Yield a cluster that is not started yet. On exit, kill it and delete its data. Raises NotInstalled."""
-    if not shutil.which("etcd"):
-        raise NotInstalled("etcd is not installed (Debian: etcd-server)")
+    find_etcd(plan.etcd)
     build_etcd_client()
     with plan.disks.directory() as directory, MemorySampler().running() as sampler:
         cluster = GrowingEtcd(plan, size, directory, sampler)

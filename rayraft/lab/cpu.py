@@ -1,0 +1,31 @@
+"""How the CPUs that this process may use spend their time."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+
+class CpuTicks(NamedTuple):
+    """CPU time since boot, in clock ticks."""
+
+    idle: int  # including the wait for I/O
+    steal: int  # taken by the hypervisor
+    total: int
+
+    def fractions_since(self, earlier: CpuTicks) -> tuple[float, float]:
+        """Return the fractions of the time that were idle and stolen."""
+        total = max(1, self.total - earlier.total)
+        return (self.idle - earlier.idle) / total, (self.steal - earlier.steal) / total
+
+
+def cpu_ticks() -> CpuTicks:
+    """Return the current counters, or zeros where the system does not show them."""
+    try:
+        lines = map(str.split, Path("/proc/stat").read_text().splitlines())
+    except OSError:  # not Linux, or a sandboxed service that sees only process entries in /proc
+        return CpuTicks(0, 0, 0)
+    names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    rows = [list(map(int, ticks[:8])) for name, *ticks in lines if name in names]
+    return CpuTicks(sum(row[3] + row[4] for row in rows), sum(row[7] for row in rows), sum(map(sum, rows)))

@@ -1,0 +1,49 @@
+"""The `locality` section: its table, and a leader that follows its caller across three machines."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from rayraft.lab.bench.sections.locality import locality_results
+from tests.bench.test_network import metrics, rounds_of
+from tests.machines.support import need_machines
+
+BEFORE = rounds_of(0.011)[0].latency
+
+
+def test_rayraft_is_compared_with_both_placements_of_etcd() -> None:
+    latencies = {"rayraft": 0.006, "etcd": 0.012, "etcd_moved": 0.008}
+    rounds = {(load, system): rounds_of(each) for load in ("puts", "reads") for system, each in latencies.items()}
+    results = locality_results(256, 0.005, BEFORE, 8.0, rounds, {})
+    values = metrics(results)
+    assert values["puts.over_etcd.p50"] == values["reads.over_etcd.p50"] == pytest.approx(0.5)
+    assert values["puts.over_etcd_moved.p99"] == pytest.approx(0.75)
+    assert (values["puts.before.p50"], values["moved_after"]) == pytest.approx((0.011, 8.0))
+    json.dumps(results.as_json())
+
+
+def test_a_leader_that_stays_and_a_missing_etcd_are_reported() -> None:
+    results = locality_results(256, 0.0, BEFORE, None, {("puts", "rayraft"): rounds_of(0.001)}, {"etcd": "missing"})
+    assert "did not move" in results.notes[0]
+    assert "etcd was not measured: missing" in results.notes
+    assert not [name for name in metrics(results) if "etcd" in name or name == "moved_after"]
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("delay_ms", "moves"), [(5, True), (0, False)])
+def test_the_leader_moves_only_if_the_network_has_a_delay(tmp_path: Path, delay_ms: int, moves: bool) -> None:
+    need_machines()
+    options = f"--only locality --machines 3 --delay-ms {delay_ms} --seconds 0.6 --records 1000".split()
+    command = [sys.executable, "-m", "rayraft.cli", "bench", *options, "--json", str(tmp_path / "report.json")]
+    ended = subprocess.run(command, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    details = json.loads((tmp_path / "report.json").read_text())["repeats"][0]["locality"]
+    assert details["intact"]
+    assert (details["moved_after"] is not None) == moves
