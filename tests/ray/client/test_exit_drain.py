@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -16,6 +17,7 @@ import ray
 from ray.exceptions import RayActorError
 
 import rayraft
+from rayraft.lab.bench.peers.outside import RAY_CLIENT_SERVER_ENV
 from rayraft.ray import context as process
 from rayraft.ray.client import exit_hooks
 
@@ -81,7 +83,8 @@ def ray_client(ray_cluster: None) -> Iterator[str]:
         port = free.getsockname()[1]
     address = ray.get_runtime_context().gcs_address
     command = [sys.executable, "-m", "ray.util.client.server", "--address", address, "--host", "127.0.0.1"]
-    with subprocess.Popen([*command, "--port", str(port)], stderr=subprocess.DEVNULL) as server:
+    env = {**os.environ, **RAY_CLIENT_SERVER_ENV}
+    with subprocess.Popen([*command, "--port", str(port)], stderr=subprocess.DEVNULL, env=env) as server:
         yield f"ray://127.0.0.1:{port}"
         server.kill()
 

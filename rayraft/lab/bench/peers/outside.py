@@ -26,6 +26,8 @@ from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, parse_stats
 from rayraft.ray.private import CLIENT_SERVER_MODULE
 
 IN_CLUSTER, GATEWAY, RAY_CLIENT = "in the cluster", "gateway", "Ray Client"
+# The server forks once per client, only to run a new program. gRPC's fork handlers sometimes abort that child.
+RAY_CLIENT_SERVER_ENV: Final = {"GRPC_ENABLE_FORK_SUPPORT": "0"}
 _OPENSSL_COMMAND: Final = (
     "openssl req -x509 -nodes -days 1 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt "
     f"ec_param_enc:named_curve -subj /CN=bench -addext subjectAltName=IP:{LOOPBACK} -keyout key.pem -out cert.pem"
@@ -60,7 +62,8 @@ def start_ray_client(directory: Path, group: str) -> Iterator[PeerSystem]:
     if find_spec("grpc") is None:
         raise NotInstalled("Ray Client is not installed (pip install ray[client])")
     server, version = ["-m", CLIENT_SERVER_MODULE, "--mode", "proxy"], f"Ray {ray.__version__}"
-    with _serve(RAY_CLIENT, version, directory, server, lambda address: [f"ray://{address}", group]) as system:
+    env = {**os.environ, **RAY_CLIENT_SERVER_ENV}
+    with _serve(RAY_CLIENT, version, directory, server, lambda address: [f"ray://{address}", group], env) as system:
         yield system
 
 
@@ -71,7 +74,7 @@ def _serve(
     directory: Path,
     server_arguments: Sequence[str],
     client_arguments: Callable[[str], list[str]],
-    env: dict[str, str] | None = None,
+    env: dict[str, str],
 ) -> Iterator[PeerSystem]:
     """Run a server and its client at this process's niceness, as a user's shell does."""
     server, client = PeerProcess(), PeerProcess()
