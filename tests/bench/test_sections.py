@@ -138,6 +138,16 @@ def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.Monke
     assert report.as_json()["figures"]["kills.without_service.p50"]["median"] == pytest.approx(0.2)
 
 
+def test_a_killed_node_is_compared_with_a_bare_actor_kill_by_kill() -> None:
+    times = FailoverTimes([0.1] * 3, [1.0, 3.0, 6.0], actor_back=[1.0, 2.0, 1.0])
+    assert named(times.results(Verification()))["node_back.of_actor"] == pytest.approx(1.5)
+
+
+def test_downtime_includes_a_gap_that_outlasts_the_window_but_no_later_gap() -> None:
+    assert failures._downtime([9.9, 15.0, 15.1, 30.0], 10.0, 31.0) == pytest.approx(5.0)
+    assert failures._downtime([9.9], 10.0, 31.0) == pytest.approx(21.0)
+
+
 @pytest.mark.parametrize(("stolen", "warns"), [(10, False), (300, True)])
 def test_a_run_says_if_its_processors_were_taken_away(
     monkeypatch: pytest.MonkeyPatch, stolen: int, warns: bool

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 import ray
 
@@ -16,6 +17,7 @@ from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.session import call_on_node_host
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.replica import ReplicaStatus
 
 POLL_INTERVAL_SECONDS: Final = 0.01
 POST_ELECTION_DELAY_SECONDS: Final = 0.1  # pause after the election; polling would delay the new leader's first reply
@@ -37,7 +39,7 @@ class LeaderKill:
 def kill_leader(cluster: Cluster, on_event: Callable[[float, str], None] = lambda after, event: None) -> LeaderKill:
     """Send SIGKILL to the leader's process on any machine. Raises NoQuorum if the leader is already unreachable.
 
-    Wait until a new leader is elected and the killed node has restarted and caught up.
+    Wait until a new leader is elected, and the killed node has applied all that was committed when it was up again.
     """
     node = cluster.leader()
     victim = _try_fetch_node_report(cluster, node)
@@ -60,23 +62,56 @@ def kill_leader(cluster: Cluster, on_event: Callable[[float, str], None] = lambd
         ray.wait(watches, num_returns=1, timeout=RECOVERY_TIMEOUT_SECONDS)
     elected_at = clock()
     time.sleep(POST_ELECTION_DELAY_SECONDS)
-    while clock() < kill.killed_at + RECOVERY_TIMEOUT_SECONDS and kill.recovered_after is None:
-        reports = {
-            each: report for each in cluster.nodes if (report := _try_fetch_node_report(cluster, each)) is not None
-        }
-        replicas = {each: one.replica for each, one in reports.items() if one.replica and one.pid != victim.pid}
+
+    def running(each: int) -> ReplicaStatus | None:
+        report = _try_fetch_node_report(cluster, each)
+        return report.replica if report and report.pid != victim.pid and report.state is NodeState.RUNNING else None
+
+    goal = None  # fixed, because under load a follower always trails the leader's latest commit
+    while clock() < kill.killed_at + RECOVERY_TIMEOUT_SECONDS:
         if kill.new_leader is None:
-            if serving := [each for each in survivors or [node] if each in replicas and replicas[each].serves]:
+            if serving := [each for each in survivors or [node] if (status := running(each)) and status.serves]:
                 kill.new_leader = serving[0]
                 kill.elected_after = note(
                     (elected_at if watches else clock()) - kill.killed_at, f"node {serving[0]} elected leader"
                 )
-        elif node in replicas and reports[node].state is NodeState.RUNNING:
-            leader = replicas.get(kill.new_leader)
-            if leader is not None and replicas[node].applied >= leader.commit:
+        elif restarted := running(node):
+            if goal is None and (leader := running(kill.new_leader)):
+                goal = leader.commit
+            if goal is not None and restarted.applied >= goal:
                 kill.recovered_after = note(clock() - kill.killed_at, f"node {node} recovered")
+                break
         time.sleep(POLL_INTERVAL_SECONDS)
     return kill
+
+
+@contextlib.contextmanager
+def restartable_actor() -> Iterator[Callable[[], float]]:
+    """Start an actor that imports nothing. Yield a function that kills it and returns the time until it answers."""
+
+    class Bare:  # a local class is pickled by value, so its process does not import rayraft
+        def pid(self) -> int:
+            return os.getpid()
+
+        def die(self) -> None:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def restart() -> float:
+        old, begin = ray.get(actor.pid.remote(), timeout=RECOVERY_TIMEOUT_SECONDS), clock()
+        actor.die.remote()
+        while clock() < begin + RECOVERY_TIMEOUT_SECONDS:
+            with contextlib.suppress(ray.exceptions.RayError):  # still restarting
+                if ray.get(actor.pid.remote(), timeout=1.0) != old:
+                    break
+            time.sleep(POLL_INTERVAL_SECONDS)
+        return clock() - begin
+
+    actor: Any = ray.remote(num_cpus=0, max_restarts=-1)(Bare).remote()
+    try:
+        ray.get(actor.pid.remote(), timeout=RECOVERY_TIMEOUT_SECONDS)
+        yield restart
+    finally:
+        ray.kill(actor)
 
 
 def _try_fetch_node_report(cluster: Cluster, node: int) -> NodeReport | None:

@@ -11,8 +11,9 @@ from typing import Any, Final
 import ray
 
 from rayraft.errors import NoQuorum
-from rayraft.lab.bench.faults import kill_leader, wait_until_caught_up
+from rayraft.lab.bench.faults import LeaderKill, kill_leader, restartable_actor, wait_until_caught_up
 from rayraft.lab.bench.load.definition import ClientStyle
+from rayraft.lab.bench.load.rounds import median_ratio
 from rayraft.lab.bench.load.run import run_with_action
 from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
@@ -23,7 +24,7 @@ from rayraft.lab.bench.report.stats import clock, longest_gap, rates_per_bucket
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
 
-DOWNTIME_WINDOW_SECONDS: Final = 3.0  # downtime is measured within this window after a kill
+DOWNTIME_WINDOW_SECONDS: Final = 3.0  # a gap counts as downtime if it begins this soon after a kill
 TIMELINE_BUCKET_SECONDS: Final = 0.02  # bucket width in the timeline plot
 WAIT_TIMEOUT_SECONDS: Final = 600.0  # timeout for a snapshot or a node's recovery
 POLL_INTERVAL_SECONDS: Final = 0.01
@@ -47,15 +48,21 @@ class FailoverTimes:
     # Throughput (ops/s) and events around the last kill, timed in seconds since that kill.
     timeline: list[tuple[float, float]] = field(default_factory=list)
     events: list[tuple[float, str]] = field(default_factory=list)
+    actor_back: list[float] = field(default_factory=list)  # a bare Ray actor's restart, after each kill
 
     def results(self, verification: Verification) -> Results:
         rows = []
         for name, times, figure, longest in (
             ("downtime", self.without_service, "without_service.p50", "without_service.max"),
             ("recovery of the killed node", self.node_back, "node_back.p50", ""),
+            ("restart of a bare Ray actor", self.actor_back, "actor_back.p50", ""),
         ):
-            cells = {"p50": median_metric(figure, times), "max": duration_metric(longest, max(times))}
-            rows.append(Row(name, {**cells, "each (ms)": _format_samples(times)}))
+            if times:
+                cells = {"p50": median_metric(figure, times), "max": duration_metric(longest, max(times))}
+                rows.append(Row(name, {**cells, "each (ms)": _format_samples(times)}))
+        if self.actor_back:
+            ratio = median_ratio(self.node_back, self.actor_back)
+            rows.append(Row("killed node / bare actor", {"p50": latency_ratio("node_back.of_actor", ratio)}))
         lost = f"acknowledged writes lost: {verification.lost + verification.damaged} of {self.commands:,}"
         details = {**asdict(self), "verification": verification}
         title = f"Leader failover (n={len(self.without_service)})"
@@ -65,27 +72,40 @@ class FailoverTimes:
 def kills(plan: Plan, stage: ProgressDisplay) -> Results:
     """Downtime after the leader's process is killed.
 
-    One client writes continuously in a closed loop.
+    One client writes continuously in a closed loop. After each kill, a bare Ray actor restarts under the same load.
     """
     failovers = FailoverTimes()
-    with plan.preloaded_group(stage) as target:
+    with plan.preloaded_group(stage) as target, restartable_actor() as restart_actor:
         cluster = target.handle.cluster
+
+        def kill_and_compare() -> LeaderKill:
+            kill = kill_leader(cluster)
+            failovers.node_back.append(kill.recovered_after or clock() - kill.killed_at)
+            time.sleep(max(0.0, kill.killed_at + DOWNTIME_WINDOW_SECONDS - clock()))
+            failovers.actor_back.append(restart_actor())
+            return kill
+
         with stage.phase(f"Killing the leader ({plan.kills} x)", plan.kills) as phase:
             for count in range(plan.kills):
-                load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=DOWNTIME_WINDOW_SECONDS + 0.5, seed=count)
+                load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=WAIT_TIMEOUT_SECONDS, seed=count)
                 wait_until_caught_up(cluster)
-                result, kill = run_with_action(
-                    target.handle, load, target.verifier, lambda: kill_leader(cluster), after=0.5, to_the_end=True
-                )
-                times, end = result.recorder.completion_times, result.started_at + result.seconds
-                failovers.without_service.append(longest_gap(times, kill.killed_at, max(kill.killed_at, end))[0])
-                failovers.node_back.append(kill.recovered_after or clock() - kill.killed_at)
+                result, kill = run_with_action(target.handle, load, target.verifier, kill_and_compare, after=0.5)
+                times, end = result.recorder.completion_times, kill.killed_at + DOWNTIME_WINDOW_SECONDS
+                failovers.without_service.append(_downtime(times, kill.killed_at, result.started_at + result.seconds))
                 failovers.commands += result.command_count
-                failovers.timeline = rates_per_bucket(times, kill.killed_at, TIMELINE_BUCKET_SECONDS)
+                failovers.timeline = rates_per_bucket(
+                    [at for at in times if at < end], kill.killed_at, TIMELINE_BUCKET_SECONDS
+                )
                 failovers.events = [(after, event) for after, event in kill.events if kill.killed_at + after < end]
                 phase.advance(count + 1, failovers.commands)
         wait_until_caught_up(cluster)
         return failovers.results(target.verify())
+
+
+def _downtime(times: Sequence[float], killed_at: float, load_ended_at: float) -> float:
+    """Return the longest gap between replies that begins within `DOWNTIME_WINDOW_SECONDS` of the kill."""
+    end = next((at for at in times if at >= killed_at + DOWNTIME_WINDOW_SECONDS), load_ended_at)
+    return longest_gap(times, killed_at, end)[0]
 
 
 # --- snapshots under load ---------------------------------------------------------------------------------------------
