@@ -115,6 +115,16 @@ class Raft:
         return self.id in known.newest.witnesses or self.id in known.in_effect_at(self.log.applied).witnesses
 
     @property
+    def stores_data(self) -> bool:
+        """Return whether this node knows that it has the state.
+
+        A new node does not until its log lists it: it may be a witness, whose earlier entries come without data.
+        """
+        known = self.log.configurations
+        is_listed = known.newest.has_member(self.id) or known.in_effect_at(self.log.applied).has_member(self.id)
+        return is_listed and not self.is_witness
+
+    @property
     def removed(self) -> bool:
         """Return whether this node has been removed from the group, which is permanent."""
         # A snapshot is installed first.

@@ -358,7 +358,7 @@ def _run_when_state_is_idle(node: Node, function: Callable[[Replica], Result]) -
 def _digest(node: Node, reader: StateReader) -> tuple[int, bytes]:
     def start(replica: Replica) -> int:
         index = replica.raft.log.applied
-        if not replica.raft.is_witness:
+        if replica.raft.stores_data:
             reader.start(replica.machine.object_digest, replica.apply_pause.at(index))
         return index
 

@@ -40,7 +40,7 @@ class ReadHandler:
     2. A read is served from a state at or after the index at which the core confirmed it. A stale read is served from a
        state no older than its caller allows.
     3. A halted node rejects all reads.
-    4. No read runs while the node is paused.
+    4. No read runs while the node is paused, or before it knows that it is not a witness.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class ReadHandler:
 
     def _prepare_query(self, queries: bytes) -> PreparedQuery | bytes:
         raft = self._raft
-        if raft.is_witness or (raft.removed and not raft.is_leader):  # a witness may learn its role late
+        if not raft.is_leader and (raft.removed or not raft.stores_data):
             return reply(Status.FAILED, b"this node stores no data. Query another node")
         # A follower with a stale state may not have received the keys yet.
         is_old = queries[0] == Consistency.STALE and not raft.is_leader

@@ -18,8 +18,9 @@ from rayraft.machine.requests import (
     decode_leader_hint,
     encode_request,
 )
+from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.ready import RaftConfig, Role
-from rayraft.raft.types import AppendEntries, InstallSnapshot, SnapshotMeta
+from rayraft.raft.types import AppendEntries, Configuration, InstallSnapshot, SnapshotMeta
 from rayraft.replica import ReplicaConfig
 from rayraft.replica.transfer import MAX_RESENDS
 from rayraft.replica.transfer_window import RESEND_AFTER_SECONDS
@@ -31,6 +32,28 @@ NOTHING_SENT_BACK: list[bytes] = []
 
 
 # --- commands and queries ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("reads", [Consistency.FOLLOWER, Consistency.STALE])
+def test_a_new_witness_serves_no_read_before_it_learns_its_role(reads: Consistency) -> None:
+    """Its snapshot has no data, and is older than the uncommitted entry that makes it a witness."""
+    group = Group(snapshot_trailing=0)
+    leader = group.elect()
+    Caller(group, leader).run(leader, "put", "key", "value")
+    leader.compaction.request_snapshot()
+    group.until(lambda: leader.raft.log.first_index() > leader.raft.log.commit)
+    group.logs[4], group.snapshots[4], group.time_of_day[4] = MemoryLogStore(Configuration()), MemorySnapshotStore(), 0
+    group.start(4)
+    group.lose = lambda message: (
+        isinstance(message, AppendEntries) and (message.dst != 4 or bool(group[4].raft.log.last))
+    )
+    leader.raft.propose_membership_changes([MembershipChange(ChangeKind.ADD_WITNESS, 4)])
+    group.until(lambda: group[4].raft.log.applied == leader.raft.log.commit)
+    group.rest(0.3)
+    assert not group[4].raft.is_witness
+    answers = ask(group[4], "get", "key", reads=reads, max_age=60.0)
+    group.until(lambda: answers)
+    assert status_of(answers) is Status.FAILED
 
 
 def test_commands_are_applied_everywhere_and_read_back() -> None:
