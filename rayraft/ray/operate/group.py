@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -17,7 +18,7 @@ from rayraft.ray.binding import Binding
 from rayraft.ray.client.connection import run_until_deadline
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.names import find_nodes, find_supervisor, is_shard
-from rayraft.ray.operate.actors import call_all, error_message, errors_by_node, gather, result_of
+from rayraft.ray.operate.actors import call_all, error_message, errors_by_node, format_node_reasons, gather, result_of
 from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, poll, seconds_left
 from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.spec import NodeReport
@@ -25,6 +26,7 @@ from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.divergence import Divergence
 
+log = logging.getLogger("rayraft")
 MAX_CAUGHT_UP_LAG = 100  # log entries by which a node under load may lag and still count as caught up
 STATE_COMPARISON_INTERVAL_SECONDS = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
 CATCH_UP_STALL_SECONDS = 1.0  # nodes that apply nothing for this long are compared as they are
@@ -150,8 +152,14 @@ class GroupActors:
 
     @deadline_from_timeout_argument
     def digests(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
-        """Return the applied index and state hash of every node that responds and holds a replica."""
-        return _digests_from_reports(self._call_nodes("digest", timeout_s))
+        """Return the applied index and state hash of every node that responds and holds a replica.
+
+        A warning names each node that fails or does not respond. To require all nodes, use `wait_until_equal`.
+        """
+        answers = self._call_nodes("digest", timeout_s)
+        if failed := errors_by_node(answers):
+            log.warning("some digests of %r are missing: %s", self.name, format_node_reasons(failed))
+        return _digests_from_reports(answers)
 
     @deadline_from_timeout_argument
     def wait_until_equal(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:

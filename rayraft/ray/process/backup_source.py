@@ -111,7 +111,8 @@ class BackupSource:
             return None
         except SnapshotNotSaved as error:
             self._clear()
-            raise StorageError(f"node {self._spec.node_id} could not save its state for a backup: {error}") from error
+            reason = error.__cause__ or error  # the outer message is about log compaction
+            raise StorageError(f"node {self._spec.node_id} could not save its state for a backup: {reason}") from error
 
     def read(self, ticket: str, offset: int) -> bytes:
         """Return the chunk at ``offset``, or empty bytes at the end of the file."""

@@ -5,13 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from rayraft.errors import StorageError
 from rayraft.ray.node import Node
+from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.process import backup_source
 from rayraft.ray.spec import NodeState
+from rayraft.storage.snapshots import FileSnapshotStore
 from tests.disks.support import Order, node_on, numbers_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -46,6 +50,25 @@ def saved(node: Node) -> str:
     while node.backup_header(ticket) is None:
         assert time.monotonic() < deadline
     return ticket
+
+
+def test_a_failed_backup_gives_its_cause_and_does_not_mention_the_log(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise ValueError("cannot pickle now")
+
+    monkeypatch.setattr(FileSnapshotStore, "save", fail)
+    with pytest.raises(StorageError, match=r"(?s)for a backup: .*cannot pickle now") as raised:
+        saved(node)
+    assert "compacted" not in str(raised.value)
+
+
+def test_a_missing_digest_is_logged_with_its_cause(caplog: pytest.LogCaptureFixture) -> None:
+    answers = {1: (5, b"\x01"), 2: StorageError("cannot pickle now")}
+    group: Any = SimpleNamespace(name="g", _call_nodes=lambda *_: answers)
+    assert GroupActors.digests(group) == {1: (5, "01")}
+    assert "node 2: cannot pickle now" in caplog.text
 
 
 def test_a_backup_that_nobody_fetches_does_not_stay(node: Node, order: Order, monkeypatch: pytest.MonkeyPatch) -> None:
