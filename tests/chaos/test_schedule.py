@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from itertools import islice
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
@@ -59,6 +61,20 @@ def test_an_unknown_kind_is_refused() -> None:
     assert result.exit_code == 2
     assert "choose from: leader process killed" in result.output
     assert "with --shards also: host killed" in result.output
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="chaos runs require Linux")
+@pytest.mark.parametrize("options", [[], ["--archive"]])
+def test_an_unusable_output_directory_is_refused_before_the_run(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, options: list[str]
+) -> None:
+    monkeypatch.setattr("rayraft.cli.lab.chaos.why_not", lambda: None)
+    for run in ("run_chaos", "run_archive_chaos"):
+        monkeypatch.setattr(f"rayraft.cli.lab.chaos.{run}", lambda *_: pytest.fail("the run has started"))
+    (file := tmp_path / "file").touch()
+    result = CliRunner().invoke(app, ["chaos", *options, "--out", str(file)])
+    assert result.exit_code == 2
+    assert "it is a file" in " ".join(result.output.split())
 
 
 def test_an_even_number_of_nodes_is_refused_before_machines_are_made(monkeypatch: pytest.MonkeyPatch) -> None:

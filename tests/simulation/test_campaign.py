@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import logging
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
 
 import pytest
 
-from rayraft.lab.simulation import Feature, Simulation
-from rayraft.lab.simulation.campaign import CampaignTotals, Failure, Setting, reduce_failure, run_seed, run_seeds
+from rayraft.lab.simulation import Feature, Simulation, campaign
+from rayraft.lab.simulation.campaign import (
+    CampaignTotals,
+    Failure,
+    Outcome,
+    Setting,
+    reduce_failure,
+    run_seed,
+    run_seeds,
+)
 from rayraft.lab.simulation.features import SUPPORTED_PAIRS, ingredients_of
 from rayraft.lab.simulation.network import Scheduler
 from rayraft.lab.simulation.record import PairCoverage
@@ -41,6 +53,38 @@ def test_the_command_prints_speed_and_totals() -> None:
     for words in ("3 runs, 0 failed", "simulated seconds per CPU second", "acknowledged commands"):
         assert words in ended.output
     assert f"of {len(SUPPORTED_PAIRS)} supported pairs are covered" in ended.output
+
+
+@pytest.mark.parametrize(("error", "status"), [(KeyboardInterrupt, 130), (BrokenProcessPool, 1)])
+def test_an_unfinished_campaign_prints_its_totals_and_fails(
+    monkeypatch: pytest.MonkeyPatch, error: type[BaseException], status: int
+) -> None:
+    def one_seed(seeds: range, *_: object, **__: object) -> Iterator[Outcome]:
+        yield run_seed(seeds[0], SHORT)
+        raise error
+
+    monkeypatch.setattr(campaign, "run_seeds", one_seed)
+    ended = invoke("--seeds", "3", "--from", "7")
+    assert ended.exit_code == status
+    assert "1 run, 0 failed" in ended.output
+    assert "unfinished: only 1 of 3 seeds were run" in ended.output
+    assert ("--from 8" in " ".join(ended.output.split())) == (error is BrokenProcessPool)
+
+
+def test_workers_exit_when_the_command_is_killed() -> None:
+    program = (
+        "from rayraft.lab.simulation.campaign import Setting, run_seeds\n"
+        "for _ in run_seeds(range(100_000), Setting(3, 0.1, ('core',)), jobs=2): print(flush=True)"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as parent:
+        assert parent.stdout is not None
+        assert parent.stdout.readline()
+        parent.kill()
+        parent.communicate(timeout=120)  # the workers hold the pipe open until they exit
+
+
+def test_an_endless_run_is_a_usage_error() -> None:
+    assert invoke("--seconds", "inf").exit_code == 2
 
 
 def test_a_pair_counts_only_if_both_features_work_during_the_same_faults() -> None:

@@ -21,6 +21,7 @@ from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import FEATURE_FAULTS, UNSHARDED_FAULTS, FaultKind
+from rayraft.lab.output import prepare_output_directory
 
 HELP_PANEL_GROUP_OPTIONS: Final = "Group options"
 HELP_PANEL_NETWORK_OPTIONS: Final = "Network options"
@@ -39,8 +40,8 @@ def chaos(
         float,
         typer.Option(
             metavar="MINUTES",
-            help="Inject faults until this long after the command started. The last recovery and the final check "
-            "take at most two more minutes.",
+            help="Inject faults until this long after the command started, and at least one. The last recovery and the "
+            "final check take at most two more minutes.",
             min=0.1,
         ),
     ] = 2.0,
@@ -240,6 +241,7 @@ def chaos(
         check_node_count(machines)  # one node per machine, so validate the count before starting any
     if reason := why_not():
         fail(f"machines cannot be simulated here: {reason}")
+    prepare_output_directory(out_dir)
     console = make_console()
     console.print(f"[bold]rayraft chaos[/], seed {seed}: reproduce with --seed {seed}", highlight=False)
     try:
@@ -278,6 +280,7 @@ def _archive_chaos(minutes: float, seed: int, faults: str, upload_seconds: float
         return
     if sys.platform != "linux":
         fail(f"--archive requires Linux, not {sys.platform}")
+    prepare_output_directory(out)
     console = make_console()
     console.print(f"[bold]rayraft chaos --archive[/], seed {seed}: reproduce with --seed {seed}", highlight=False)
     outcome = run_archive_chaos(

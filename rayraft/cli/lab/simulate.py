@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
 import time
 from pathlib import Path
@@ -22,7 +23,10 @@ if TYPE_CHECKING:
 _DEFAULT_INITIAL = object()  # None is a valid initial value
 
 
-@command(HELP_PANEL_BENCH_AND_TEST, exit_codes="0 if every run passed, 1 if any failed, 2 on a usage error.")
+@command(
+    HELP_PANEL_BENCH_AND_TEST,
+    exit_codes="0 if every run passed, 1 if any failed or did not finish, 2 on a usage error, 130 after Ctrl-C.",
+)
 def simulate(
     seeds: Annotated[
         int,
@@ -32,7 +36,10 @@ def simulate(
     ] = 100,
     first: Annotated[int, typer.Option("--from", metavar="SEED", help="Seed of the first run.", min=0)] = 0,
     seed: Annotated[
-        int | None, typer.Option(metavar="SEED", help="Run only this seed, for example to reproduce a failure.", min=0)
+        int | None,
+        typer.Option(
+            metavar="SEED", help="Run only this seed, to reproduce a failure. Overrides --seeds and --from.", min=0
+        ),
     ] = None,
     story: Annotated[bool, flag("--trace", "--story", help="With --seed, print every event in the run.")] = False,
     nodes: Annotated[
@@ -76,6 +83,8 @@ def simulate(
     from rayraft.lab.simulation import campaign  # not needed by the other commands
     from rayraft.lab.simulation.features import INGREDIENTS
 
+    if not math.isfinite(seconds):
+        raise typer.BadParameter(f"must be a finite number, not {seconds}", param_hint="--seconds")
     if workers and (spread or disk):
         raise typer.BadParameter(
             "cannot be combined with --sharded or --disk: a Coordinator is one group in memory", param_hint="--workers"

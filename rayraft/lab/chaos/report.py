@@ -40,8 +40,6 @@ _MAX_TERM_LABELS: Final = 60  # with more terms than this, the labels are omitte
 def report(outcome: Outcome, console: Console) -> None:
     """Print the summary and any violations, and write the JSON file and the timeline plot."""
     record, plot = outcome.plan.out / "chaos.json", outcome.plan.out / "timeline.png"
-    outcome.plan.out.mkdir(parents=True, exist_ok=True)
-    write_json(outcome, record)
     console.print(summary_table(outcome))
     console.print(outage_table(outcome))
     for line in (*(line for lines in outcome.problems for line in lines[:5]), outcome.violation):
@@ -49,6 +47,8 @@ def report(outcome: Outcome, console: Console) -> None:
             console.print(f"[red]{escape(line)}[/]", highlight=False)
     for name, reason in outcome.unfinished.items():
         console.print(f"[yellow]The check of the {name} is unfinished: {escape(reason)}[/]", highlight=False)
+    outcome.plan.out.mkdir(parents=True, exist_ok=True)
+    write_json(outcome, record)
     try:
         draw_timeline(outcome, plot)
         console.print(f"Timeline: {plot}; results: {record}")

@@ -284,12 +284,14 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
 
 def _start_group_and_clients(plan: ChaosPlan, group: Group, say: Callable[[str], None]) -> None:
     with group.one_driver():
+        say("starting the group")
         group.start()
         if plan.disk:
             say("loading the bulk data")
             group.order(load_bulk_data)
         if plan.gateway:
             group.start_gateway()
+        say("starting the clients")
         group.start_stations(plan.client_plan)
         if plan.has_workers:
             group.start_workers()

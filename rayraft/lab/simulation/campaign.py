@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import multiprocessing
 import os
+import threading
 import time
 import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, field, replace
 from itertools import repeat
 
@@ -18,6 +19,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.table import Table
 
+from rayraft.errors import RayraftError
 from rayraft.lab.simulation.features import INGREDIENTS, SUPPORTED_PAIRS, ingredients_of, random_features, with_features
 from rayraft.lab.simulation.plan import Feature, Plan, display_name, random_plan
 from rayraft.lab.simulation.record import FeaturePair
@@ -152,8 +154,19 @@ def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None
     if jobs <= 1:
         yield from (run_seed(seed, setting) for seed in seeds)
         return
-    with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
+    with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), _exit_with_parent) as pool:
         yield from pool.map(run_seed, seeds, repeat(setting), chunksize=SEEDS_PER_TASK)
+
+
+def _exit_with_parent() -> None:
+    """The pool's workers would wait for work forever if their parent is killed."""
+
+    def watch() -> None:
+        if (parent := multiprocessing.parent_process()) is not None:
+            parent.join()
+            os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()
 
 
 # --- console output ---------------------------------------------------------------------------------------------------
@@ -180,13 +193,30 @@ def print_trace(seed: int, setting: Setting) -> int:
 def run_with_progress(
     seeds: Sequence[int], setting: Setting, jobs: int | None, out: Console, err: Console
 ) -> CampaignTotals:
-    """Run the seeds, showing progress on ``err`` and results on ``out``."""
+    """Run the seeds, showing progress on ``err`` and results on ``out``.
+
+    After Ctrl-C or the death of a worker, print the totals so far and then raise KeyboardInterrupt or RayraftError.
+    """
     totals = CampaignTotals()
+    try:
+        _run_and_count(seeds, setting, jobs, totals, out, err)
+    except BrokenProcessPool:
+        raise RayraftError(
+            "a worker process was killed, perhaps for lack of memory. Lower --jobs or --seconds, and continue with "
+            f"--from {seeds[totals.runs]}"
+        ) from None
+    finally:
+        _print_summary(totals, setting, out)
+        if totals.runs < len(seeds):
+            _print_plain(out, f"unfinished: only {totals.runs} of {len(seeds)} seeds were run")
+    return totals
+
+
+def _run_and_count(
+    seeds: Sequence[int], setting: Setting, jobs: int | None, totals: CampaignTotals, out: Console, err: Console
+) -> None:
     columns = "seeds", BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.fields[note]}"
-    with (
-        contextlib.suppress(KeyboardInterrupt),  # Ctrl-C ends the campaign and prints the totals so far
-        Progress(*columns, console=err, disable=not err.is_terminal) as progress,
-    ):
+    with Progress(*columns, console=err, disable=not err.is_terminal) as progress:
         task = progress.add_task("", total=len(seeds), note="")
         for outcome in run_seeds(seeds, setting, jobs=jobs):
             totals.add(outcome)
@@ -195,13 +225,15 @@ def run_with_progress(
             speed = totals.simulated_seconds_per_cpu_second
             note = f"{speed:.0f} simulated s per CPU second, {len(totals.failures)} failed"
             progress.update(task, advance=1, note=note)
+
+
+def _print_summary(totals: CampaignTotals, setting: Setting, out: Console) -> None:
     _print_totals(totals, out)
     if totals.runs > 1 and (setting.is_mixed or not setting.presets):
         _print_pairs(totals, out)
     if totals.failures:
         failed = ", ".join(f"{failure.seed} ({failure.invariant})" for failure in totals.failures)
         _print_plain(out, f"failed seeds: {failed}")
-    return totals
 
 
 def _print_plain(out: Console, text: str) -> None:

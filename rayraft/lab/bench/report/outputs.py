@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -12,6 +11,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.report.exports import require_hdrhistogram
 from rayraft.lab.bench.report.html_report import write_report
 from rayraft.lab.bench.report.report import Report
+from rayraft.lab.output import prepare_output_directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +33,7 @@ class Outputs:
         for directory in filter(
             None, (self.json and self.json.parent, self.csv and self.csv.parent, self.html, self.hdr)
         ):
-            try:
-                directory.mkdir(parents=True, exist_ok=True)
-            except OSError as error:
-                raise BadConfiguration(f"cannot write the report to {directory}: {error.strerror}") from error
-            if not os.access(directory, os.W_OK):
-                raise BadConfiguration(f"cannot write the report to {directory}: choose a writable directory")
+            prepare_output_directory(directory)
 
     def write(self, report: Report, announce: Callable[[str], None] = lambda line: None) -> None:
         """Write the report, even a partial one, since the run may have taken a long time."""

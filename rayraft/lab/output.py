@@ -1,0 +1,19 @@
+"""The directories that long runs write their results to."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from rayraft.errors import BadConfiguration
+
+
+def prepare_output_directory(directory: Path) -> None:
+    """Create the directory before the run, so that a bad path costs no results. Raises BadConfiguration."""
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        problem = "it is a file" if isinstance(error, FileExistsError) else error.strerror
+        raise BadConfiguration(f"cannot write the report to {directory}: {problem}. Choose another path") from error
+    if not os.access(directory, os.W_OK):
+        raise BadConfiguration(f"cannot write the report to {directory}: choose a writable directory")
