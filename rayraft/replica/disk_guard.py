@@ -47,6 +47,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     log_tail: tuple[int, int]  # the term and index of its last entry
     wants_answer: bool
     split: str
+    # The recipient's incarnation that the sender last heard from, or 0. None comes from a version without this field.
+    in_reply_to: int | None = None
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
@@ -81,6 +83,7 @@ class DiskGuard:
     4. Probation leaves no trace on any peer, so a node can still start once it has the right disk back.
     5. A disk that was found to be stale is never used again, and a split is permanent.
     6. Only a peer whose own disk is current can refute another disk.
+    7. Only a report written after this process started ends its probation. An older one may predate the lost writes.
     """
 
     def __init__(
@@ -120,6 +123,7 @@ class DiskGuard:
         self._last_leader = NO_NODE, 0  # and its term; Raft forgets a leader that has crashed
         self._reports_due: dict[NodeId, bool] = {}  # for each recipient, whether to ask for an answer
         self._answered: set[NodeId] = set()
+        self._last_heard: dict[NodeId, int] = {}  # the incarnation that sent each peer's latest report
         self._distrusted: set[NodeId] = set()  # peers whose disks are older than this node remembers
         self._best_log_tail = (0, 0)  # among the peers that answered during probation, until there is a leader
 
@@ -228,6 +232,7 @@ class DiskGuard:
         return isinstance(message, VoteResponse) and (log.last_term(), log.last) < self._best_log_tail
 
     def _on_report(self, node: NodeId, stamp: Stamp, report: Report) -> None:
+        self._last_heard[node] = stamp.incarnation
         if report.wants_answer:
             self._report_to(node, wants_answer=False)
         if self._is_former_member(node):
@@ -261,7 +266,10 @@ class DiskGuard:
         can_lead = node in configuration.all_voters() and node not in configuration.witnesses
         if can_lead and not self.is_active and not self._host_vouches:
             self._best_log_tail = max(self._best_log_tail, report.log_tail)
-        self._note_answer(node)
+        if report.in_reply_to in (self._incarnation, None):
+            self._note_answer(node)
+        elif not self.is_active and node not in self._answered:
+            self._report_to(node, wants_answer=True)
 
     def _compare_own_disk(self, node: NodeId, report: Report) -> None:
         own, remembered = self._own_lineage_now(), report.lineages.get(self._raft.id, DiskLineage())
@@ -468,7 +476,8 @@ class DiskGuard:
     def _report_message(self, node: NodeId, *, wants_answer: bool) -> StateDigest:
         raft = self._raft
         tail = raft.log.last_term(), raft.log.last
-        report = Report(self._lineages, self.is_active, raft.term, tail, wants_answer, self._record.split)
+        split, heard = self._record.split, self._last_heard.get(node, 0)
+        report = Report(self._lineages, self.is_active, raft.term, tail, wants_answer, split, heard)
         return self._stamp_message(node, report)
 
     def _stamp_message(self, node: NodeId, report: Report | None) -> StateDigest:

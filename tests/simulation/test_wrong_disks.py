@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from rayraft.raft.log import RaftLog
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.replica import disk_guard
-from rayraft.replica.disk_guard import DiskGuard, HostMemory
+from rayraft.replica.disk_guard import DiskGuard, HostMemory, Report
 from rayraft.storage.lineage import DiskLineage
 from tests.simulation import wrong_disks
 from tests.simulation.wrong_disks import Fault, Violation, simulate
@@ -32,6 +33,18 @@ def test_a_seed_replays_exactly() -> None:
 def test_no_wrong_disk_is_served_from(seeds: range) -> None:
     counts = sum(map(simulate, seeds), Counter[str]())
     assert all(counts[name] for name in ("refusals", "splits", "stale starts", *(fault.value for fault in Fault)))
+
+
+@pytest.mark.parametrize("seed", [1284, 1695, 3232])
+def test_a_delayed_report_does_not_end_probation(seed: int) -> None:
+    """The leader's report predates the writes that the disk has lost, and arrives after the restart."""
+    assert simulate(seed)["refusals"]
+
+
+def test_a_report_from_a_version_without_in_reply_to_is_an_answer() -> None:
+    fields = [{}, True, 1, (1, 1), False, ""]
+    assert msgspec.convert(fields, Report).in_reply_to is None
+    assert msgspec.convert([*fields, 7, "a later field"], Report).in_reply_to == 7
 
 
 def test_a_node_that_restarts_after_its_removal_is_not_taken_for_a_clone() -> None:
