@@ -123,7 +123,7 @@ class DiskGuard:
         self._last_leader = NO_NODE, 0  # and its term; Raft forgets a leader that has crashed
         self._reports_due: dict[NodeId, bool] = {}  # for each recipient, whether to ask for an answer
         self._answered: set[NodeId] = set()
-        self._last_heard: dict[NodeId, int] = {}  # the incarnation that sent each peer's latest report
+        self._last_heard: dict[NodeId, int] = {}  # the incarnation that sent each peer's latest stamp
         self._distrusted: set[NodeId] = set()  # peers whose disks are older than this node remembers
         self._best_log_tail = (0, 0)  # among the peers that answered during probation, until there is a leader
 
@@ -200,6 +200,7 @@ class DiskGuard:
         stamp = _decode_stamp(first.digest)
         if stamp.cluster_id != self._cluster_id or first.dst != self._raft.id or node == self._raft.id:
             return ()
+        self._last_heard[node] = stamp.incarnation
         if stamp.report is not None:
             self._on_report(node, stamp, stamp.report)
         if not self._takes_part or len(batch) == 1:
@@ -232,7 +233,6 @@ class DiskGuard:
         return isinstance(message, VoteResponse) and (log.last_term(), log.last) < self._best_log_tail
 
     def _on_report(self, node: NodeId, stamp: Stamp, report: Report) -> None:
-        self._last_heard[node] = stamp.incarnation
         if report.wants_answer:
             self._report_to(node, wants_answer=False)
         if self._is_former_member(node):
@@ -350,7 +350,8 @@ class DiskGuard:
         """End probation, gossip and save, as due. Call this at `next_tick`, right after a turn of the replica."""
         raft = self._raft
         peers = [node for node in raft.configuration.members() if node != raft.id]
-        silent = [node for node in peers if node not in self._answered]
+        # A new member's log may not list anyone yet, so it also asks the nodes that contact it.
+        silent = [node for node in (*peers, *self._last_heard) if node not in self._answered]
         self._fold_acknowledgments()
         awaited = {*raft.configuration.all_voters(), *self._unknown_peers} - {raft.id}
         is_vetted = now >= self._grace_ends or (self._answered and awaited <= self._answered)

@@ -58,6 +58,17 @@ def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
     assert simulate(18237, seconds=10.0).acknowledged > 0
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1475, id="a new voter restarts before its log lists any member"),
+        pytest.param(1770, id="a new witness gets a read before it learns its role"),
+    ],
+)
+def test_a_mixed_seed_that_has_failed(seed: int) -> None:
+    assert run(range(seed, seed + 1), Setting()).runs == 1
+
+
 def test_the_loss_window_is_checked_after_a_late_rollback_is_repaired() -> None:
     assert Simulation(MIXED.plan(1003039)).run().faults[Damage.ROLLBACK.value]
 

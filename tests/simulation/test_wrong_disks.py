@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from rayraft.raft.log import RaftLog
 from rayraft.raft.membership import ChangeKind, MembershipChange
+from rayraft.raft.types import Configuration
 from rayraft.replica import disk_guard
 from rayraft.replica.disk_guard import DiskGuard, HostMemory, Report
 from rayraft.storage.lineage import DiskLineage
+from rayraft.storage.memory import MemoryLogStore
 from tests.simulation import wrong_disks
 from tests.simulation.wrong_disks import Fault, Violation, simulate
 
@@ -39,6 +41,25 @@ def test_no_wrong_disk_is_served_from(seeds: range) -> None:
 def test_a_delayed_report_does_not_end_probation(seed: int) -> None:
     """The leader's report predates the writes that the disk has lost, and arrives after the restart."""
     assert simulate(seed)["refusals"]
+
+
+def test_a_new_voter_that_restarts_with_an_empty_log_leaves_probation() -> None:
+    """It knows no peer to ask, and without a leader no peer has news to gossip."""
+    group = wrong_disks.Group(0)
+    group.load = 0.0
+    group._tick()
+    group.scheduler.run_until(5.0)
+    leader = next(process for process in group.processes if process.raft.is_leader)
+    old, other = (node for node in group.nodes if node != leader.node)
+    group.disks[4], group.machines[4] = wrong_disks.Disk(MemoryLogStore(Configuration())), wrong_disks.Machine()
+    changes = [MembershipChange(ChangeKind.ADD_VOTER, 4), MembershipChange(ChangeKind.REMOVE, old)]
+    leader.raft.propose_membership_changes(changes, careful=False)
+    group.scheduler.run_until(7.0)
+    group.kill(leader.disk)
+    group.scheduler.run_until(15.0)
+    group.start(4)
+    group.scheduler.run_until(30.0)
+    assert [process.node for process in group.processes if process.raft.is_leader] == [other]
 
 
 def test_a_report_from_a_version_without_in_reply_to_is_an_answer() -> None:
