@@ -209,8 +209,10 @@ def step(
             error.
         non_retryable: Exception classes that fail the step immediately, as `NonRetryableError` does.
         max_attempts: An alternative to ``retries``: the number of attempts, including the first.
-        interval_seconds: The delay before the first retry. Default: no delay for two retries, then 0.25 s.
-        backoff_rate: The factor by which ``interval_seconds`` grows with each retry, up to ten minutes. Default: 2.
+        interval_seconds: The delay before the first retry. Default: no delay for two retries, then 0.25 s; or 1 s if
+            ``backoff_rate`` is given.
+        backoff_rate: The factor by which ``interval_seconds`` grows with each retry, up to ten minutes or
+            ``interval_seconds``, whichever is longer. Default: 2.
         resources: Options for the Ray task, as in ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
     """
     given = {"spill_dir": spill_dir, "timeout": timeout, "non_retryable": non_retryable, "max_attempts": max_attempts}
