@@ -282,7 +282,10 @@ class DiskGuard:
                 f"it is at {own.describe()}, but node {node} has seen it at {remembered.describe()}"
                 + (", and two copies of it have been in use" if remembered.forked else "")
             )
-        self._check_fork(self._raft.id, own, remembered, report.term)
+        # Otherwise the peers have excluded this disk. They judge the fork, because any majority of them includes a
+        # voter of each election that this disk took part in.
+        if not remembered.forked:
+            self._check_fork(self._raft.id, own, remembered, report.term)
         if not self._record.split and (report.is_active or not self._is_superseded(report)):
             self._refuse_own_disk(f"node {node} has seen another copy of it in use, at {remembered.describe()}")
 

@@ -43,6 +43,12 @@ def test_a_delayed_report_does_not_end_probation(seed: int) -> None:
     assert simulate(seed)["refusals"]
 
 
+def test_an_excluded_clone_does_not_report_that_the_serving_group_has_stopped() -> None:
+    counts = simulate(4326)
+    assert counts["refusals"]
+    assert not counts["splits"]
+
+
 def test_a_new_voter_that_restarts_with_an_empty_log_leaves_probation() -> None:
     """It knows no peer to ask, and without a leader no peer has news to gossip."""
     group = wrong_disks.Group(0)
