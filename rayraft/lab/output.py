@@ -8,10 +8,15 @@ from pathlib import Path
 from rayraft.errors import BadConfiguration
 
 
-def prepare_output_directory(directory: Path) -> None:
-    """Create the directory before the run, so that a bad path costs no results. Raises BadConfiguration."""
+def prepare_output_directory(directory: Path, *verdicts: str) -> None:
+    """Create the directory before the run, so that a bad path costs no results. Raises BadConfiguration.
+
+    ``verdicts`` names files of an earlier run to delete, so that an interrupted run cannot appear to have passed.
+    """
     try:
         directory.mkdir(parents=True, exist_ok=True)
+        for name in verdicts:
+            (directory / name).unlink(missing_ok=True)
     except OSError as error:
         problem = "it is a file" if isinstance(error, FileExistsError) else error.strerror
         raise BadConfiguration(f"cannot write the report to {directory}: {problem}. Choose another path") from error

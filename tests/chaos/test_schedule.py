@@ -77,6 +77,20 @@ def test_an_unusable_output_directory_is_refused_before_the_run(
     assert "it is a file" in " ".join(result.output.split())
 
 
+def test_an_interrupted_run_leaves_no_verdict_of_an_earlier_one(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("rayraft.cli.lab.chaos.why_not", lambda: None)
+    monkeypatch.setattr("rayraft.cli.lab.chaos.run_chaos", interrupt)
+    for name in ("chaos.json", "notes.txt"):
+        (tmp_path / name).touch()
+    assert CliRunner().invoke(app, ["chaos", "--out", str(tmp_path)]).exit_code == 130
+    assert [file.name for file in tmp_path.iterdir()] == ["notes.txt"]
+
+
 def test_an_even_number_of_nodes_is_refused_before_machines_are_made(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rayraft.cli.lab.chaos.why_not", lambda: "it has come too far")
     result = CliRunner().invoke(app, ["chaos", "--machines", "4"], env={"COLUMNS": "200"})

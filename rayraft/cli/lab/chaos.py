@@ -13,12 +13,12 @@ import typer
 
 from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, check_node_count, command, fail, flag
 from rayraft.console import make_console
-from rayraft.lab.chaos.archive.report import format_round, report_archive_chaos
+from rayraft.lab.chaos.archive.report import RESULTS_FILE, format_round, report_archive_chaos
 from rayraft.lab.chaos.archive.run import DEFAULT_UPLOAD_SECONDS, run_archive_chaos
 from rayraft.lab.chaos.archive.schedule import Disaster, rounds
 from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.machines import BedError, why_not
-from rayraft.lab.chaos.report import report
+from rayraft.lab.chaos.report import PLOT_FILE, RECORD_FILE, report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import FEATURE_FAULTS, UNSHARDED_FAULTS, FaultKind
 from rayraft.lab.output import prepare_output_directory
@@ -241,7 +241,7 @@ def chaos(
         check_node_count(machines)  # one node per machine, so validate the count before starting any
     if reason := why_not():
         fail(f"machines cannot be simulated here: {reason}")
-    prepare_output_directory(out_dir)
+    prepare_output_directory(out_dir, RECORD_FILE, PLOT_FILE)
     console = make_console()
     console.print(f"[bold]rayraft chaos[/], seed {seed}: reproduce with --seed {seed}", highlight=False)
     try:
@@ -280,7 +280,7 @@ def _archive_chaos(minutes: float, seed: int, faults: str, upload_seconds: float
         return
     if sys.platform != "linux":
         fail(f"--archive requires Linux, not {sys.platform}")
-    prepare_output_directory(out)
+    prepare_output_directory(out, RESULTS_FILE)
     console = make_console()
     console.print(f"[bold]rayraft chaos --archive[/], seed {seed}: reproduce with --seed {seed}", highlight=False)
     outcome = run_archive_chaos(

@@ -13,6 +13,7 @@ from rayraft.lab.bench.demo import run_demo
 from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.session import DataDirSettings, bench_session
+from rayraft.lab.output import prepare_output_directory
 
 # Options shared by the commands that start their own groups.
 DataDirOption = Annotated[
@@ -78,6 +79,7 @@ def demo(
     plan = Plan(
         seconds=seconds, nodes=nodes, records=records, value_size=value_size, seed=seed, workloads=chosen, disks=disks
     )
+    prepare_output_directory(out_dir)
     with bench_session(address) as console:
         outcomes = run_demo(plan, out_dir, console)
     if not all(outcome.passed for outcome in outcomes):

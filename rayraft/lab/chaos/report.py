@@ -31,6 +31,8 @@ from rayraft.lab.chaos.schedule import FaultKind
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+RECORD_FILE: Final = "chaos.json"
+PLOT_FILE: Final = "timeline.png"
 _PLOT_WIDTH_INCHES: Final = 13.0
 _PLOT_ROW_HEIGHT_INCHES: Final = 0.24  # inches per machine and per fault kind
 _UNFINISHED: Final = "[yellow]unfinished[/]"
@@ -39,7 +41,7 @@ _MAX_TERM_LABELS: Final = 60  # with more terms than this, the labels are omitte
 
 def report(outcome: Outcome, console: Console) -> None:
     """Print the summary and any violations, and write the JSON file and the timeline plot."""
-    record, plot = outcome.plan.out / "chaos.json", outcome.plan.out / "timeline.png"
+    record, plot = outcome.plan.out / RECORD_FILE, outcome.plan.out / PLOT_FILE
     console.print(summary_table(outcome))
     console.print(outage_table(outcome))
     for line in (*(line for lines in outcome.problems for line in lines[:5]), outcome.violation):

@@ -136,15 +136,26 @@ def run_seed(seed: int, setting: Setting) -> Outcome:
 
 def reduce_failure(failure: Failure, setting: Setting) -> Setting:
     """Return a setting whose run violates the same invariant, and does not if any one feature or fault is removed."""
+
+    def fails_with(names: Sequence[str]) -> bool:
+        result = run_seed(failure.seed, replace(setting, only=tuple(names))).result
+        return isinstance(result, Failure) and result.invariant == failure.invariant
+
+    def remaining(names: Sequence[str]) -> list[str]:
+        return ingredients_of(replace(setting, only=tuple(names)).plan(failure.seed))
+
     kept = ingredients_of(setting.plan(failure.seed))
+    # Each removal changes the timing of the other faults, so one at a time may get stuck. Try large ones first.
+    for candidate in ([], *([name] for name in kept), kept[: len(kept) // 2], kept[len(kept) // 2 :]):
+        if fails_with(candidate):
+            kept = remaining(candidate)
+            break
     tried: list[str] = []
     while tried != kept:
         tried = kept
         for name in tried:
-            trial = replace(setting, only=tuple(other for other in kept if other != name))
-            result = run_seed(failure.seed, trial).result if name in kept else None
-            if isinstance(result, Failure) and result.invariant == failure.invariant:
-                setting, kept = trial, ingredients_of(trial.plan(failure.seed))
+            if name in kept and fails_with(others := [other for other in kept if other != name]):
+                kept = remaining(others)
     return replace(setting, only=tuple(kept))
 
 
