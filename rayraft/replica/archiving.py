@@ -94,7 +94,8 @@ class Archiving:
         new = self.attachment = self._machine.archive.attachment
         if new is None or new.settings.url != self._progress.url:
             self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
-        self._error, self._caught_up_at = "", self._clock()
+            self._caught_up_at = self._clock()  # new settings for the same archive must not hide its lag
+        self._error = ""
         if (refusal := self._refusal()) is not None:
             self.reject_all(refusal)
         self.wake_writer()

@@ -63,6 +63,7 @@ def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
     [
         pytest.param(1475, id="a new voter restarts before its log lists any member"),
         pytest.param(1770, id="a new witness gets a read before it learns its role"),
+        pytest.param(2469, id="the archive is attached again during an outage"),
     ],
 )
 def test_a_mixed_seed_that_has_failed(seed: int) -> None:
