@@ -23,7 +23,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, wait
 from rayraft.coordination.features import features_of
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
-from rayraft.coordination.paused import count_paused
+from rayraft.coordination.paused import count_paused, reassign_inherited_runs
 from rayraft.coordination.replay import code
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.execution import RunExecution
@@ -338,13 +338,15 @@ def restore_workers(coordinator: Handle) -> None:
         ensure_dispatcher(coordinator)
 
 
-def resume_workers(coordinator: Handle, *, was_down: bool = False) -> None:
+def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backup: bool = False) -> None:
     """Provide workers for the unfinished runs of a group that `rayraft.start` has resumed or found running.
 
     Runs whose environment this Ray cluster lacks continue in the environment of this process, with a warning.
     """
     if not features_of(coordinator).runs:
         return
+    if is_from_backup:
+        wait(reassign_inherited_runs(coordinator))
     group, summary = coordinator.name, coordinator.look(RUNS) or {}
     if (summary.get(RESTING) or summary.get(CANCELLED)) and (paused := wait(count_paused(coordinator))):
         log.warning(

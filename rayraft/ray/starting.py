@@ -216,7 +216,7 @@ def _start_group(options: StartOptions, launched: Launch | None = None, binding:
             if result.stuck:  # an upgrade may have repaired it
                 _start_archiving_or_stop(cluster, launched.plan.options if launched else options)
         handle = cluster.handle(options.settings.client, options.timeout_s)
-    resume_workers(handle, was_down=launched is not None)
+    resume_workers(handle, was_down=launched is not None, is_from_backup=options.seed_disks is not None)
     return handle
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,31 @@ def test_a_shard_from_a_lagging_archive_is_refused_every_time(start_group: Start
         with pytest.raises(rayraft.WrongArchive, match="do not line up: the disks or the archive of shard 1 "):
             start_group(rayraft.KeyValue, "lagging", nodes=1, archive=archive, takeover=True)
         assert not shard_numbers_in(list_groups(), "lagging")
+
+
+def test_a_restored_backup_takes_its_runs_from_a_live_process(start_group: Start, tmp_path: Path) -> None:
+    coord = start_group(rayraft.Coordinator, "original", nodes=1)
+    backup, executed = tmp_path / "coord.backup", list[str]()
+
+    @rayraft.step
+    def work(name: str) -> str:
+        executed.append(name)
+        if executed == ["first", "second"]:  # while this process holds the run
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(coord.cluster.backup, backup).result()
+        return name
+
+    def workflow() -> list[str]:
+        return [work("first"), work("second")]
+
+    assert rayraft.Flow(coord, "run", workflow).result(120) == ["first", "second"]
+    coord.cluster.shutdown()
+    start_group.names.append("copy")  # type: ignore[attr-defined]
+    copy = rayraft.restore(backup, name="copy", data_dir=tmp_path / "copy", nodes=1, supervise=False)
+    restored = rayraft.Flow(copy, "run", workflow)
+    assert "paused" not in restored.status()
+    assert restored.result(120) == ["first", "second"]
+    assert executed == ["first", "second", "second"]
 
 
 def test_a_copy_pauses_its_runs_and_the_original_continues(
