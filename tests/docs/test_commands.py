@@ -76,6 +76,8 @@ def scaled_down(line: str) -> list[str]:
     words = shlex.split(line)[1:]
     if words[0] == "chaos" and not {"--faults", "--archive"} & set(words):
         words += ["--faults", "leader process"]
+    if "rolled" in line:  # on five machines, a reboot and a rebuild take most of the time that a short run has left
+        words += ["--machines", "3"]
     return words + shlex.split(SMALL[words[0]])
 
 
