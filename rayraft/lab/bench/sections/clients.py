@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from array import array
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import rayraft
@@ -15,6 +15,7 @@ from rayraft.lab.bench.report.stats import clock
 from rayraft.links.descriptors import raise_open_files_limit
 
 MAX_CONCURRENT_CLIENTS: Final = 2_000
+CONNECTING_AT_ONCE: Final = 50  # each needs several Ray calls, and thousands of those can outlast a call's timeout
 
 
 class Clients:
@@ -23,11 +24,17 @@ class Clients:
     def __init__(self, group: str, keys: Sequence[int], verifier: WriteVerifier) -> None:
         raise_open_files_limit()  # each client has a link to every node
         self.verifier = verifier
-        self._handles = {key: rayraft.connect(group) for key in keys}
-        self.run(0.0)  # the first call opens the session and the links
+        self._handles: dict[int, rayraft.Handle] = {}
+        for first in range(0, len(keys), CONNECTING_AT_ONCE):
+            handles = {key: rayraft.connect(group) for key in keys[first : first + CONNECTING_AT_ONCE]}
+            self._write(handles, 0.0)  # the first call opens the session and the links
+            self._handles |= handles
 
     def run(self, seconds: float) -> array[float]:
         """Run every client for ``seconds``, and for at least one put. Return the latencies."""
+        return self._write(self._handles, seconds)
+
+    def _write(self, handles: Mapping[int, rayraft.Handle], seconds: float) -> array[float]:
         latencies, end = array("d"), time.monotonic() + seconds
 
         async def write(key: int, handle: rayraft.Handle) -> None:
@@ -41,7 +48,7 @@ class Clients:
                     return
 
         async def write_all() -> None:
-            await asyncio.gather(*(write(key, handle) for key, handle in self._handles.items()))
+            await asyncio.gather(*(write(key, handle) for key, handle in handles.items()))
 
         asyncio.run(write_all())
         return latencies
