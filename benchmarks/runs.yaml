@@ -96,3 +96,7 @@ disk:
 disk-chaos:
   table: "State on disk: power losses"
   command: rayraft chaos --disk --minutes 10 --seed 1 --faults 'power,blackout,member'
+
+locality:
+  table: "Leader locality"
+  command: rayraft bench --only locality --machines 3 --delay-ms 5 --seconds 5
