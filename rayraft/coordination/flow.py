@@ -265,10 +265,9 @@ class Flow(Primitive):
         def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
             awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
             wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
-            if may_be_paused:
-                wait = PAUSE_CHECK_SECONDS if wait is None else min(wait, PAUSE_CHECK_SECONDS)
+            check_after = PAUSE_CHECK_SECONDS if may_be_paused else None
             args = data, may_execute, retry_failed, *submission, *awaits_cleanup
-            acquire = partial(acquire_run, self._coordinator, self.name, wait, *args)
+            acquire = partial(acquire_run, self._coordinator, self.name, wait, *args, max_queued_s=check_after)
             return acquire() if parent is None else parent.wait_in_line(acquire)
 
         while True:

@@ -506,6 +506,7 @@ def request(
     is_final: bool = False,
     suffix: str = "",
     on_queued: Callable[[], None] = lambda: None,
+    max_queued_s: float | None = None,
     **kwargs: Any,
 ) -> WaitGenerator[Any]:
     """Send a command that may have to queue. Return the response, or ``make(ticket, response)``.
@@ -514,6 +515,7 @@ def request(
     ticket has to wait. A caller that stops waiting for any reason leaves the queue and releases any late grant. After
     ``timeout_s``, return None, or raise CommandTimeout if the group has not replied at all. ``is_final`` means that a
     grant cannot be undone, so it counts even if it arrives late. Exceptions from the command propagate.
+    ``max_queued_s`` ends the wait in the queue sooner, without shortening the wait for any reply.
     """
     limits = Timeouts(timeout_s, check_handle(coordinator)._timeout_s)
     mailbox = Mailbox.for_handle(coordinator, limits.reply_seconds_left)
@@ -533,13 +535,14 @@ def request(
                 mailbox.expect_grant(waiter)
             RELEASE_WORKER_SLOT.get()()
             on_queued()
+            waits = [seconds for seconds in (limits.seconds_left, max_queued_s) if seconds is not None]
             try:
-                answer = yield arrival.with_timeout(limits.seconds_left)
+                answer = yield arrival.with_timeout(min(waits, default=None))
             except TimeoutError:
-                last_s = min(
-                    coordinator._timeout_s, MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_TIMEOUT_SECONDS
-                )
-                group = coordinator.options(timeout_s=last_s)
+                last_s = MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_TIMEOUT_SECONDS
+                if max_queued_s is not None:  # the caller may have time left
+                    last_s = max(last_s, coordinator._timeout_s if limits.seconds_left is None else limits.seconds_left)
+                group = coordinator.options(timeout_s=min(coordinator._timeout_s, last_s))
                 waiter.is_settled = yield LazyCall(group.withdraw, waiter.ticket)
                 if waiter.is_settled:
                     return None

@@ -13,7 +13,8 @@ import rayraft
 from rayraft import Flow, Flows
 from rayraft.cli.flows import RunRow, recent_runs
 from rayraft.client.handle import Method
-from rayraft.coordination import flow
+from rayraft.client.waiting import Timeouts
+from rayraft.coordination import flow, mailbox
 from rayraft.machine.code import classes
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.coordination.runs import RUNS
@@ -110,6 +111,20 @@ def test_a_paused_run_says_why(coord: Any, kv: Any, monkeypatch: pytest.MonkeyPa
         Flow(coord, "order", order, kv).result()
     row = RunRow.from_summary("order", recent_runs(coord, "", 10)["order"])
     assert (row.state, row.who) == ("paused", Flow(coord, "order").status()["paused"])
+
+
+def test_the_pause_check_does_not_shorten_the_wait_for_a_slow_group(
+    coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reply_timeouts = list[float]()
+
+    def recorded(timeout_s: float | None, call_s: float) -> Timeouts:
+        reply_timeouts.append((limits := Timeouts(timeout_s, call_s)).reply_timeout_s)
+        return limits
+
+    monkeypatch.setattr(mailbox, "Timeouts", recorded)
+    assert Flow(coord.options(timeout_s=25.0), "order", charge, kv).result(3600)
+    assert reply_timeouts[0] == 25.0
 
 
 def test_a_delayed_start_keeps_its_time(coord: Any, kv: Any) -> None:
