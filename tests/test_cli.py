@@ -20,6 +20,7 @@ import rayraft
 from rayraft import cli
 from rayraft.cli import all_commands
 from rayraft.errors import DamagedLog, NoQuorum, NoSuchGroup
+from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.sections.index import SECTIONS
@@ -106,7 +107,7 @@ def test_the_help_of_every_command_fits_a_terminal(command: str) -> None:
 
 def test_the_help_of_the_bench_describes_each_section() -> None:
     lines = [line.split() for line in invoke("bench", "--help").output.splitlines()]
-    for section in ({"anatomy": "breakdown", "shards": "sharding"}.get(key, key) for key in SECTIONS):
+    for section in map(section_label, SECTIONS):
         assert any(words[:1] == [section] and len(words) > 2 for words in lines), section
 
 
@@ -124,7 +125,7 @@ def test_every_command_takes_an_address(command: str) -> None:
         (["demo", "--workload", "Z"], "'Z' is not one of"),
         (["demo", "--seconds", "0"], "greater than or equal to"),
         (["bench", "--value-size", "8"], "greater than or equal to"),
-        (["bench", "--only", "packed,speed"], "unknown section speed: choose from sequential, breakdown, links"),
+        (["bench", "--only", "packed,speed"], "unknown section speed: choose from sequential, reads, open-loop"),
         (["bench", "--only", ""], "no section"),
         (["bench", "--workload", "A,Z"], "unknown workload 'Z': choose from A, B, C, D"),
         (["bench", "--no-such-option"], "No such option"),

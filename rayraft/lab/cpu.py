@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,9 +23,11 @@ class CpuTicks(NamedTuple):
 
 def cpu_ticks() -> CpuTicks:
     """Return the current counters, or zeros where the system does not show them."""
+    if sys.platform != "linux":
+        return CpuTicks(0, 0, 0)
     try:
         lines = map(str.split, Path("/proc/stat").read_text().splitlines())
-    except OSError:  # not Linux, or a sandboxed service that sees only process entries in /proc
+    except OSError:  # a sandboxed service may see only process entries in /proc
         return CpuTicks(0, 0, 0)
     names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
     rows = [list(map(int, ticks[:8])) for name, *ticks in lines if name in names]

@@ -95,7 +95,7 @@ def run_section(tmp_path: Path) -> tuple[dict[str, float], dict[str, str]]:
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
 def test_the_section_runs_without_peers(ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.lab.bench.peers.systems.shutil", SimpleNamespace(which=lambda program: None))
+    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_binary.shutil", SimpleNamespace(which=lambda _: None))
     monkeypatch.setattr(outside, "find_spec", lambda module: None)
     figures, left_out = run_section(tmp_path)
     assert figures["sequential.gateway.p50"] > 0 < figures["batched.gateway.rate"]

@@ -12,6 +12,7 @@ from typer.testing import CliRunner, Result
 import rayraft
 from rayraft.cli import app
 from rayraft.cli.jobs import retry_or_drop
+from rayraft.client.client import wait_for_pending_commands
 from tests.coordination.support import Processes, Solo
 
 
@@ -30,6 +31,7 @@ def jobs(*arguments: str) -> Result:
 def fail(tasks: Any) -> None:
     with pytest.raises(OSError, match=r"\[red\]"), tasks.take():
         raise OSError("[red] is no colour")
+    wait_for_pending_commands("the test")  # the failure is sent in the background, and a query could overtake it
 
 
 def test_failed_jobs_are_shown_tried_again_and_dropped(queue: rayraft.Queue) -> None:

@@ -150,7 +150,7 @@ def change(calls: dict[str, str], name: str, old: str, new: str) -> None:
 
 @pytest.mark.parametrize(("breaks", "message"), BREAKS, ids=[message for _, message in BREAKS])
 def test_what_breaks_a_program_is_named(breaks: Change, message: str) -> None:
-    old = of_release(RELEASES[0])
+    old = of_release("0f4fb3d")
     new = copy.deepcopy(old)
     breaks(new)
     [found] = differences(old, new)
@@ -158,7 +158,7 @@ def test_what_breaks_a_program_is_named(breaks: Change, message: str) -> None:
 
 
 def test_what_is_new_breaks_nothing() -> None:
-    old = of_release(RELEASES[0])
+    old = of_release("0f4fb3d")
     new = copy.deepcopy(old)
     change(new["functions"], "start", "nodes=3", "nodes=3, region=None")
     change(new["functions"], "connect", "(name", "(name='kv'")
