@@ -11,8 +11,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-import ray
-
 from rayraft.console import format_duration
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.rounds import alternate
@@ -23,7 +21,6 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, count_metric, latency_ratio
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
-from rayraft.lab.bench.round_trip import measure_round_trip
 from rayraft.lab.bench.sections.network import (
     ETCD,
     MIN_ROUND_SECONDS,
@@ -31,6 +28,7 @@ from rayraft.lab.bench.sections.network import (
     etcd_endpoints,
     move_etcd_leader,
     percentile_ratio,
+    round_trip_to,
     run_on_rayraft,
 )
 from rayraft.lab.bench.session import node_reports
@@ -58,8 +56,7 @@ def locality(plan: Plan, stage: ProgressDisplay) -> Results:
     if len(machines) < PEER_CLUSTER_SIZE or machines[-1].host != os.uname().nodename:
         return Results(TITLE, [], ["not measured: use --machines 3 --delay-ms 5, or a cluster of three or more"])
     remote, _, here = machines = machines[-PEER_CLUSTER_SIZE:]  # the first node starts as the leader
-    port = next(node["NodeManagerPort"] for node in ray.nodes() if node["NodeManagerAddress"] == remote.address)
-    round_trip = measure_round_trip(remote.address, port)
+    round_trip = round_trip_to(remote.address)
     with (
         plan.preloaded_group(stage, placement=[machine.name for machine in machines]) as target,
         start_peers(target.handle, plan, stage, ETCD) as (peers, left_out),

@@ -80,6 +80,12 @@ class Layout:
 Rounds = Mapping[tuple[str, str], Sequence[CallStats]]
 
 
+def round_trip_to(address: str) -> float:
+    """Return the round trip to the live Ray machine at ``address``, in seconds."""
+    ports = {node["NodeManagerAddress"]: node["NodeManagerPort"] for node in ray.nodes() if node["Alive"]}
+    return measure_round_trip(address, ports[address])
+
+
 def network(plan: Plan, stage: ProgressDisplay) -> Results:
     """1 to 64 remote callers; add --machines 4 --delay-ms 5.
 
@@ -89,9 +95,8 @@ def network(plan: Plan, stage: ProgressDisplay) -> Results:
     here, machines = os.uname().nodename, alive_machines(UNCONSTRAINED_PLACEMENT.label)
     others = [machine for machine in machines if machine.host != here][:PEER_CLUSTER_SIZE]
     is_separate = len(others) == PEER_CLUSTER_SIZE
-    ports = {node["NodeManagerAddress"]: node["NodeManagerPort"] for node in ray.nodes() if node["Alive"]}
     candidates = {machine.host: machine.address for machine in (others if is_separate else machines)}
-    round_trips = {host: measure_round_trip(address, ports[address]) for host, address in candidates.items()}
+    round_trips = {host: round_trip_to(address) for host, address in candidates.items()}
     batches = batch_scenarios(plan, max(round_trips.values()))
     largest = max(each.shapes[RAYRAFT].clients * each.shapes[RAYRAFT].puts_per_call for each in batches)
     placement: dict[str, Any] = {"placement": [machine.name for machine in others]} if is_separate else {}
