@@ -2,16 +2,19 @@
 
 The record is a memory-mapped page of a file, so an update needs no system call. The kernel keeps the page when the
 process crashes and eventually writes it to disk. After a power loss the disk may hold an older page, in which case a
-crash is counted late or not at all.
+crash is counted late or not at all, and the node assumes that it may have applied its whole log.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import mmap
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 
+from rayraft.errors import StorageError
 from rayraft.storage.files import write_file
 from rayraft.storage.space import path_exists, translate_disk_errors
 
@@ -31,6 +34,7 @@ class CrashRecord(ctypes.Structure):
     suspect_call: int
     repairs: int
     highest_applied: int
+    boot: int  # identifies the boot whose memory may hold a newer page; 0 if the disk has the latest
 
     _fields_ = [(name, ctypes.c_uint64) for name in __annotations__]
 
@@ -40,6 +44,8 @@ class CrashMarker:
 
     1. ``suspect`` is the entry at which a process last crashed, until that entry is applied; 0 means none.
     2. An exit between two entries, or because of a handled error, does not count.
+    3. If the disk names a ``suspect``, this node has applied no entry from that one on.
+    4. `highest_applied` is never too low, even after a power loss, because a skip relies on it.
 
     The caller stores an entry's index in ``record.applying`` before applying it, and in ``record.applied`` afterwards.
     """
@@ -48,6 +54,7 @@ class CrashMarker:
         """``record`` was left by earlier processes, and ``sync`` makes it durable. With None, nothing is persisted."""
         self._sync = sync
         self.record = CrashRecord() if record is None else record
+        self._had_suspect = bool(self.record.suspect)  # an old page can also show an entry in progress that succeeded
         last, applied = self.record.applying, self.record.applied
         self.record.highest_applied = max(self.record.highest_applied, applied)
         if last != applied:
@@ -72,6 +79,18 @@ class CrashMarker:
 
         return cls(CrashRecord.from_buffer(page), sync)
 
+    def begin_boot(self, boot_id: str, last_index: int) -> None:
+        """Record the machine's boot, before any entry is applied. ``last_index`` is the end of the log."""
+        record, boot = self.record, 1 + zlib.crc32(boot_id.encode())
+        if record.boot not in (0, boot) and not self._had_suspect:
+            record.highest_applied = max(record.highest_applied, last_index)
+        record.boot = boot
+        self._flush()
+
+    def _flush(self) -> None:
+        if self._sync is not None:
+            self._sync()
+
     def _count_crash(self, index: int) -> None:
         record = self.record
         if record.suspect != index:
@@ -83,6 +102,9 @@ class CrashMarker:
 
     def close(self) -> None:
         """Unmap the file. Later updates are not persisted."""
+        self.record.boot = 0  # one sector holds the record, so this reaches the disk only with the latest positions
+        with contextlib.suppress(StorageError):
+            self._flush()
         self.record, self._sync = CrashRecord.from_buffer_copy(self.record), None
 
     @property
@@ -113,8 +135,6 @@ class CrashMarker:
         """Record durably that the suspect entry was applied, so that a power loss cannot make it look skippable."""
         self.record.highest_applied = max(self.record.highest_applied, self.record.suspect)
         self.clear_crashed_entry()
-        if self._sync is not None:
-            self._sync()
 
     def record_handled_error(self) -> None:
         """Record that the entry was not applied because of a handled error."""
@@ -144,3 +164,4 @@ class CrashMarker:
     def clear_crashed_entry(self) -> None:
         """Clear the record of the crashing entry, because it was applied or a later state was installed."""
         self.record.suspect = self.record.crashes = 0
+        self._flush()

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from rayraft.client.identity import boot_id
 from rayraft.client.leader import View
 from rayraft.client.uptime import uptime as raft_time
 from rayraft.errors import RayraftError, StorageError
@@ -141,6 +142,8 @@ class RaftLoop:
             self.scrub = Scrubber(store)
             self.snapshots = snapshots = FileSnapshotStore(directory / "snapshots")
             self.database = database = StateDatabase(directory / STATE_DIRECTORY)
+            crash_marker = CrashMarker.open_file(directory / "log" / "applying")
+            crash_marker.begin_boot(boot_id(), store.last_index())
             self._replica = Replica(
                 spec.config,
                 store,
@@ -154,7 +157,7 @@ class RaftLoop:
                 clock=raft_time,
                 digester=StateReader(),
                 on_divergence=self._find_divergence_cause,
-                deaths=CrashMarker.open_file(directory / "log" / "applying"),
+                deaths=crash_marker,
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
                 disk=DiskState(machine.rows, database, snapshots),
