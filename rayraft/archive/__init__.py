@@ -1,4 +1,8 @@
-"""The continuous archive: a group's log and snapshots in object storage. Nothing here depends on Ray."""
+"""The continuous archive: a group's log and snapshots in object storage. Nothing here depends on Ray.
+
+Start with `records.py`, which defines the format. `writer.py` uploads, `restoring.py` restores, `retention.py` deletes,
+and `bucket.py` is the interface to the stores.
+"""
 
 from typing import TYPE_CHECKING
 

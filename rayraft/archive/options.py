@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from numbers import Real
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rayraft.archive.urls import normalize_url
 from rayraft.errors import BadConfiguration
 from rayraft.machine.archive_state import ArchiveSettings
+from rayraft.parameters import Duration, fields_to_seconds
 
 SECONDS_PER_DAY = 86_400
 MAX_RETENTION_DAYS = 36_500
@@ -43,7 +46,20 @@ class Archive:
     max_backlog_bytes: int = _DefaultInt(1 << 30)
     interval_s: float = _DefaultFloat(1.0)
 
+    if TYPE_CHECKING:  # the constructor also takes a timedelta, but the fields are always numbers
+
+        def __init__(
+            self,
+            url: str | Path,
+            retention_days: float | timedelta = ...,
+            max_backlog_bytes: int = ...,
+            interval_s: Duration = ...,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
+        fields_to_seconds(self, "interval_s")
+        if isinstance(self.retention_days, timedelta):
+            object.__setattr__(self, "retention_days", self.retention_days / timedelta(days=1))
         object.__setattr__(self, "url", normalize_url(self.url))
         if not (isinstance(self.retention_days, Real) and 0 < self.retention_days <= MAX_RETENTION_DAYS):
             raise BadConfiguration(

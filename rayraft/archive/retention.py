@@ -128,13 +128,11 @@ class Retention:
         lane: BackgroundLane,
         record_error: Callable[[str], None],
     ) -> None:
-        self._chain, self._tuning, self._clock, self._lane, self._record_error = (
-            chain,
-            tuning,
-            clock,
-            lane,
-            record_error,
-        )
+        self._chain = chain
+        self._tuning = tuning
+        self._clock = clock
+        self._lane = lane
+        self._record_error = record_error
         self._cleanup: Cleanup | None = None
         self._next_pass_at = -inf
         self._last_pass_record: int | None = None  # the head when the last pass began

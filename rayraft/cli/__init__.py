@@ -1,4 +1,7 @@
-"""The `rayraft` command-line interface. Importing a command module registers its commands (see `index`)."""
+"""The `rayraft` command-line interface. Importing a command's module registers the command.
+
+Start with `index.py`, which lists the commands and their modules. `common.py` has the shared options and output.
+"""
 
 import importlib
 from typing import TYPE_CHECKING, Any

@@ -30,17 +30,18 @@ from rayraft.machine.user_class import unwrap_user_class
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 # Section headings in `rayraft --help`.
-HELP_PANEL_GETTING_STARTED: Final = "Try it"
-HELP_PANEL_OPERATIONS: Final = "Inspect and manage groups"
-HELP_PANEL_DATA: Final = "Read and write data"
+HELP_PANEL_ESSENTIALS: Final = "Essentials"
+HELP_PANEL_MONITORING: Final = "Monitoring"
+HELP_PANEL_OPERATIONS: Final = "Operations"
+HELP_PANEL_DATA: Final = "Data"
 HELP_PANEL_COORDINATION: Final = "Locks, jobs and workflows"
-HELP_PANEL_BACKUP: Final = "Backups"
+HELP_PANEL_BACKUP: Final = "Backups and archives"
 HELP_PANEL_REPAIR: Final = "Repair an unavailable group"
-HELP_PANEL_BENCH_AND_TEST: Final = "Benchmark and test rayraft"
+HELP_PANEL_TESTING: Final = "Test rayraft itself"
 
 EXIT_CODES_HELP: Final = "0 on success, 1 on failure, 2 on a usage error."
 
-# Options that are not named after their Python argument.
+# Options that are not named after their parameter in the command's function.
 OPTION_NAME_BY_PARAMETER: Final = {
     "although_answered": "--allow-acknowledged",
     "in_parts": "--chunked",
@@ -234,9 +235,12 @@ def _reject_misplaced_url(options: Mapping[str, Any]) -> None:
 def _format_error_for_cli(message: str, options: Collection[str]) -> str:
     """Collapse a message to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
 
+    def option_name(parameter: str) -> str:
+        return OPTION_NAME_BY_PARAMETER.get(parameter, f"--{parameter.replace('_', '-')}")
+
     def option(match: re.Match[str]) -> str:
-        name = "token_file" if match[1] == "token" else match[1].removesuffix("_s")
-        return OPTION_NAME_BY_PARAMETER.get(name, f"--{name.replace('_', '-')}") if name in options else match[0]
+        name = option_name("token_file" if match[1] == "token" else match[1].removesuffix("_s"))
+        return name if name in map(option_name, options) else match[0]
 
     return re.sub(
         r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, " ".join(message.split())

@@ -9,6 +9,7 @@ import typer
 
 from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
+    HELP_PANEL_DATA,
     JsonFlag,
     RayAddressOption,
     command,
@@ -19,6 +20,7 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.guarded_job import guarded_job
+from rayraft.cli.run_report import with_state_labels
 from rayraft.client.watch import watch as follow
 from rayraft.coordination.locks import Lock
 from rayraft.errors import BadConfiguration
@@ -86,9 +88,8 @@ def locks(
     elif not primitives:
         typer.echo(f"{handle.name} has no locks, queues or other primitives in use")
     else:
-        print_table(
-            ("kind", "name", "state"), [_coordination_primitive_row(path, state) for path, state in primitives.items()]
-        )
+        rows = [_coordination_primitive_row(path, state) for path, state in with_state_labels(primitives).items()]
+        print_table(("kind", "name", "state"), rows)
 
 
 def _coordination_primitive_row(path: str, state: dict[str, Any]) -> tuple[str, str, str]:
@@ -107,7 +108,7 @@ def _describe_coordination_primitive(state: dict[str, Any]) -> str:
 
 
 @command(
-    HELP_PANEL_COORDINATION,
+    HELP_PANEL_DATA,
     exit_codes="0 if the output pipe is closed, 1 on failure, 2 on a usage error, 130 on Ctrl-C.",
 )
 def watch(

@@ -272,7 +272,7 @@ def call(
                 f"{handle.name!r} has no method {method!r}: use one of {', '.join(_method_names(handle))}"
             )
         if in_parts and isinstance(handle, ShardedHandle):
-            handle = handle.options(in_parts=True)
+            handle = handle.options(chunked=True)
         result = _invoke_method(handle, method, *args, **kwargs)
     if as_json:
         typer.echo(format_json(result))

@@ -9,7 +9,7 @@ import typer
 from rich.markup import escape
 
 from rayraft.cli.common import (
-    HELP_PANEL_OPERATIONS,
+    HELP_PANEL_MONITORING,
     GroupNameArgument,
     JsonFlag,
     RayAddressOption,
@@ -32,7 +32,7 @@ from rayraft.ray.spread.cluster import groups_of
 CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
 
 
-@command(HELP_PANEL_OPERATIONS, exit_codes="0 if at least one node responded, 1 if none did, 2 on a usage error.")
+@command(HELP_PANEL_MONITORING, exit_codes="0 if at least one node responded, 1 if none did, 2 on a usage error.")
 def events(
     name: GroupNameArgument,
     hours: Annotated[

@@ -41,15 +41,6 @@ COLUMN_HEADER_OVERRIDES = {
     "snapshot": "snapshot index",
     "commands": "writes",
 }
-# Display names for the phases of a command's latency.
-LATENCY_PHASE_LABELS = {
-    "turn": "event loop",
-    "write": "log write",
-    "sync": "fsync",
-    "followers": "quorum wait",
-    "apply": "apply",
-    "link": "network",
-}
 
 
 class NodeTraffic(NamedTuple):

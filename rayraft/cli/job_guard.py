@@ -21,9 +21,8 @@ from typing import Final, NamedTuple, NoReturn
 
 KILL_GRACE_PERIOD_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is regranted after 9 s at the earliest
 POLL_INTERVAL_SECONDS: Final = 0.25
-LEFTOVER_PROCESS_NOTICE_DELAY_SECONDS: Final = (
-    1.0  # delay after the command exits before the remaining processes are listed
-)
+# Delay after the command exits before the remaining processes are listed.
+LEFTOVER_PROCESS_NOTICE_DELAY_SECONDS: Final = 1.0
 NO_DEADLINE: Final = float("inf")
 # One-byte requests, sent after the line with the fencing token. End of stream counts as KILL.
 # The terminal sent SIGINT to the job: TERMINATE once the command exits or the grace period ends.

@@ -12,6 +12,7 @@ import yaml
 from rich.markup import escape
 
 from rayraft.cli.common import (
+    HELP_PANEL_ESSENTIALS,
     HELP_PANEL_OPERATIONS,
     GroupNameArgument,
     RayAddressOption,
@@ -51,7 +52,7 @@ def _with_shard_prefix(progress: Progress, group: str) -> Progress:
     return (lambda text: progress(f"{group}: {text}")) if "#" in group else progress
 
 
-@command(HELP_PANEL_OPERATIONS)
+@command(HELP_PANEL_ESSENTIALS)
 def scale(
     name: GroupNameArgument,
     nodes: Annotated[
@@ -204,7 +205,7 @@ def snapshot(name: GroupNameArgument, address: RayAddressOption = None) -> None:
 
 
 @command(
-    HELP_PANEL_OPERATIONS,
+    HELP_PANEL_ESSENTIALS,
     exit_codes="0 on success, 1 on failure or if the archive may be incomplete, 2 on a usage error.",
 )
 def shutdown(

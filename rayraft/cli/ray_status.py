@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_OPERATIONS, JsonFlag, RayAddressOption, command, print_json, print_table
+from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, print_json, print_table
 from rayraft.cli.groups import GroupStatus, ObjectStatus
 from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
@@ -17,7 +17,7 @@ from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 from rayraft.ray.survey import alive_machines
 
 
-@command(HELP_PANEL_OPERATIONS, "list")
+@command(HELP_PANEL_ESSENTIALS, "list")
 def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
     """List the running groups and their nodes."""
     with ray_session(address, local=False):

@@ -23,8 +23,9 @@ from rayraft.coordination.replay.history import (
     HistoryEntry,
 )
 from rayraft.coordination.replay.progress import TIME_FORMAT
+from rayraft.coordination.run_states import state_label
 from rayraft.errors import BadConfiguration
-from rayraft.machine.coordination.runs import CANCELLED, DONE, LEFT, RESTING, TIMED_OUT, WAITING, WORKING, Run
+from rayraft.machine.coordination.runs import CANCELLED, DONE, LEFT, RESTING, RUNS, TIMED_OUT, WAITING, WORKING, Run
 from rayraft.machine.paused_runs import describe_pause
 
 PREVIEW_BYTES: Final = 8 << 10  # of each step's pickle
@@ -77,11 +78,18 @@ def history_warning(status: dict[str, Any]) -> str:
     )
 
 
+def with_state_labels(primitives: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return a coordinator's overview with its run counts keyed by the display names of their states."""
+    if RUNS not in primitives:
+        return primitives
+    return primitives | {RUNS: {state_label(key): value for key, value in primitives[RUNS].items()}}
+
+
 class RunRow(NamedTuple):
     """A workflow run, summarized for display in a table, an event or the web UI."""
 
     run: str
-    state: str
+    state: str  # the display name
     since: float
     until: float | None
     steps: int
@@ -113,7 +121,9 @@ class RunRow(NamedTuple):
         elif summary.get("environment_replaced"):
             who = f"{who} (not in its original runtime environment)".lstrip()
         since, until, warning = summary["since"], summary["until"], history_warning(summary)
-        return cls(run, state, since, until, summary["steps"], printable(at), printable(who), waits, warning)
+        return cls(
+            run, state_label(state), since, until, summary["steps"], printable(at), printable(who), waits, warning
+        )
 
     @property
     def time_in_state(self) -> str:

@@ -10,7 +10,7 @@ import typer
 from rich.markup import escape
 
 from rayraft.cli.common import (
-    HELP_PANEL_OPERATIONS,
+    HELP_PANEL_ESSENTIALS,
     JsonFlag,
     RayAddressOption,
     command,
@@ -37,7 +37,7 @@ NO_SUPERVISION_BY_URL = "its state is not available through a gateway"
 
 
 @command(
-    HELP_PANEL_OPERATIONS,
+    HELP_PANEL_ESSENTIALS,
     exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error.",
 )
 def status(

@@ -12,8 +12,9 @@ from rich.console import Group as Lines
 from rich.live import Live
 from rich.text import Text
 
-from rayraft.cli.common import HELP_PANEL_OPERATIONS, GroupNameArgument, RayAddressOption, command
-from rayraft.cli.groups import LATENCY_PHASE_LABELS, GroupStatus, add_node_row, column_headers
+from rayraft.cli.common import HELP_PANEL_MONITORING, GroupNameArgument, RayAddressOption, command
+from rayraft.cli.groups import GroupStatus, add_node_row, column_headers
+from rayraft.client.trace import SPAN_LABELS
 from rayraft.console import format_duration, format_rate, make_console, make_table
 from rayraft.errors import RayraftError
 from rayraft.machine.steps import LEADER_SPANS
@@ -30,7 +31,7 @@ EMPTY_STATUS = GroupStatus({})  # placeholder for a group that has not reported 
 
 
 @command(
-    HELP_PANEL_OPERATIONS, exit_codes="0 if the group exists, 1 if it does not, 2 on a usage error, 130 on Ctrl-C."
+    HELP_PANEL_MONITORING, exit_codes="0 if the group exists, 1 if it does not, 2 on a usage error, 130 on Ctrl-C."
 )
 def top(
     name: GroupNameArgument,
@@ -133,8 +134,7 @@ def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
     head = [_timestamped_line(f"{name}: {_group_summary_line(before, now)}")]
     if now.latency_breakdown:
         phases = ", ".join(
-            f"{LATENCY_PHASE_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}"
-            for phase in LEADER_SPANS
+            f"{SPAN_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}" for phase in LEADER_SPANS
         )
         head.append(Text(f"mean latency by phase: {phases}"))
     return Lines(*head, output, *_storage_lines(now), *map(Text.from_markup, now.problem_lines()))

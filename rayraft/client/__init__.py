@@ -1,4 +1,8 @@
-"""The client: batches and numbers calls, finds the leader, and retries requests. It does not depend on Ray."""
+"""The client: batches and numbers calls, finds the leader, and retries requests. It does not depend on Ray.
+
+Start with `handle.py`, the proxy that users call. `pipeline.py` turns its calls into requests, `results.py` delivers
+the replies, and `endpoints.py` is the interface to the nodes.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 from numbers import Real
+from typing import TYPE_CHECKING
 
 from rayraft.errors import BadConfiguration
+from rayraft.parameters import Duration, fields_to_seconds
+
+_DURATION_FIELDS = ("attempt_timeout", "hedge_after", "backoff", "max_backoff", "session_ttl", "linger")
 
 
 def check_timeout(timeout_s: object) -> None:
@@ -16,7 +20,7 @@ def check_timeout(timeout_s: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """Controls how a client process sends calls. Times are in seconds and sizes are in bytes."""
+    """Controls how a client process sends calls. Durations are seconds or a `timedelta`, and sizes are bytes."""
 
     # Requests in flight under light load. A small window lets calls that arrive in the meantime share a request.
     # On a network with delay, the client raises both windows by itself (`rayraft.client.pacing`).
@@ -46,7 +50,28 @@ class ClientConfig:
     # in the process can reuse the connection.
     linger: float = 30.0
 
+    if TYPE_CHECKING:  # the constructor also takes a timedelta, but the fields are always numbers
+
+        def __init__(
+            self,
+            window: int = ...,
+            max_window: int = ...,
+            packet_bytes: int = ...,
+            packet_calls: int = ...,
+            request_bytes: int = ...,
+            max_open_bytes: int = ...,
+            max_open_calls: int = ...,
+            max_call_bytes: int = ...,
+            attempt_timeout: Duration = ...,
+            hedge_after: Duration = ...,
+            backoff: Duration = ...,
+            max_backoff: Duration = ...,
+            session_ttl: Duration = ...,
+            linger: Duration = ...,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
+        fields_to_seconds(self, *_DURATION_FIELDS)
         for field in fields(self):
             value = getattr(self, field.name)
             if not isinstance(value, Real) or not float(value) >= 0:

@@ -23,6 +23,7 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -227,15 +228,19 @@ class Handle:
         """The group's `Cluster`, for managing its nodes with ``status()``, ``shutdown()`` and more."""
         return self._group.operator()  # type: ignore[no-any-return]
 
+    @normalize_arguments
     def options(
         self,
         *,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         read: str | None = None,
-        max_staleness_s: float | None = None,
+        max_staleness_s: Duration | None = None,
         fence: Any = None,
         trace: bool | Callable[[Trace], Any] | None = None,
         durability: str | None = None,
+        chunked: bool | None = None,
+        in_parts: bool | None = None,
+        timeout: Duration | None = None,
     ) -> Self:
         """Return a handle for the same object with different settings. Omitted settings are unchanged.
 
@@ -266,15 +271,19 @@ class Handle:
                 any thread. Queries are not traced, and tracing does not carry over when the handle is passed to another
                 process.
             durability: One of the levels above. ``"archive"`` requires linearizable or lease reads.
+            chunked: For a sharded object, split a command whose keys are in several shards. Each shard applies its part
+                independently, so the command is not atomic. A single group has nothing to split and ignores this.
+            in_parts: An older name for ``chunked``.
+            timeout: Another name for ``timeout_s``.
 
         Raises:
             BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``.
         """
-        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        timeout_s = self._timeout_s if timeout_s is None else to_seconds(timeout_s)
         check_timeout(timeout_s)
         if read is None and max_staleness_s is not None:
             read = "stale"
-        reads = self._reads if read is None else Reads.of(read, max_staleness_s)
+        reads = self._reads if read is None else Reads.of(read, to_seconds(max_staleness_s))
         fence = self._fence if fence is None else _fence_string(fence)
         on_trace = self._trace if trace is None else trace_callback(trace)
         access = self._access

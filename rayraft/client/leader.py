@@ -21,9 +21,8 @@ from rayraft.raft.types import NO_NODE, NodeId
 MAX_WATCHED_NODES = 3  # nodes watched at once, so that a survivor reports a new leader
 AVOID_FAILED_NODE_SECONDS = 10.0  # seconds to avoid an unresponsive node for calls that another node can serve
 WATCH_RETRY_SECONDS = 0.1  # seconds before an unresponsive node is watched again
-IMMEDIATE_RESPONSE_SECONDS = (
-    1.0  # seconds; a faster watch response with no change means that the node is at its watch limit
-)
+# A faster watch response with no change means that the node is at its watch limit.
+IMMEDIATE_RESPONSE_SECONDS = 1.0
 MAX_WATCH_BACKOFF = 5.0  # seconds before retrying a node that is at its watch limit
 REFRESH_DELAY_SECONDS = 0.5  # seconds before looking up a lost node, so that the election and pending calls go first
 

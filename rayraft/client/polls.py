@@ -5,10 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import TypeAlias
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -30,12 +32,17 @@ RESTART_GRACE_SECONDS = 10.0  # grace period for a group that was shut down to r
 PollCallback: TypeAlias = Callable[[PollResponse | BaseException], None]
 
 
-class PendingPoll(RetryState):
+class PendingPoll(RetryState, weakref=True):
     """A poll awaiting its response."""
 
     request: bytes
-    on_response: PollCallback
+    callbacks: dict[object, PollCallback]  # by subscriber
     sent_at: float = 0.0  # `uptime` when it was last sent
+
+    def on_response(self, response: PollResponse | BaseException) -> None:
+        with ExitStack() as stack:  # calls them all, even if one raises
+            for callback in reversed([*self.callbacks.values()]):
+                stack.callback(callback, response)
 
 
 @dataclass(slots=True, eq=False)
@@ -44,6 +51,8 @@ class ChangeFeedPolls:
 
     1. Each poll either gets exactly one response or is cancelled.
     2. Each poll waits at the node that this client believes to be the leader.
+    3. Equal polls from a known position share one request. Every handle that is passed to a process has its own
+       mailbox, so each event would otherwise be sent once per handle.
     """
 
     _endpoints: Endpoints
@@ -53,6 +62,7 @@ class ChangeFeedPolls:
     _lock: threading.RLock
     _wake: Callable[[], None]
     _pending: dict[PendingPoll, None] = field(default_factory=dict)
+    _by_request: WeakValueDictionary[bytes, PendingPoll] = field(default_factory=WeakValueDictionary)
     _shut_down_since: float = inf
 
     def add(self, poll: Poll, on_response: PollCallback) -> Callable[[], None]:
@@ -60,14 +70,21 @@ class ChangeFeedPolls:
 
         ``on_response`` receives the response or an error, on any thread and without the lock held.
         """
-        opened = PendingPoll(encode(msgspec.structs.replace(poll, pieces=True)), on_response)
-        self._pending[opened] = None
-        self._send(opened)
-        self._wake()
+        request, subscriber = encode(msgspec.structs.replace(poll, pieces=True)), object()
+        # A poll without a position asks for the current one, which an earlier request may not return.
+        shared = self._by_request.get(request) if poll.home else None
+        opened = shared if shared is not None and shared in self._pending else PendingPoll(request, {})
+        opened.callbacks[subscriber] = on_response
+        if opened is not shared:
+            self._pending[opened], self._by_request[request] = None, opened
+            self._send(opened)
+            self._wake()
 
         def withdraw() -> None:
             with self._lock:
-                self._pending.pop(opened, None)
+                opened.callbacks.pop(subscriber, None)
+                if not opened.callbacks:
+                    self._pending.pop(opened, None)
 
         return withdraw
 

@@ -20,6 +20,7 @@ from rayraft.client.trace import CommandTrace
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import decode_results, unwrap_result
+from rayraft.parameters import Duration, merge_synonyms, to_seconds
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -332,13 +333,13 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
         """Whether the call has failed without a reply."""
         return self._packet.error is not None
 
-    def result(self, timeout_s: float | None = None, *, timeout: None = None) -> Value:
+    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Value:
         """Wait for the call to complete and return the method's return value, or raise its exception.
 
         Args:
             timeout_s: How many seconds to wait. Defaults to the handle's timeout. If a shorter wait times out, the call
                 continues and you can call `result` again.
-            timeout: Not supported. It exists only to raise an error that points to ``timeout_s``.
+            timeout: Another name for ``timeout_s``.
 
         Raises:
             CommandTimeout: No reply arrived in time. If its ``outcome_known`` is False, a command may still take
@@ -349,13 +350,13 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
             ClientClosed: This process closed the handle, or shut down the group or Ray, before the reply arrived.
             BadCall: The call belongs to a batch whose ``with`` block is still open, or ended with an exception.
         """
-        if timeout is not None:  # the parameter name in concurrent.futures
-            raise BadCall(f"result() takes timeout_s, in seconds: result(timeout_s={timeout!r})")
+        if timeout is not None:  # `normalize_arguments` would slow down every call
+            timeout_s = merge_synonyms("timeout_s", timeout_s, "timeout", timeout)
         packet = self._packet
         if not packet.done:
             if packet.collecting:
                 packet.check_sent()
-            timeout_s = self._timeout_s if timeout_s is None else timeout_s
+            timeout_s = self._timeout_s if timeout_s is None else to_seconds(timeout_s)
             if not packet.wait(timeout_s):
                 packet.time_out((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]

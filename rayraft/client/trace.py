@@ -21,14 +21,26 @@ STEPS: Final = {
     "apply": "the leader applies the command to its object",
     "answer": "the client decodes the reply and wakes the caller",
 }
+# The display name of each span, for all human-readable output. Attributes, metric names and JSON use the keys.
+SPAN_LABELS: Final = {
+    "encoding": "encode",
+    "queue": "client queue",
+    "link": "network",
+    "turn": "event loop",
+    "write": "log write",
+    "sync": "fsync",
+    "followers": "quorum wait",
+    "apply": "apply",
+    "answer": "decode",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """The consecutive phases of one command, in seconds. `rayraft.client.trace.STEPS` describes each phase.
+    """The consecutive spans of one command, in seconds. Its string form shows their display names and milliseconds.
 
     ``follower`` holds the timings of the follower that completed the majority, which overlap ``write``, ``sync`` and
-    ``followers``. It is None in a single-node group. When processes use Ray remote calls instead of links, the phases
+    ``followers``. It is None in a single-node group. When processes use Ray remote calls instead of links, the spans
     from ``turn`` to ``apply`` are included in ``link``.
     """
 
@@ -47,16 +59,17 @@ class Trace:
 
     @property
     def steps(self) -> dict[str, float]:
-        """The duration of each phase in seconds, by name and in order."""
+        """The duration of each span in seconds, by attribute name and in order."""
         return {name: getattr(self, name) for name in STEPS}
 
     @property
     def total(self) -> float:
+        """The latency of the command in seconds: the sum of its spans."""
         return sum(self.steps.values())
 
     def __str__(self) -> str:
         sent = f", sent {self.attempts} times" if self.attempts > 1 else ""
-        steps = ", ".join(f"{name} {1000 * seconds:.2f}" for name, seconds in self.steps.items())
+        steps = ", ".join(f"{SPAN_LABELS[name]} {1000 * seconds:.2f}" for name, seconds in self.steps.items())
         return f"{self.method} {1000 * self.total:.2f} ms{sent}: {steps}"
 
 

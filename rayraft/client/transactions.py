@@ -12,6 +12,8 @@ from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle
 from rayraft.client.identity import this_process
 from rayraft.errors import BadCall, CommandTimeout
+from rayraft.machine.calls import ttl_seconds
+from rayraft.parameters import Duration
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -136,14 +138,15 @@ class TransactionView:
     def __setitem__(self, key: str, value: Any) -> None:
         self.put(key, value)
 
-    def put(self, key: str, value: Any, *, ttl: float | None = None, owned: bool = False) -> None:
+    def put(self, key: str, value: Any, *, ttl: Duration | None = None, owned: bool = False) -> None:
         """Set ``key`` to ``value``. It expires after ``ttl`` seconds or, if ``owned``, when this process exits."""
         if not isinstance(key, str):
             raise TypeError(f"a key must be a string, not {type(key).__name__}")
+        seconds = None if ttl is None else ttl_seconds(ttl)
         self._pending_writes[key] = value
         self._expiries.pop(key, None)
         if ttl is not None or owned:
-            self._expiries[key] = ttl, this_process() if owned else False
+            self._expiries[key] = seconds, this_process() if owned else False
 
     def increment(self, key: str, by: Any = 1) -> Any:
         """Add ``by`` to the number at ``key``, which defaults to 0, and return the new value."""

@@ -16,6 +16,7 @@ from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGener
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.shards import Elsewhere
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
 PUT, DELETE, RESET = "put", "delete", "reset"
 
@@ -132,9 +133,10 @@ class Watch:
         )
 
     @sync_and_async
-    def next(self, timeout_s: float | None = None) -> WaitGenerator[Change]:
+    @normalize_arguments
+    def next(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> WaitGenerator[Change]:
         """Wait for the next change and return it. Raises TimeoutError after ``timeout_s`` seconds."""
-        limits = Timeouts(timeout_s, self._handle._timeout_s)
+        limits = Timeouts(to_seconds(timeout_s), self._handle._timeout_s)
         if self._must_enable_feed:
             yield LazyCall(self._handle.options(timeout_s=limits.reply_seconds_left).follow)
             with self._lock:

@@ -1,4 +1,7 @@
-"""Connect to a running object: by name inside its Ray cluster, or by URL through a gateway."""
+"""Connect to a running object: by name inside its Ray cluster, or by URL through a gateway.
+
+Start with `connect`, below. `remote.py` builds the handle for a URL.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.gateway.url import is_url
 from rayraft.lazy import import_ray
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.versions import pickled_as
 
 if TYPE_CHECKING:
@@ -23,30 +27,34 @@ if TYPE_CHECKING:
 def connect(
     name: str,
     *,
-    timeout_s: float = ...,
+    timeout_s: Duration = ...,
     config: ClientConfig | None = ...,
     token: str | None = ...,
     ca_file: str | PathLike[str] | None = ...,
+    timeout: Duration = ...,
 ) -> Handle: ...
 @overload
 def connect(
     name: str,
     machine: ClassOf[Instance],
     *,
-    timeout_s: float = ...,
+    timeout_s: Duration = ...,
     config: ClientConfig | None = ...,
     token: str | None = ...,
     ca_file: str | PathLike[str] | None = ...,
+    timeout: Duration = ...,
 ) -> Instance: ...
 @pickled_as("rayraft.ray.connecting")
+@normalize_arguments
 def connect(
     name: str,
     machine: Any = None,
     *,
-    timeout_s: float = DEFAULT_TIMEOUT_S,
+    timeout_s: Duration = DEFAULT_TIMEOUT_S,
     config: ClientConfig | None = None,
     token: str | None = None,
     ca_file: str | PathLike[str] | None = None,
+    timeout: Duration = DEFAULT_TIMEOUT_S,
 ) -> Any:
     """Return a handle to a running object.
 
@@ -64,10 +72,12 @@ def connect(
         token: For a URL, one of the gateway's tokens. Defaults to RAYRAFT_TOKEN.
         ca_file: For a URL, the PEM file of the authority that signed the gateway's certificate. Defaults to
             RAYRAFT_CA_FILE, or else to the system's authorities. A fingerprint in the URL takes its place.
+        timeout: Another name for ``timeout_s``.
 
     Raises NoSuchGroup, NoQuorum if no node responds, or BadConfiguration if the group has no command in common
     with ``machine``. With a URL, it also raises GatewayError and AccessDenied.
     """
+    timeout_s = to_seconds(timeout_s)
     cls = None if machine is None else unwrap_user_class(machine)
     if is_url(name):
         from rayraft.connecting.remote import connect_to_url

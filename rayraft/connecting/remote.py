@@ -30,6 +30,7 @@ from rayraft.gateway.tokens import TOKEN_VARIABLE, Credentials
 from rayraft.gateway.url import GatewayAddress, parse_url
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.routing_table import decode_table
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import NodeId
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.versions import between_versions
@@ -195,8 +196,10 @@ class RemoteCluster:
     def __repr__(self) -> str:
         return f"<rayraft cluster of {self.name!r} behind {self._address}>"
 
-    def status(self, timeout_s: float = 5.0) -> dict[int, Any]:
+    @normalize_arguments
+    def status(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[int, Any]:
         """Return the same as `Cluster.status`, or for a sharded object, as `ShardedCluster.status`."""
+        timeout_s = to_seconds(timeout_s)
         request = GetStatus(self._target, timeout_s)
         data = _connection_for(self._address).request(request, bytes, timeout_s + DEFAULT_TIMEOUT_S)
         return cast("dict[int, Any]", pickle.loads(data))

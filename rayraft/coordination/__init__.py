@@ -1,4 +1,8 @@
-"""Client API for locks, queues and workflows. `rayraft.machine.coordination` holds their replicated state."""
+"""Client API for locks, queues and workflows. `rayraft.machine.coordination` holds their replicated state.
+
+Start with `locks.py` or `queues.py` for a primitive, and with `flow.py` for workflows, whose engine is in `replay/`.
+`mailbox.py` receives the coordinator's notifications for all of them.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -11,7 +11,7 @@ from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NoReturn
@@ -60,6 +60,7 @@ from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run
 from rayraft.coordination.run_calls import run_calls
+from rayraft.coordination.run_states import state_label
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost, RayraftError
 from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.portable import find_code, load_with_stubs
@@ -84,11 +85,11 @@ from rayraft.machine.coordination.runs import (
 from rayraft.machine.coordination.workflows import Submission
 from rayraft.machine.digest import digest_of
 from rayraft.machine.paused_runs import describe_pause
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
 log = logging.getLogger("rayraft")
-RESTORE_WORKERS_TIMEOUT_SECONDS: Final = (
-    10.0  # how long to wait for Ray's head; the command itself has already taken effect
-)
+# How long to wait for Ray's head; the command itself has already taken effect.
+RESTORE_WORKERS_TIMEOUT_SECONDS: Final = 10.0
 CANCEL_CLEANUP_WAIT_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
 PAUSE_CHECK_SECONDS = 2.0  # how long `Flow.result` waits before it checks whether the run is paused
 MIN_READ_AHEAD, MAX_READ_AHEAD = 2, 256  # outcomes that `rayraft.wait` requests at once
@@ -97,16 +98,16 @@ OMITTED_CODE: Final = b"-"  # a signature without code tells the coordinator tha
 _worker_pools_by_handle: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
-class _BoundResultMethod(SyncAndAsyncMethod[[float | None], Any]):
+class _BoundResultMethod(SyncAndAsyncMethod[..., Any]):
     """`Flow.result` bound to a run. Its generator returns an `Outcome`, since it cannot raise StopIteration."""
 
-    def __call__(self, timeout: float | None = None) -> Any:
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
-        return take_steps(self.generator(timeout)).get()
+        return take_steps(self.generator(*args, **kwargs)).get()
 
-    async def remote(self, timeout: float | None = None) -> Any:
-        return (await wait_async(self.generator(timeout))).get()
+    async def remote(self, *args: Any, **kwargs: Any) -> Any:
+        return (await wait_async(self.generator(*args, **kwargs))).get()
 
 
 class _result_method(sync_and_async[Any, ..., Any]):
@@ -169,17 +170,21 @@ class Flow(Primitive):
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_code": None}
 
-    def options(self, *, timeout: float | timedelta | None = None, detached: bool | None = None) -> Flow:
+    @normalize_arguments
+    def options(
+        self, *, timeout: Duration | None = None, detached: bool | None = None, timeout_s: Duration | None = None
+    ) -> Flow:
         """Return a reference to the same run with options, which apply if `start` or `result` creates the run.
 
         Args:
             timeout: Seconds after which the run is cancelled and `result` raises `FlowTimeout`. The timeout counts from
                 the start of the run and includes suspensions and crashes.
             detached: Whether a child run continues when its parent is cancelled.
+            timeout_s: Another name for ``timeout``.
         """
         other = copy.copy(self)
         if timeout is not None:
-            limit = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+            limit = to_seconds(timeout)
             if type(limit) not in (int, float) or not 0 < limit < 9e8:
                 raise BadCall(
                     f"the timeout of a run must be a positive number of seconds or a timedelta, not {timeout!r}"
@@ -192,7 +197,8 @@ class Flow(Primitive):
     # --- execution ----------------------------------------------------------------------------------------------------
 
     @_result_method
-    def result(self, timeout: float | None = None) -> WaitGenerator[Any]:
+    @normalize_arguments
+    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[Any]:
         """Return the workflow's return value, or raise its exception.
 
         This process executes the run unless another process is already doing so, and takes over if that process dies.
@@ -301,7 +307,7 @@ class Flow(Primitive):
                     return Outcome(error=self._cancelled_error(status.get("cancelled_by", ""), suffix))
                 if limits.seconds_left == 0:
                     message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
-                    raise TimeoutError(f"{message} (state: {status['state']})")
+                    raise TimeoutError(f"{message} (state: {state_label(status['state'])})")
 
     def _execute_here(
         self, run: RunExecution, code: PackedCode, limits: Timeouts, parent: ParentCall | None
@@ -364,7 +370,7 @@ class Flow(Primitive):
         return CancelledError(f"the run {self.name!r} was cancelled{suffix}: retry() resumes it")
 
     @sync_and_async
-    def start(self, delay: float | timedelta | datetime = 0) -> WaitGenerator[Flow]:
+    def start(self, delay: Duration | datetime = 0) -> WaitGenerator[Flow]:
         """Submit the run to Ray's workers, which execute it even if this process exits. Return this `Flow`.
 
         The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
@@ -541,10 +547,11 @@ class Flow(Primitive):
     def status(self) -> WaitGenerator[dict[str, Any]]:
         """Return the run's ``state``, the number of recorded ``steps``, and other details.
 
-        The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (until an application calls
-        `result`), ``resting`` (suspended), ``done``, ``failed``, ``cancelled`` and ``not begun``. ``cleaning_up``
-        indicates that a cancelled run is still executing. An unfinished run that `rayraft.restore` has copied from an
-        archive also has ``paused``, with the reason, until `retry` or `Flows.resume` resumes it.
+        The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (displayed as abandoned: until an
+        application calls `result`), ``resting`` (displayed as suspended), ``done``, ``failed``, ``cancelled`` and ``not
+        begun``. ``cleaning_up`` indicates that a cancelled run is still executing. An unfinished run that
+        `rayraft.restore` has copied from an archive also has ``paused``, with the reason, until `retry` or
+        `Flows.resume` resumes it.
         """
         return (yield from perform_recorded_operation(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
 

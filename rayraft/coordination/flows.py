@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from datetime import timedelta
 from itertools import islice
 from typing import Any, Final
 
@@ -17,11 +16,13 @@ from rayraft.coordination.paused import resume_paused
 from rayraft.coordination.primitive import unsupported_error
 from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.run_calls import run_calls
+from rayraft.coordination.run_states import state_label, state_value
 from rayraft.coordination.run_upgrade import RunUpgrade
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
+from rayraft.parameters import Duration, to_seconds
 
 PAGE_SIZE = 1000  # runs per query
 FINISHED_STATES: Final = DONE, FAILED, CANCELLED
@@ -57,7 +58,8 @@ class Flows:
 
         Args:
             prefix: Include only runs whose names start with this prefix.
-            state: Include only runs in this state, or in one of these states.
+            state: Include only runs in this state, or in one of these states. ``"abandoned"`` and ``"suspended"`` are
+                accepted for ``"left"`` and ``"resting"``.
             after: Include only names that sort after this one, typically the last name of the previous page.
             limit: The maximum number of runs. Default: no limit.
         """
@@ -108,7 +110,7 @@ class Flows:
         runs = self.list(prefix, state=[state for state in STATES if state != DONE])
         return RunUpgrade(group, function, prefix).apply(name for name, _ in runs if not name.startswith(RUN_PREFIX))
 
-    def forget(self, prefix: str = "", *, state: States = DONE, older_than: float | timedelta = 0) -> int:
+    def forget(self, prefix: str = "", *, state: States = DONE, older_than: Duration = 0) -> int:
         """Delete finished runs, by default those that succeeded, and return how many were deleted.
 
         Their names can then be reused. A child is kept while its parent may still need it.
@@ -145,7 +147,7 @@ class Flows:
         names = [name for name, number in steps.items() if not number]
         return count + (run_calls(group).delete_many(names, state, current_run_name()) if names else 0)
 
-    def set_retention(self, period: float | timedelta | None) -> None:
+    def set_retention(self, period: Duration | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
         require_lifecycle(self._coordinator, "run retention")
         self._coordinator.retain_runs(None if period is None else _check_seconds("the retention period", period, 1))
@@ -163,13 +165,14 @@ def _check_states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
         if isinstance(given, Iterable) and not isinstance(given, str)
         else (given,)
     )
+    states = tuple(map(state_value, states))
     if any(state not in allowed for state in states):
-        raise BadCall(f"state must be one or more of {', '.join(allowed)}, not {given!r}")
+        raise BadCall(f"state must be one or more of {', '.join(map(state_label, allowed))}, not {given!r}")
     return states
 
 
-def _check_seconds(what: str, given: float | timedelta, minimum: float) -> float:
-    value = given.total_seconds() if isinstance(given, timedelta) else given
+def _check_seconds(what: str, given: Duration, minimum: float) -> float:
+    value = to_seconds(given)
     if type(value) not in (int, float) or not minimum <= value < 9e8:
         raise BadCall(f"{what} must be a timedelta or a number of seconds, from {minimum} s to 28 years, not {given!r}")
     return value

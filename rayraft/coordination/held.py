@@ -10,6 +10,7 @@ from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
 MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
 NO_EXPIRY = float("inf")
@@ -25,8 +26,9 @@ class OwnershipLostEvent(threading.Event):
     def is_set(self) -> bool:
         return super().is_set() or self._holding.is_lost
 
-    def wait(self, timeout: float | None = None) -> bool:
-        end = NO_EXPIRY if timeout is None else uptime() + timeout
+    @normalize_arguments
+    def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> bool:
+        end = NO_EXPIRY if timeout is None else uptime() + to_seconds(timeout)
         while not self.is_set() and (left := end - uptime()) > 0:
             # The deadline may be extended during the wait.
             left = min(left, self._holding.sure_until - uptime(), threading.TIMEOUT_MAX)

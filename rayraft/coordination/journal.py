@@ -66,6 +66,7 @@ class Branch:
         self.first_call_counts: dict[bytes, int] = {}  # the number of child branches named after each first call
         self.child_results: dict[int, ChildResult] = {}  # unread outcomes of other runs, by ``id`` of the `Flow`
         self.last_deadline: float | None = None  # the wall-clock deadline of its latest wait
+        self.idle_at_version = -1  # see `RunExecution.on_idle`
         self._step_count = self._decision_count = self._children = 0
         self._event_numbers: list[int] = []
         self._event_log: list[str | Branch] = []
@@ -85,11 +86,9 @@ class Branch:
         """Return the branch for a task or thread that this branch is creating."""
         self._children += 1
         child = Branch(self.run, None, self, f"{self._step_count}.{self._children}")
-        child.is_task, child.is_cancelled, child.has_seen_new_result = (
-            is_task,
-            self.is_cancelled,
-            self.has_seen_new_result,
-        )
+        child.is_task = is_task
+        child.is_cancelled = self.is_cancelled
+        child.has_seen_new_result = self.has_seen_new_result
         # A replay knows of the cancellation early, and must not take an earlier ``except`` block for its cleanup.
         cancellation = self.run.cancellation
         child.is_cleanup = cancellation.is_cleanup(self) and bool(cancellation.errors or not self.run.gate.unreplayed)

@@ -13,6 +13,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.machine.digest import digest_of
+from rayraft.parameters import Duration
 
 log = logging.getLogger("rayraft")
 ADD_PARTS_BATCH_SIZE = 10_000  # parts per command
@@ -63,7 +64,7 @@ class Progress(TaskSource[Part]):
         name: str,
         items: Iterable[Hashable] = (),
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         attempts: int | None = None,
     ) -> None:
         """Create a reference to a batch job without contacting the coordinator.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
@@ -13,6 +13,7 @@ from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request
 from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
 from rayraft.errors import BadCall, LockLost
+from rayraft.parameters import Duration, normalize_arguments
 
 
 class Held(Holding):
@@ -69,7 +70,7 @@ class _LockBase(Primitive):
 
     _size = 1
 
-    def __init__(self, coordinator: Handle, name: str, *, ttl: float | None = None) -> None:
+    def __init__(self, coordinator: Handle, name: str, *, ttl: Duration | None = None) -> None:
         super().__init__(coordinator, name)
         self._ttl = check_ttl(ttl)
         self._entered: dict[object, list[Held]] = {}  # keyed by thread or task
@@ -77,7 +78,7 @@ class _LockBase(Primitive):
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_entered": {}}
 
-    def _acquire(self, timeout: float | None, amount: int = 1, value: Any = None) -> WaitGenerator[Held | None]:
+    def _acquire(self, timeout: Duration | None, amount: int = 1, value: Any = None) -> WaitGenerator[Held | None]:
         timeout, since = check_timeout(timeout), uptime()
         options: dict[str, Any] = {
             name: given
@@ -140,6 +141,12 @@ class _LockBase(Primitive):
         summary = yield from self._summary()
         return list(summary.get("waiting", ()))
 
+    if not TYPE_CHECKING:  # so that type checkers still report unknown attributes
+
+        def __getattr__(self, name: str) -> NoReturn:
+            hint = ": use `with`, or keep the Held that acquire() returns and call its release()"
+            raise AttributeError(f"{type(self).__name__} has no attribute {name!r}{hint * (name == 'release')}")
+
 
 class Lock(_LockBase):
     """A cluster-wide lock. Waiters acquire it in FIFO order.
@@ -150,13 +157,14 @@ class Lock(_LockBase):
         ledger.options(fence=held).close_day()
     ```
 
-    If the holder's process exits for any reason, the next waiter acquires the lock within milliseconds. The lock needs
-    no renewal unless you set a ``ttl``. ``async with`` and ``await lock.acquire.remote()`` are also supported.
+    If the holder's process exits for any reason, the lock passes to the next waiter: in well under a second on a
+    machine with a node, and after 90 s if nobody can confirm the exit. The lock needs no renewal unless you set a
+    ``ttl``. ``async with`` and ``await lock.acquire.remote()`` are also supported.
     """
 
     kind = "lock"
 
-    def __init__(self, coordinator: Handle, name: str, *, ttl: float | None = None) -> None:
+    def __init__(self, coordinator: Handle, name: str, *, ttl: Duration | None = None) -> None:
         """Create a reference to a lock without contacting the coordinator.
 
         Args:
@@ -168,7 +176,10 @@ class Lock(_LockBase):
         super().__init__(coordinator, name, ttl=ttl)
 
     @sync_and_async
-    def acquire(self, blocking: bool = True, timeout: float | None = None) -> WaitGenerator[Held | None]:
+    @normalize_arguments
+    def acquire(
+        self, blocking: bool = True, timeout: Duration | None = None, *, timeout_s: Duration | None = None
+    ) -> WaitGenerator[Held | None]:
         """Acquire the lock and return a `Held`. Return None if it is not available within ``timeout`` seconds."""
         return (yield from self._acquire(timeout if blocking else 0))
 
@@ -193,7 +204,7 @@ class Semaphore(_LockBase):
 
     kind = "semaphore"
 
-    def __init__(self, coordinator: Handle, name: str, value: int = 1, *, ttl: float | None = None) -> None:
+    def __init__(self, coordinator: Handle, name: str, value: int = 1, *, ttl: Duration | None = None) -> None:
         """Create a reference to a semaphore without contacting the coordinator.
 
         Args:
@@ -207,7 +218,10 @@ class Semaphore(_LockBase):
         self._size = _check_permits(value)
 
     @sync_and_async
-    def acquire(self, n: int = 1, *, blocking: bool = True, timeout: float | None = None) -> WaitGenerator[Held | None]:
+    @normalize_arguments
+    def acquire(
+        self, n: int = 1, *, blocking: bool = True, timeout: Duration | None = None, timeout_s: Duration | None = None
+    ) -> WaitGenerator[Held | None]:
         """Acquire ``n`` permits and return them as one `Held`. Return None after ``timeout`` seconds."""
         if not isinstance(n, int) or not 1 <= n <= self._size:
             raise BadCall(f"{self.name!r} has {self._size} permits, so acquire(n) accepts 1 to {self._size}, not {n!r}")
@@ -256,7 +270,10 @@ class Election(_LockBase):
     kind = "election"
 
     @sync_and_async
-    def lead(self, value: Any = None, *, timeout: float | None = None) -> WaitGenerator[Held | None]:
+    @normalize_arguments
+    def lead(
+        self, value: Any = None, *, timeout: Duration | None = None, timeout_s: Duration | None = None
+    ) -> WaitGenerator[Held | None]:
         """Wait until this process is the leader. Return None after ``timeout`` seconds or on `withdraw`.
 
         ``value``, such as an address, is published to other processes through `leader`.

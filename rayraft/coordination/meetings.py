@@ -10,6 +10,7 @@ from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import Primitive, check_timeout
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.barriers import BROKEN
+from rayraft.parameters import Duration, normalize_arguments
 
 
 class Barrier(Primitive):
@@ -33,7 +34,8 @@ class Barrier(Primitive):
         self.parties = parties
 
     @sync_and_async
-    def wait(self, timeout: float | None = None) -> WaitGenerator[int]:
+    @normalize_arguments
+    def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[int]:
         """Wait until all parties have arrived. Return a unique rank from 0 to ``parties - 1``.
 
         Raise `threading.BrokenBarrierError` if they do not arrive within ``timeout`` seconds, or if one of them exits.
@@ -81,7 +83,8 @@ class Latch(Primitive):
         return left
 
     @sync_and_async
-    def wait(self, timeout: float | None = None) -> WaitGenerator[bool]:
+    @normalize_arguments
+    def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[bool]:
         """Wait until the count reaches 0. Return False if that takes longer than ``timeout`` seconds."""
         response = yield from request(self._coordinator, "pass_by", self._place, check_timeout(timeout), self._count)
         return response is not None

@@ -6,7 +6,7 @@ import asyncio
 import functools
 import time
 from collections.abc import Callable
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, WaitGenerator
@@ -22,6 +22,7 @@ from rayraft.coordination.replay.suspension import Suspension
 from rayraft.coordination.steps import current_step_scope
 from rayraft.errors import BadCall
 from rayraft.machine.arguments import pickle_value
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
 
 class _Function(SyncAndAsyncMethod[..., Any]):
@@ -35,11 +36,11 @@ class _Function(SyncAndAsyncMethod[..., Any]):
         return self._name
 
 
-def seconds_until(when: float | timedelta | datetime, host: WorkflowBackend) -> float:
+def seconds_until(when: Duration | datetime, host: WorkflowBackend) -> float:
     """Convert a duration or a deadline to seconds from now."""
     if isinstance(when, datetime):
         return max(0.0, when.timestamp() - host.now())
-    return when.total_seconds() if isinstance(when, timedelta) else when
+    return to_seconds(when)
 
 
 def _check_duration(name: str, span: Any) -> float:
@@ -60,7 +61,7 @@ def _recorded_deadline(scope: Branch, name: str, span: float, *shown: float) -> 
 
 @_Function
 def sleep(
-    seconds: float | timedelta | datetime = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
+    seconds: Duration | datetime = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
 ) -> WaitGenerator[None]:
     """Sleep durably: the timer survives crashes, and a started run occupies no process while it sleeps.
 
@@ -91,7 +92,10 @@ def sleep(
 
 
 @_Function
-def receive(timeout: float | timedelta | datetime | None = None) -> WaitGenerator[Any]:
+@normalize_arguments
+def receive(
+    timeout: Duration | datetime | None = None, *, timeout_s: Duration | datetime | None = None
+) -> WaitGenerator[Any]:
     """Return the run's next message from `Flow.send`.
 
     Raise TimeoutError after ``timeout``, a duration or a deadline. The wait is durable, like `sleep`. Call this in the

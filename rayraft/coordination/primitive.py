@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, Timeouts, WaitGenerator
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.parameters import Duration, to_seconds
 
 
 class Primitive:
@@ -47,8 +48,9 @@ def unsupported_error(coordinator: Handle, feature: str) -> BadConfiguration:
     )
 
 
-def check_timeout(timeout: float | None) -> float | None:
+def check_timeout(timeout: Duration | None) -> float | None:
     """Validate and normalize a timeout. As in `threading`, -1 also means no limit."""
+    timeout = to_seconds(timeout)
     if timeout is not None and (
         isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or timeout != timeout
     ):
@@ -56,7 +58,8 @@ def check_timeout(timeout: float | None) -> float | None:
     return None if timeout is None or timeout == -1 else max(0.0, timeout)
 
 
-def check_ttl(ttl: float | None) -> float | None:
+def check_ttl(ttl: Duration | None) -> float | None:
+    ttl = to_seconds(ttl)
     if ttl is not None and not (isinstance(ttl, (int, float)) and 0 < ttl < 1e9):
         raise BadCall(f"ttl must be a positive number of seconds, or None for no limit, not {ttl!r}")
     return ttl

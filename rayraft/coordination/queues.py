@@ -14,6 +14,7 @@ from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import check_delay, check_timeout
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.errors import BadCall, CommandTimeout, NoSuchGroup, Overloaded, RayraftError, SessionExpired
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
 
 class Job(Task):
@@ -68,7 +69,7 @@ class Queue(TaskSource[Job]):
         name: str,
         maxsize: int = 0,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         attempts: int | None = None,
     ) -> None:
         """Create a reference to a queue without contacting the coordinator.
@@ -87,14 +88,16 @@ class Queue(TaskSource[Job]):
         self.maxsize = maxsize
 
     @sync_and_async
+    @normalize_arguments
     def put(
         self,
         item: Any,
         block: bool = True,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         *,
         id: str | None = None,
-        delay: float = 0,
+        delay: Duration = 0,
+        timeout_s: Duration | None = None,
     ) -> WaitGenerator[bool]:
         """Add a job. If the queue is full, wait for space and raise `queue.Full` after ``timeout`` seconds.
 
@@ -104,14 +107,16 @@ class Queue(TaskSource[Job]):
         return bool((yield from self._put([item], block, timeout, None if id is None else [id], delay)))
 
     @sync_and_async
+    @normalize_arguments
     def put_many(
         self,
         items: Iterable[Any],
         block: bool = True,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         *,
         ids: Iterable[str] | None = None,
-        delay: float = 0,
+        delay: Duration = 0,
+        timeout_s: Duration | None = None,
     ) -> WaitGenerator[int]:
         """Add several jobs atomically and return how many are new.
 
@@ -121,14 +126,14 @@ class Queue(TaskSource[Job]):
         return (yield from self._put([*items], block, timeout, None if ids is None else [*ids], delay))
 
     def _put(
-        self, items: list[Any], block: bool, timeout: float | None, ids: list[str] | None, delay: float
+        self, items: list[Any], block: bool, timeout: Duration | None, ids: list[str] | None, delay: Duration
     ) -> WaitGenerator[int]:
         limit = check_timeout(timeout) if block else 0
         extra_args: tuple[Any, ...] = ()
         if ids is not None or delay:
             self._require_failure_tracking("ids and delays")
             _check_ids(items, ids)
-            check_delay(delay)
+            check_delay(delay := to_seconds(delay))
             extra_args = ids or (), delay
         response = yield from request(
             self._coordinator,
@@ -152,7 +157,10 @@ class Queue(TaskSource[Job]):
         return wait, True, self._ttl, [*finished], *((self._attempts or 0,) if self.knows_failures else ())
 
     @sync_and_async
-    def take(self, block: bool = True, timeout: float | None = None) -> WaitGenerator[Job]:
+    @normalize_arguments
+    def take(
+        self, block: bool = True, timeout: Duration | None = None, *, timeout_s: Duration | None = None
+    ) -> WaitGenerator[Job]:
         """Take the oldest job, waiting for one if necessary. Raise `queue.Empty` after ``timeout`` seconds."""
         job = yield from self._next_task(check_timeout(timeout) if block else 0)
         if job is None:
@@ -160,7 +168,10 @@ class Queue(TaskSource[Job]):
         return job
 
     @sync_and_async
-    def get(self, block: bool = True, timeout: float | None = None) -> WaitGenerator[Any]:
+    @normalize_arguments
+    def get(
+        self, block: bool = True, timeout: Duration | None = None, *, timeout_s: Duration | None = None
+    ) -> WaitGenerator[Any]:
         """Remove the oldest job and return its value. Raise `queue.Empty` as `take` does.
 
         The job is lost if this process exits before finishing the work. Use `take` to prevent that. With

@@ -33,6 +33,7 @@ from rayraft.machine.coordination.pools import CLOSED
 from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, DONE, FAILED
 from rayraft.machine.coordination.schedules import CATCH_UP_TICKS, RUN_PREFIX, TICK, Definition
 from rayraft.machine.coordination.workflows import Submission
+from rayraft.parameters import Duration, normalize_arguments
 
 log = logging.getLogger("rayraft")
 MISSED_TICK_POLICIES: Final = "latest", "skip", "all"
@@ -53,7 +54,7 @@ class Scheduler:
     timezone: str
     missed: str
     overlap: str
-    timeout: float | timedelta | None
+    timeout: float | timedelta | None  # only earlier versions stored a timedelta
     call: Call
     created: float | None = None  # ticks count from this time; if None, from the first execution
 
@@ -152,13 +153,15 @@ class Schedule:
         self._call = None if function is None else (function, args, kwargs)
         self._run = Flow(coordinator, RUN_PREFIX + name)
 
+    @normalize_arguments
     def start(
         self,
         *,
         timezone: str = "UTC",
         missed: str = "latest",
         overlap: str = "allow",
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
+        timeout_s: Duration | None = None,
     ) -> Schedule:
         """Create the schedule, or update its expression, options, code and arguments. Return the schedule.
 
@@ -168,6 +171,7 @@ class Schedule:
                 ``"all"`` starts each one, and ``"skip"`` drops those that are more than a minute late.
             overlap: With ``"skip"``, a tick is dropped while the previous run is unfinished.
             timeout: The timeout for each run. See `Flow.options`.
+            timeout_s: Another name for ``timeout``.
         """
         if self._cron is None or self._call is None:
             raise BadCall("to start a schedule, write rayraft.Schedule(coordinator, name, cron, function).start()")

@@ -9,7 +9,6 @@ import os
 import sys
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable, Iterator
-from datetime import timedelta
 from difflib import get_close_matches
 from types import FrameType, MethodType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
@@ -23,6 +22,7 @@ from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.results import StepResult, completion_order
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.parameters import Duration, merge_synonyms, normalize_arguments, to_seconds
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -173,23 +173,26 @@ def step(
     *,
     retries: int = 0,
     spill_dir: Directory = None,
-    timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
     non_retryable: Errors = (),
     max_attempts: int | None = None,
-    interval_seconds: float | None = None,
+    interval_seconds: Duration | None = None,
     backoff_rate: float | None = None,
+    timeout_s: Duration | None = None,
     **resources: Any,
 ) -> Callable[[Callable[Arguments, Value]], StepFunction[Arguments, Value]]: ...
+@normalize_arguments
 def step(
     function: Callable[..., Any] | None = None,
     *,
     retries: int = 0,
     spill_dir: Directory = None,
-    timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
     non_retryable: Errors = (),
     max_attempts: int | None = None,
-    interval_seconds: float | None = None,
+    interval_seconds: Duration | None = None,
     backoff_rate: float | None = None,
+    timeout_s: Duration | None = None,
     **resources: Any,
 ) -> Any:
     """Mark a function as a workflow step (see `Flow`). A run executes it once and records its outcome.
@@ -213,6 +216,7 @@ def step(
             ``backoff_rate`` is given.
         backoff_rate: The factor by which ``interval_seconds`` grows with each retry, up to ten minutes or
             ``interval_seconds``, whichever is longer. Default: 2.
+        timeout_s: Another name for ``timeout``.
         resources: Options for the Ray task, as in ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
     """
     given = {"spill_dir": spill_dir, "timeout": timeout, "non_retryable": non_retryable, "max_attempts": max_attempts}
@@ -235,6 +239,8 @@ def step(
 def _check_options(given: dict[str, Any]) -> dict[str, Any]:
     """Validate step options and return them in their stored form. Raise BadCall if they are invalid."""
     options = {**given}
+    if "timeout_s" in options:  # from `StepFunction.options`, where an omitted timeout differs from None
+        options["timeout"] = merge_synonyms("timeout", options.get("timeout"), "timeout_s", options.pop("timeout_s"))
     for name in options.keys() - {*STEP_OPTION_NAMES, *RAY_TASK_OPTION_NAMES}:
         similar = get_close_matches(name, [*STEP_OPTION_NAMES, *RAY_TASK_OPTION_NAMES], 1, 0.5)
         raise BadCall(
@@ -248,8 +254,8 @@ def _check_options(given: dict[str, Any]) -> dict[str, Any]:
         if "retries" in options:
             raise BadCall("a step takes retries= or max_attempts=, not both: max_attempts is retries + 1")
         options["retries"] = options.pop("max_attempts") - 1
-    if isinstance(options.get("timeout"), timedelta):
-        options["timeout"] = options["timeout"].total_seconds()
+    for name in options.keys() & {"timeout", "interval_seconds"}:
+        options[name] = to_seconds(options[name])
     for name, lowest, highest in (("timeout", 0.001, 1e9), ("interval_seconds", 0, 1e9), ("backoff_rate", 1, 1000)):
         value = options.get(name)
         if value is not None and (type(value) not in (int, float) or not lowest <= value <= highest):
@@ -308,7 +314,10 @@ def wait(steps: Iterable[Any]) -> list[Any]:
     return [each.result() for each in _as_futures("wait", given)]
 
 
-def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> Iterator[Awaitable]:
+@normalize_arguments
+def as_completed(
+    steps: Iterable[Awaitable], timeout: Duration | None = None, *, timeout_s: Duration | None = None
+) -> Iterator[Awaitable]:
     """Yield remote steps or runs as they finish. A replay yields them in the same order.
 
     Raise TimeoutError if any are unfinished ``timeout`` seconds after this call. In a coroutine, use
@@ -319,7 +328,10 @@ def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> It
     return (given[at] for at in positions)
 
 
-def wait_first(steps: Iterable[Awaitable], timeout: float | None = None) -> Awaitable:
+@normalize_arguments
+def wait_first(
+    steps: Iterable[Awaitable], timeout: Duration | None = None, *, timeout_s: Duration | None = None
+) -> Awaitable:
     """Return the remote step or run that finishes first, with a result or an error. The others keep running.
 
     A replay returns the same one. Raise TimeoutError after ``timeout`` seconds.

@@ -21,6 +21,7 @@ from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
+from rayraft.parameters import Duration
 
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
 # Sources with a `TaskSource._expire_prefetched` call scheduled.
@@ -118,7 +119,7 @@ class TaskSource(Primitive, Generic[TaskT]):
     command = ""  # the coordinator command that takes a task
     _task: type[TaskT]
 
-    def __init__(self, coordinator: Handle, name: str, ttl: float | None, attempts: int | None) -> None:
+    def __init__(self, coordinator: Handle, name: str, ttl: Duration | None, attempts: int | None) -> None:
         super().__init__(coordinator, name)
         if attempts is not None and not (isinstance(attempts, int) and attempts > 0):
             raise BadCall(f"attempts must be a positive integer, or None for no limit, not {attempts!r}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import tempfile
 from pathlib import Path
 
 from rayraft.errors import BadConfiguration
@@ -17,8 +17,9 @@ def prepare_output_directory(directory: Path, *verdicts: str) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         for name in verdicts:
             (directory / name).unlink(missing_ok=True)
+        tempfile.TemporaryFile(dir=directory).close()  # permissions prove nothing for root
     except OSError as error:
         problem = "it is a file" if isinstance(error, FileExistsError) else error.strerror
-        raise BadConfiguration(f"cannot write the report to {directory}: {problem}. Choose another path") from error
-    if not os.access(directory, os.W_OK):
-        raise BadConfiguration(f"cannot write the report to {directory}: choose a writable directory")
+        raise BadConfiguration(
+            f"cannot write the report to {directory}: {problem}. Choose a writable directory"
+        ) from error

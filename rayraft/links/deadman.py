@@ -17,11 +17,10 @@ from collections import defaultdict
 
 from rayraft.links.tls import AnySocket
 
-_CLOSE_RANGE, _UNSHARE, _MAX_DESCRIPTOR = (
-    436,
-    2,
-    0xFFFFFFFF,
-)  # the system call number, its flag, and the highest file descriptor
+# The system call number, its flag, and the highest file descriptor.
+_CLOSE_RANGE = 436
+_UNSHARE = 2
+_MAX_DESCRIPTOR = 0xFFFFFFFF
 
 
 class DeadManSwitch:

@@ -122,10 +122,9 @@ class Hub:
         self._key, self._local_party = b"", LinkParty(0, 0)
         self._wakeup_sender, self._wakeup_receiver = socket.socketpair()
         self._wakeup_pending = False
-        self._last_arrival_at, self._average_arrival_gap = (
-            0.0,
-            MAX_GAP_SECONDS,
-        )  # time of the last arrival, and the average gap
+        # Time of the last arrival, and the average gap.
+        self._last_arrival_at = 0.0
+        self._average_arrival_gap = MAX_GAP_SECONDS
         for sock in (self._wakeup_sender, self._wakeup_receiver):
             sock.setblocking(False)
         self._register(self._wakeup_receiver, self._drain_wakeups)

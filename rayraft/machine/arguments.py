@@ -19,6 +19,7 @@ PICKLE_PROTOCOL = 5
 PLAIN_TYPES: frozenset[type] = frozenset({int, str, bytes, float, bool, type(None)})  # immutable and fast to pickle
 # Per method, the arguments that only clients unpickle, by position and by name. True seals the values of a dict.
 SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
+_NO_ARGUMENT = ""  # seals nothing, but marks a method as one of a built-in store
 _STRING_KEY_TYPES = frozenset({str})
 
 
@@ -28,6 +29,22 @@ def is_flat_container(value: Any, plain: frozenset[type] = PLAIN_TYPES) -> bool:
     if kind is dict:
         return _STRING_KEY_TYPES.issuperset(map(type, value)) and plain.issuperset(map(type, value.values()))
     return kind is list and plain.issuperset(map(type, value))
+
+
+def sealed_arguments(cls: type) -> SealedArguments:
+    """Return the arguments that nodes keep pickled for a built-in store, whose methods never read them.
+
+    A subclass may read the values, so it seals none. Its inherited methods are still listed, which makes clients
+    validate their ``ttl``, unless it overrides `KeyValue.put` and may give ``ttl`` another meaning.
+    """
+    store: Any = next((base for base in cls.__mro__ if "__rayraft_sealed__" in vars(base)), None)
+    if store is None:
+        return {}
+    arguments: SealedArguments = store.__rayraft_sealed__
+    if store is cls:
+        return arguments
+    inherited = [name for name in arguments if getattr(cls, name) is getattr(store, name)]
+    return {name: {_NO_ARGUMENT: False} for name in inherited} if "put" in inherited else {}
 
 
 def seal_argument(method: str, name: int | str, argument: Any, sealed: Mapping[int | str, bool]) -> Any:

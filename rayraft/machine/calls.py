@@ -11,6 +11,7 @@ import io
 import pickle
 from collections import ChainMap, deque
 from collections.abc import Mapping
+from numbers import Real
 from types import FunctionType
 from typing import Any, ClassVar, NamedTuple
 
@@ -32,7 +33,9 @@ from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads_call, loads_result
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import gil_yielding_stream
+from rayraft.parameters import to_seconds
 
+MAX_TTL_SECONDS = 10**9  # the limit of `rayraft.after`
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
 FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore
 REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
@@ -136,6 +139,14 @@ def _fits_msgpack(argument: Any) -> bool:
     return type(argument) in _INLINE_TYPES or is_flat_container(argument, _INLINE_TYPES)
 
 
+def ttl_seconds(ttl: Any) -> Any:
+    """Validate a key's TTL here, because the frozen source of `KeyValue` stores the value before it checks the TTL."""
+    seconds = to_seconds(ttl)
+    if not (isinstance(seconds, Real) and 0 <= float(seconds) < MAX_TTL_SECONDS):
+        raise BadCall(f"ttl must be None, a timedelta or seconds from 0 to under {MAX_TTL_SECONDS:,}, not {ttl!r}")
+    return seconds
+
+
 def encode_call(
     method: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Mapping[int | str, bool] = {}
 ) -> bytes:
@@ -146,6 +157,8 @@ def encode_call(
     if sealed and not is_plain:
         args = tuple(seal_argument(method, position, argument, sealed) for position, argument in enumerate(args))
         kwargs = {name: seal_argument(method, name, argument, sealed) for name, argument in kwargs.items()}
+        if kwargs.get("ttl") is not None:  # only a built-in store's methods have ``sealed``
+            kwargs["ttl"] = ttl_seconds(kwargs["ttl"])
     if is_plain or (not kwargs and all(map(_fits_msgpack, args))):
         try:
             return _encode_msgpack((method, *args))

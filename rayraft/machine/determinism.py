@@ -91,10 +91,9 @@ def find_first_divergence(founding: bytes, evidence: Evidence, *, timeout_s: flo
     apply the entries and hash the state at most `STATE_DIGESTS_PER_REPLAY` times. Raises CommandFailed if the replay
     fails or takes longer than ``timeout_s`` seconds.
     """
-    low, high = (
-        0,
-        sum(_count_commands(entry) for entry in evidence.entries),
-    )  # the states are equal after ``low`` commands
+    # The states are equal after ``low`` commands.
+    low = 0
+    high = sum(_count_commands(entry) for entry in evidence.entries)
     deadline = time.monotonic() + timeout_s
     while high:
         stride = max(1, -(-(high - low) // STATE_DIGESTS_PER_REPLAY))
@@ -262,9 +261,8 @@ def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[b
         elif machine.guard is not None and (mutations := machine.guard.mutations_by_query([pack_calls([encoded])])):
             raise StateDiverged(
                 f"the query {describe_command(encoded)} changed the object ({', '.join(mutations[call.method])}). A "
-                "query runs "
-                "on only one node, so it must not change anything. Mark it with @rayraft.command, or make it work "
-                "on a copy"
+                "query runs on only one node, so it must not change anything. Mark it with @rayraft.command, or make "
+                "it work on a copy"
             )
     before = machine.digest()
     machine.restore(io.BytesIO(save_to_bytes(machine.save)))

@@ -62,6 +62,9 @@ def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any)
     Exceptions from the method are logged on the nodes. Outside a group, such as in a test of the plain class, the
     method is never called.
 
+    Unlike other durations, ``seconds`` cannot be a `timedelta`: pass ``delay.total_seconds()``. A logged command that
+    failed for this reason must fail again when it is replayed.
+
     Raises BadCall in a query, or if the call cannot be serialized.
     """
     _check_method(method, "after(seconds, method, ...)")

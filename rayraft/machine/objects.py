@@ -15,7 +15,7 @@ import msgspec
 
 from rayraft.errors import ArchiveFenced, BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
 from rayraft.machine import shard_commands
-from rayraft.machine.arguments import PLAIN_TYPES, SealedArguments
+from rayraft.machine.arguments import PLAIN_TYPES, SealedArguments, sealed_arguments
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     PICKLE_PREFIX,
@@ -143,9 +143,7 @@ class ObjectMachine:
 
     @property
     def sealed(self) -> SealedArguments:
-        """The arguments that nodes keep pickled because the methods never read them. Subclasses do not inherit this."""
-        arguments: SealedArguments = vars(self.cls).get("__rayraft_sealed__", {})
-        return arguments
+        return sealed_arguments(self.cls)
 
     def _use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
         self._marked_methods = marked_methods(loaded.cls)

@@ -37,7 +37,7 @@ def describe_pause(status: Mapping[str, Any]) -> dict[str, Any]:
     return {**status, "doing": []} | ({"paused": PAUSED.removeprefix("paused: ")} if is_paused else {})
 
 
-def _workflows(obj: Any) -> Any:
+def workflows_of(obj: Any) -> Any:
     """Return the runs of a coordinator, or None if it has none or ``obj`` is another kind of object."""
     is_coordinator = any(
         cls.__name__ == "Coordinator" and cls.__module__.startswith("rayraft.") for cls in type(obj).__mro__
@@ -50,14 +50,14 @@ def _is_paused(flows: Any, name: str) -> bool:
 
 
 def count_paused_runs(obj: Any, prefix: str = "") -> int:
-    flows = _workflows(obj)
+    flows = workflows_of(obj)
     return 0 if flows is None else sum(name.startswith(prefix) and _is_paused(flows, name) for name in flows.resting)
 
 
 def pause_runs(obj: Any) -> None:
     """Pause every unfinished run. Raises ClassNotLoadable, which stops the node, rather than leave any running."""
     try:
-        if (flows := _workflows(obj)) is not None:
+        if (flows := workflows_of(obj)) is not None:
             # The original's workers may be alive, but they never take a run from this group.
             for ticket in [*flows.workers, *flows.asking, *flows.listeners, *flows.taken]:
                 flows.leave(ticket, obj)
@@ -90,7 +90,7 @@ def resume_runs(obj: Any, prefix: str, exact: bool, clock: float) -> int:
 
     ``clock`` is the caller's wall-clock time.
     """
-    if (flows := _workflows(obj)) is None:
+    if (flows := workflows_of(obj)) is None:
         return 0
     family = [name for name in flows.runs if (name == prefix if exact else name.startswith(prefix))]
     seen, count = {*family}, 0

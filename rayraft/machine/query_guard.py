@@ -248,9 +248,8 @@ class QueryGuard:
 
     def _mutation_warning(self, query: str) -> str:
         return (
-            f"the query {query} of {type(self._object).__name__} changes the object "
-            f"({self.mutating_queries[query]}). A query "
-            "runs on only one node, so its changes must be undone, which slows every call. Mark it with "
+            f"the query {query} of {type(self._object).__name__} changes the object ({self.mutating_queries[query]}). "
+            "A query runs on only one node, so its changes must be undone, which slows every call. Mark it with "
             "@rayraft.command, or make it read-only: defaultdict[key] adds a missing key, but defaultdict.get(key) "
             "does not"
         )

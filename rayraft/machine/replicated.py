@@ -77,11 +77,9 @@ class ReplicatedMachine:
             return []
         batch = decode_batch(entry.data)
         self.sessions.advance_time(batch.time)
-        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = (
-            self.sessions.time,
-            batch.founded,
-            batch.opened,
-        )
+        APPLY_CONTEXT.time = self.sessions.time
+        APPLY_CONTEXT.bootstrap_time = batch.founded
+        APPLY_CONTEXT.leader_validated_calls = batch.opened
         self.rows.limits_iteration = batch.limits_iteration
         if self.archive.attachment is not None:
             self.archive.log_bytes += len(entry.data)

@@ -62,10 +62,8 @@ def unpack_calls(packet: bytes) -> list[bytes]:
 
 
 def encode_request(session: int, number: int, answered: int, commands: Sequence[bytes]) -> bytes:
-    header, packet = (
-        _REQUEST_HEADER.pack(session, number, answered),
-        _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(commands)),
-    )
+    header = _REQUEST_HEADER.pack(session, number, answered)
+    packet = _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(commands))
     return b"".join((header, packet, *commands))
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll
+from rayraft.machine.archived_calls import ArchivedCall, envelop
+from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, encode
 
 
 class SparePoll(Poll, frozen=True, array_like=True):
@@ -22,3 +23,13 @@ def spare_poll(topic: str) -> SparePoll:
 
 
 decode_any_poll = msgspec.msgpack.Decoder(SparePoll).decode  # a regular poll decodes with ``spare`` set to False
+
+
+def without_spare_flag(data: bytes) -> bytes:
+    """Turn an encoded spare poll into one that gets an immediate response without events. Leave others unchanged."""
+    request = data.removeprefix(envelop(ArchivedCall.POLL))
+    try:
+        poll = decode_any_poll(request)
+    except msgspec.DecodeError:  # the replica rejects it
+        return data
+    return data.removesuffix(request) + encode(msgspec.structs.replace(poll, spare=False)) if poll.spare else data

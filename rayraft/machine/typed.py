@@ -15,11 +15,8 @@ Instance = TypeVar("Instance")
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from typing_extensions import Self
-
     from rayraft.client.handle import Handle
     from rayraft.client.results import Result
-    from rayraft.client.trace import Trace
 
     class BoundCall(Protocol[Parameters, Returned]):
         """A command or query of a handle."""
@@ -55,19 +52,6 @@ if TYPE_CHECKING:
         name: str  # writable, because the user's object may have its own
 
         def __init__(self) -> None: ...
-
-        def options(
-            self,
-            *,
-            timeout_s: float | None = None,
-            read: str | None = None,
-            max_staleness_s: float | None = None,
-            fence: Any = None,
-            trace: bool | Callable[[Trace], Any] | None = None,
-            durability: str | None = None,
-            in_parts: bool | None = None,
-        ) -> Self:
-            """Return a handle with different options. See `Handle.options`. ``in_parts`` applies to sharded objects."""
 
 else:
     HandleMembers = object

@@ -1,3 +1,9 @@
+"""The Raft algorithm, with no I/O, clock or threads. `rayraft.replica` drives it.
+
+Start with `ready.py`, the contract with the caller, then read `raft.py`. `elections.py`, `leader.py` and
+`membership.py` implement the main parts, and `types.py` defines the messages.
+"""
+
 from typing import TYPE_CHECKING
 
 from rayraft.lazy import lazy_attributes

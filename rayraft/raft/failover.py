@@ -56,11 +56,9 @@ class Failover:
     def begin(self, crashed: NodeId, start: float) -> None:
         """Schedule this node's campaign relative to ``start``, and offer a pre-vote to the first candidate."""
         raft, elections = self._raft, self._elections
-        self.expires_at, self.crashed_leader, self.crashed_leader_term = (
-            start + raft.config.election_timeout,
-            crashed,
-            raft.term,
-        )
+        self.expires_at = start + raft.config.election_timeout
+        self.crashed_leader = crashed
+        self.crashed_leader_term = raft.term
         self.pre_vote_rounds, self.peer_log_tails = 0, {}
         rivals = raft.configuration.all_voters() - frozenset(raft.configuration.witnesses) - {crashed}
         rank = sum(voter < raft.id for voter in rivals)

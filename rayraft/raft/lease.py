@@ -49,9 +49,8 @@ class StalenessBound:
         self.fresh_as_of(applied)
         if commit <= applied:
             self._fresh_as_of = max(self._fresh_as_of, moment)
-        elif (
-            self._unapplied_commit_index <= applied
-        ):  # otherwise keep the earlier bound, which is closer to being applied
+        elif self._unapplied_commit_index <= applied:
+            # Replace only an applied bound: an earlier one that is still pending is closer to being applied.
             self._unapplied_commit_index, self._unapplied_commit_time = commit, moment
 
     def fresh_as_of(self, applied: int) -> float:

@@ -386,13 +386,11 @@ class Raft:
         if new_vote or snapshot is not None:  # no message may reveal a term that is not yet persisted
             messages, messages_after = [], messages + messages_after
         must_sync = new_vote or bool(entries)
-        (
-            self._outgoing_messages,
-            self._messages_after_persist,
-            self._confirmed_reads,
-            self._rejected_reads,
-            self._snapshot_to_install,
-        ) = [], [], [], [], None
+        self._outgoing_messages = []
+        self._messages_after_persist = []
+        self._confirmed_reads = []
+        self._rejected_reads = []
+        self._snapshot_to_install = None
         return Ready(
             hard_state, entries, must_sync, snapshot, messages, messages_after, committed, reads, refused_reads
         )

@@ -32,6 +32,7 @@ from rayraft.errors import (
 )
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client import values
@@ -52,7 +53,13 @@ from rayraft.ray.names import (
 from rayraft.ray.operate import archive, members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import gather, result_of, terminate_actor
 from rayraft.ray.operate.backup import take_backup
-from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, independent_deadline, poll
+from rayraft.ray.operate.deadlines import (
+    check_not_negative,
+    deadline,
+    deadline_from_timeout_argument,
+    independent_deadline,
+    poll,
+)
 from rayraft.ray.operate.environments import NewEnvironment
 from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, serving_leader
 from rayraft.ray.operate.locations import record_members
@@ -153,8 +160,9 @@ class Cluster(GroupActors):
     def _cluster_id(self) -> str:
         return self._binding.cluster_id
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def supervision(self, timeout_s: float = 5.0) -> Supervision | Exception | None:
+    def supervision(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> Supervision | Exception | None:
         """Return the supervisor's recent actions and what it is waiting for, or the error if it does not respond.
 
         Return None if the group has no supervisor.
@@ -165,8 +173,9 @@ class Cluster(GroupActors):
         status: Supervision | Exception = result_of(supervisor.status.remote(*_supervisor_call_arguments(self._name)))
         return status
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> BackupHeader:
+    def backup(self, path: str | Path, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0) -> BackupHeader:
         """Back up the object to the file ``path`` without downtime, and return the backup's header.
 
         The file contains every command that was acknowledged before this call. `rayraft.restore` starts a new group
@@ -175,10 +184,11 @@ class Cluster(GroupActors):
         Raises BadConfiguration if ``path`` is a directory, NoQuorum, DiskFull or DiskFailed if the file cannot be
         written, or ArchiveUnavailable if it cannot be uploaded. No partial file is left behind.
         """
-        return take_backup(self, path, timeout_s=timeout_s)
+        return take_backup(self, path, timeout_s=to_seconds(timeout_s))
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def flush_archive(self, timeout_s: float = 60.0) -> None:
+    def flush_archive(self, timeout_s: Duration = 60.0, *, timeout: Duration = 60.0) -> None:
         """Wait until every command that was acknowledged before this call is in the archive.
 
         Raises ArchiveUnavailable after ``timeout_s`` seconds, ArchiveFenced, NoQuorum, or BadConfiguration if the group
@@ -192,6 +202,7 @@ class Cluster(GroupActors):
 
     # --- membership and leadership ------------------------------------------------------------------------------------
 
+    @normalize_arguments
     @deadline_from_timeout_argument
     def add_node(
         self,
@@ -200,7 +211,8 @@ class Cluster(GroupActors):
         machine: str | None = None,
         witness: bool = False,
         learner: bool = False,
-        timeout_s: float = 120.0,
+        timeout_s: Duration = 120.0,
+        timeout: Duration = 120.0,
     ) -> NodeId:
         """Start a new node, promote it to voter once it has caught up, and return its ID.
 
@@ -210,14 +222,16 @@ class Cluster(GroupActors):
             witness: Add a witness, which votes but stores no data.
             learner: Add a learner, which stores all data but does not vote.
             timeout_s: The time limit in seconds.
+            timeout: Another name for ``timeout_s``.
 
         Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. Node IDs are never
         reused, and neither is the directory of a failed attempt.
         """
         return members.add_member(self, members.NewNode(directory, machine), witness=witness, learner=learner)
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def remove_node(self, node: NodeId, *, timeout_s: float = 60.0) -> None:
+    def remove_node(self, node: NodeId, *, timeout_s: Duration = 60.0, timeout: Duration = 60.0) -> None:
         """Remove ``node`` from the group, even if it is down or is the leader.
 
         Its directory is kept but cannot be reused. Raises NoQuorum, or MembershipRefused, for example if too few of the
@@ -225,6 +239,7 @@ class Cluster(GroupActors):
         """
         members.remove_member(self, node)
 
+    @normalize_arguments
     @deadline_from_timeout_argument
     def replace_node(
         self,
@@ -232,7 +247,8 @@ class Cluster(GroupActors):
         *,
         directory: str | Path | None = None,
         machine: str | None = None,
-        timeout_s: float = 120.0,
+        timeout_s: Duration = 120.0,
+        timeout: Duration = 120.0,
     ) -> NodeId:
         """Replace ``node``, which may be down, with a new node, and return the new ID.
 
@@ -242,9 +258,15 @@ class Cluster(GroupActors):
         """
         return members.replace(self, members.NewNode(directory, machine, replaces=node, operator_requested=True))
 
+    @normalize_arguments
     @deadline_from_timeout_argument
     def set_members(
-        self, voters: Sequence[NodeId], *, learners: Sequence[NodeId] = (), timeout_s: float = 120.0
+        self,
+        voters: Sequence[NodeId],
+        *,
+        learners: Sequence[NodeId] = (),
+        timeout_s: Duration = 120.0,
+        timeout: Duration = 120.0,
     ) -> None:
         """Set the membership to exactly these nodes in a single change. All other nodes are removed.
 
@@ -252,20 +274,31 @@ class Cluster(GroupActors):
         """
         members.set_members(self, voters, learners)
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def transfer_leadership(self, to: NodeId, *, timeout_s: float = 30.0) -> None:
+    def transfer_leadership(self, to: NodeId, *, timeout_s: Duration = 30.0, timeout: Duration = 30.0) -> None:
         """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
         members.transfer_leadership(self, to)
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def prefer_leader(self, *nodes: NodeId, timeout_s: float = 30.0) -> None:
+    def prefer_leader(self, *nodes: NodeId, timeout_s: Duration = 30.0, timeout: Duration = 30.0) -> None:
         """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
         members.send_admin_request(self, PreferLeaders(list(nodes)))
 
     # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def upgrade(self, machine: ClassOf[Any], *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
+    def upgrade(
+        self,
+        machine: ClassOf[Any],
+        *,
+        ignore_unreachable: bool = False,
+        timeout_s: Duration = 120.0,
+        without_absent: bool = False,
+        timeout: Duration = 120.0,
+    ) -> int:
         """Replace the class without downtime, and return its version, which is 1 after the first upgrade.
 
         On every node, earlier calls run on the old class and later calls on the new one. The new class inherits the
@@ -276,18 +309,26 @@ class Cluster(GroupActors):
         If the group is stuck on a poison command, the new class applies that command.
 
         Raises UpgradeFailed, with nothing changed, if the class cannot be loaded, its migration raises, another upgrade
-        is in progress, or a node is unreachable and ``without_absent`` is False. After a CommandTimeout, the upgrade
-        may still take effect.
+        is in progress, or a node is unreachable and ``ignore_unreachable`` is False. After a CommandTimeout, the
+        upgrade may still take effect. ``without_absent`` is an older name for ``ignore_unreachable``.
         """
         self.look_again()
         upgrade = repairing.upgrade_stuck_group if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
-        version = upgrade(self, unwrap_user_class(machine), without_absent=without_absent)
+        version = upgrade(self, unwrap_user_class(machine), without_absent=ignore_unreachable)
         self._update_methods(newest_class_report(self.reports()))
         return version
 
+    @normalize_arguments
     @deadline_from_timeout_argument
     def skip_command(
-        self, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
+        self,
+        *,
+        ignore_unreachable: bool = False,
+        allow_acknowledged: bool = False,
+        timeout_s: Duration = 120.0,
+        without_absent: bool = False,
+        although_answered: bool = False,
+        timeout: Duration = 120.0,
     ) -> str:
         """Skip the poison command that the group is stuck on, and return its description.
 
@@ -295,28 +336,43 @@ class Cluster(GroupActors):
         whether it has applied the command.
 
         Args:
-            without_absent: Ignore unreachable nodes. If one of them has applied the command, that is undone.
-            although_answered: Skip the command even if it was applied before and may have been acknowledged.
+            ignore_unreachable: Ignore unreachable nodes. If one of them has applied the command, that is undone.
+            allow_acknowledged: Skip the command even if it was applied before and may have been acknowledged.
             timeout_s: The time limit in seconds.
+            without_absent: An older name for ``ignore_unreachable``.
+            although_answered: An older name for ``allow_acknowledged``.
+            timeout: Another name for ``timeout_s``.
 
         Raises NoQuorum, or RayraftError if the group is not stuck or has applied the command in the meantime.
         """
         stuck = repairing.skip_command(
-            self, without_absent=without_absent, although_answered=although_answered, timeout_s=timeout_s
+            self,
+            without_absent=ignore_unreachable,
+            although_answered=allow_acknowledged,
+            timeout_s=to_seconds(timeout_s),
         )
         return stuck.command
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def retry_command(self, *, timeout_s: float = 120.0) -> str:
+    def retry_command(self, *, timeout_s: Duration = 120.0, timeout: Duration = 120.0) -> str:
         """Retry the poison command that the group is stuck on, and return its description.
 
         Use this after repairing a library or a machine. Raises NoQuorum, or RayraftError if the group is not stuck or
         has skipped the command in the meantime.
         """
-        return repairing.retry_command(self, timeout_s=timeout_s).command
+        return repairing.retry_command(self, timeout_s=to_seconds(timeout_s)).command
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def scale(self, nodes: int, *, timeout_s: float = 600.0, on_progress: Progress = ignore_progress) -> Configuration:
+    def scale(
+        self,
+        nodes: int,
+        *,
+        timeout_s: Duration = 600.0,
+        on_progress: Progress = ignore_progress,
+        timeout: Duration = 600.0,
+    ) -> Configuration:
         """Resize the group to 1, 3, 5, 7 or 9 voters without downtime, and return the new configuration.
 
         New nodes catch up first, and then the membership changes atomically. Learners are promoted before new nodes are
@@ -336,18 +392,20 @@ class Cluster(GroupActors):
                 f"{self._name!r} is a shard of {whole!r}. Use rayraft.connect({whole!r}).cluster.reshard"
             )
         raise BadConfiguration(
-            f"{whole!r} is not sharded. To shard it, back it up and restore the backup under another name with "
+            f"{whole!r} is not sharded. To shard it, back it up and restore the backup into a new data_dir with "
             f"shards={shards} (or --shards {shards})"
         )
 
+    @normalize_arguments
     @deadline_from_timeout_argument
     def restart_nodes(
         self,
         *,
         allow_downtime: bool = False,
-        timeout_s: float = 600.0,
+        timeout_s: Duration = 600.0,
         on_progress: Progress = ignore_progress,
         runtime_env: Mapping[str, Any] | None = None,
+        timeout: Duration = 600.0,
     ) -> None:
         """Perform a rolling restart: restart the node processes one at a time, the leader last.
 
@@ -362,7 +420,8 @@ class Cluster(GroupActors):
         rolling.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         rolling.restart_supervisor(self, environment)
 
-    def shutdown(self, timeout_s: float = 30.0) -> None:
+    @normalize_arguments
+    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
         """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 
         Lagging nodes get a few seconds to catch up first. Raises GroupExists if any of the group's actors remain after
@@ -371,6 +430,7 @@ class Cluster(GroupActors):
         A group with an archive first uploads its last commands. If that fails for ``timeout_s`` seconds, the group
         still shuts down, and this raises ArchiveUnavailable.
         """
+        check_not_negative(timeout_s := to_seconds(timeout_s))
         failure = self._terminate(timeout_s, release=True)
         if failure is not None:
             raise ArchiveUnavailable(

@@ -10,6 +10,7 @@ import ray
 from rayraft.client.client import FORKED_MESSAGE
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.lazy import was_forked_from_ray
+from rayraft.ray.client.auto_init import guard_auto_init, is_direct_call_from_rayraft
 from rayraft.ray.client.connection import current_connection, disconnected_error, has_used_ray_client
 from rayraft.ray.private import is_ray_client, uses_default_connection
 
@@ -50,6 +51,16 @@ def record_ray_shutdown(*, finished: bool = False) -> None:
     """Record that Ray's shutdown has begun in this process, or that it has finished and Ray may be restarted."""
     global _shutting_down, _was_connected
     _shutting_down, _was_connected = not finished, True
+    guard_auto_init(_allows_auto_init, ray_shutdown_error)
+
+
+def _allows_auto_init() -> bool | None:
+    """Keep a thread that outlives a connection from starting a cluster, or joining whichever one Ray discovers."""
+    if current_connection() is not None:  # Ray Client has its own rule
+        return True
+    if ray.is_initialized():
+        return False  # the connection may close before Ray tests it
+    return None if is_direct_call_from_rayraft() else True
 
 
 def was_connected() -> bool:

@@ -77,10 +77,8 @@ class FlowWorker:
     def __init__(self, group: str) -> None:
         gc.freeze()  # each run leaves cycles, and collecting them need not scan Ray's modules
         self._group = group
-        self._slots, self._isolation_slots = (
-            threading.Semaphore(MAX_CONCURRENT_RUNS),
-            threading.Semaphore(MAX_ISOLATED_RUNS),
-        )
+        self._slots = threading.Semaphore(MAX_CONCURRENT_RUNS)
+        self._isolation_slots = threading.Semaphore(MAX_ISOLATED_RUNS)
         self._isolation_lock = threading.Lock()
         threading.Thread(target=self._main, name="rayraft-worker", daemon=True).start()
 

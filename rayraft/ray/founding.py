@@ -246,9 +246,8 @@ def check_initial_class(group: str, given: FoundingClass, recorded: Iterable[Fou
 
 def _wrong_class_error(group: str, known: FoundingClass, given: FoundingClass) -> BadConfiguration:
     return BadConfiguration(
-        f"{group!r} was bootstrapped with the class {_format_class(known)}, not {_format_class(given)}. Start "
-        "it with its initial "
-        "class, then change the class with handle.cluster.upgrade(NewClass)"
+        f"{group!r} was bootstrapped with the class {_format_class(known)}, not {_format_class(given)}. Start it with "
+        "its initial class, then change the class with handle.cluster.upgrade(NewClass)"
     )
 
 

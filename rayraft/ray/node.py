@@ -22,6 +22,7 @@ from rayraft.machine.code.fingerprint import Code, fingerprint_class
 from rayraft.machine.code.migration import NewAttributes, new_attributes
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.requests import Status, reply
+from rayraft.machine.spare_polls import without_spare_flag
 from rayraft.raft.types import NodeId
 from rayraft.ray.ends import which_ended
 from rayraft.ray.founding import (
@@ -152,9 +153,12 @@ class Node(Lifecycle):
 
     @in_concurrency_group("watch")
     def poll(self, data: bytes) -> bytes:
-        """Long-poll the event feed (`rayraft.machine.feed`), and return the encoded reply."""
+        """Long-poll the event feed (`rayraft.machine.feed`), and return the encoded reply.
+
+        Without a free slot, the client polls again after a backoff. Spare polls never wait, so they take no slot.
+        """
         with self._room_to_wait() as has_slot:
-            return self._ask("watch", data) if has_slot else reply(Status.BUSY)
+            return self._ask("watch" if has_slot else "watch_without_waiting", without_spare_flag(data))
 
     @contextlib.contextmanager
     def _room_to_wait(self) -> Iterator[bool]:
@@ -328,16 +332,13 @@ def _check_memory_for_upgrade(node: Node, pickled: int) -> None:
     if size < SMALL_STATE_BYTES:
         return
     # Until the pickle exists, use the object's size as an estimate for both pickles.
-    needed, free = (
-        replicas_on_machine(node) * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes()),
-        headroom() + pickled,
-    )
+    needed = replicas_on_machine(node) * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes())
+    free = headroom() + pickled
     if needed > free:
         raise UpgradeFailed(
             f"node {node._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
-            f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. "
-            "Add memory, or "
-            "shrink the object first"
+            f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. Add "
+            "memory, or shrink the object first"
         )
 
 

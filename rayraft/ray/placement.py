@@ -28,11 +28,9 @@ from rayraft.versions import between_versions
 MACHINE_LABEL = "rayraft.io/machine"  # ray start --labels rayraft.io/machine=NAME
 MACHINE_NAME_PLACEHOLDER = "{machine}"  # placeholder for the machine's name in a data directory
 NODE_ID_LABEL, NODE_GROUP_LABEL = "ray.io/node-id", "ray.io/node-group"
-ZONE_LABEL, MARKET_LABEL, ACCELERATOR_LABEL = (
-    "ray.io/availability-zone",
-    "ray.io/market-type",
-    "ray.io/accelerator-type",
-)
+ZONE_LABEL = "ray.io/availability-zone"
+MARKET_LABEL = "ray.io/market-type"
+ACCELERATOR_LABEL = "ray.io/accelerator-type"
 HEAD_RESOURCE = "node:__internal_head__"
 _SELECTOR_PATTERN = re.compile(r"(!?)(?:in\((.*)\)|(.*))")
 _LABEL_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")  # a name or value that Ray accepts

@@ -39,9 +39,8 @@ from rayraft.ray.survey_tasks import BackgroundSurvey, retire_disk_remotely
 REPLY_TIMEOUT_SECONDS = 5.0  # a node that takes longer to report counts as down
 OPERATION_TIMEOUT_SECONDS = 120.0
 REPLACEMENT_TIMEOUT_SECONDS = 600.0  # a snapshot may have to be sent first
-MOVE_TO_HEAD_DELAY_SECONDS = (
-    60.0  # how long to wait for a worker machine before a node of a serving group moves to the head
-)
+# How long to wait for a worker machine before a node of a serving group moves to the head.
+MOVE_TO_HEAD_DELAY_SECONDS = 60.0
 _DISK_DAMAGE_ERRORS = (LostDisk, WrongDirectory, DamagedLog, DamagedSnapshot)
 
 

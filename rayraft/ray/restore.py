@@ -23,6 +23,7 @@ from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.parting import check_reshardable
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import open_initial_class
@@ -55,6 +56,7 @@ log = logging.getLogger("rayraft")
 _RETRY_ADVICE = "empty the new group's directories on every machine, and restore the backup again"
 
 
+@normalize_arguments
 def restore(
     path: str | Path,
     machine: ClassOf[Any] | None = None,
@@ -70,10 +72,12 @@ def restore(
     allow_colocated: bool = False,
     supervise: bool = True,
     settings: Settings | None = None,
-    timeout_s: float = DEFAULT_TIMEOUT_S,
-    start_timeout_s: float = 120.0,
+    timeout_s: Duration = DEFAULT_TIMEOUT_S,
+    start_timeout_s: Duration = 120.0,
     at: str | datetime | float | None = None,
     archive: str | Path | Archive | None = None,
+    timeout: Duration = DEFAULT_TIMEOUT_S,
+    start_timeout: Duration = 120.0,
 ) -> Handle:
     """Start a new object from the backup or archive at ``path``, and return a handle once it is serving.
 
@@ -95,6 +99,7 @@ def restore(
     Raises DamagedBackup if the backup is damaged or lacks a shard, DamagedArchive, WrongArchive if the archive does not
     cover ``at``, ArchiveUnavailable, GroupExists, WrongDirectory, BadConfiguration or NoQuorum.
     """
+    timeout_s, start_timeout_s = to_seconds(timeout_s), to_seconds(start_timeout_s)
 
     def options_for(cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> StartOptions:
         rules = placement_of(placement, allow_colocated=allow_colocated)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from rayraft.client.config import ClientConfig
 from rayraft.errors import BadConfiguration
+from rayraft.parameters import Duration, fields_to_seconds
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import NodeId
 from rayraft.ray.process.priority import NICENESS
@@ -16,6 +18,16 @@ from rayraft.versions import stored_with
 MAX_NODES = 9
 ELECTION_TIMEOUTS_UNTIL_IDLE = 5  # a group counts as idle after this many election timeouts without work
 GROUP_SIZES = range(1, MAX_NODES + 1, 2)  # the valid numbers of voters
+_DURATION_FIELDS = (
+    "election_timeout",
+    "heartbeat_interval",
+    "standby_delay",
+    "replace_after",
+    "rebuild_after",
+    "restart_after",
+    "idle_heartbeat_interval",
+    "max_replay_time",
+)
 
 
 def invalid_group_size_error(nodes: object) -> BadConfiguration:
@@ -33,7 +45,7 @@ def check_ports(ports: object) -> None:
 @stored_with(17)
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Tuning options for a group's nodes. Durations are in seconds, and sizes are in bytes."""
+    """Tuning options for a group's nodes. Durations are seconds or a `timedelta`, and sizes are bytes."""
 
     # Followers start an election after one to two times this long without a message from the leader.
     election_timeout: float = 1.0
@@ -87,11 +99,42 @@ class Settings:
     # Whether leadership moves to a voter that would serve most calls clearly faster, such as one in the callers' zone.
     follow_workload: bool = True
 
+    if TYPE_CHECKING:  # the constructor also takes a timedelta, but the fields are always numbers
+
+        def __init__(
+            self,
+            election_timeout: Duration = ...,
+            heartbeat_interval: Duration = ...,
+            standby_delay: Duration = ...,
+            snapshot_entries: int = ...,
+            snapshot_bytes: int = ...,
+            snapshot_trailing: int = ...,
+            digest_entries: int = ...,
+            snapshot_trailing_bytes: int = ...,
+            snapshot_bytes_per_second: int = ...,
+            max_clock_drift: float | None = ...,
+            fsync: bool = ...,
+            channels: bool = ...,
+            niceness: int | None = ...,
+            replace_after: Duration | None = ...,
+            rebuild_after: Duration | None = ...,
+            restart_after: Duration | None = ...,
+            client: ClientConfig = ...,
+            links: bool = ...,
+            link_ports: tuple[int, int] | None = ...,
+            idle_heartbeat_interval: Duration | None = ...,
+            max_replay_time: Duration | None = ...,
+            follow_workload: bool = ...,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
+        fields_to_seconds(self, *_DURATION_FIELDS)
         for name in ("replace_after", "rebuild_after", "restart_after", "max_replay_time"):
             seconds = getattr(self, name)
             if seconds is not None and not seconds > 0:
                 raise BadConfiguration(f"{name} must be a positive number of seconds, or None for never, not {seconds}")
+        if not isinstance(self.follow_workload, bool):  # "False" would count as true
+            raise BadConfiguration(f"follow_workload must be True or False, not {self.follow_workload!r}")
         if self.link_ports is not None:
             check_ports(self.link_ports)
         if self.niceness is not None and not (isinstance(self.niceness, int) and -20 <= self.niceness < 20):

@@ -21,6 +21,8 @@ from rayraft.versions import between_versions
 
 
 class NodeState(enum.Enum):
+    """The lifecycle state of a node. Each value is the name in lowercase."""
+
     BLANK = "blank"  # its disk has no identity yet
     FORMATTED = "formatted"  # its identity is not sealed yet, because the group is bootstrapping
     RUNNING = "running"
@@ -88,28 +90,28 @@ class NodeSpec:
 @between_versions
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """The status that a node reports."""
+    """The status of one node: its process, its disk and its replica."""
 
-    node_id: NodeId
-    state: NodeState
-    error: RayraftError | None
+    node_id: NodeId  # unique in its group, and never reused
+    state: NodeState  # `RUNNING` on a healthy node
+    error: RayraftError | None  # why it has failed or diverged, or a warning about it
     identity: Identity | None
-    pid: int
-    directory: str
+    pid: int  # the ID of its process
+    directory: str  # its data directory
     methods: dict[str, bool]  # maps each method name to whether it is a command
-    host: str
-    rss_bytes: int
-    disk_bytes: int
-    replica: ReplicaStatus | None  # None unless the node is running
+    host: str  # the hostname of its machine
+    rss_bytes: int  # the resident memory of its process
+    disk_bytes: int  # the size of its data directory
+    replica: ReplicaStatus | None  # its Raft role and log indexes; None unless the node is running
     protocol: int = PROTOCOL_VERSION
-    home: Place = UNKNOWN_LOCATION
+    home: Place = UNKNOWN_LOCATION  # the machine that it is pinned to
     places: Mapping[NodeId, Place] = field(default_factory=dict)  # the node locations known to this node
     replaces: NodeId = NO_NODE
     machine: str = ""  # the name of the object's class
     version: int = 0  # the number of class upgrades applied
-    niceness: int = 0  # see `Settings.niceness`
+    niceness: int = 0  # the CPU priority of its process; see `Settings.niceness`
     callers: int = 0  # the number of processes with a link to this node; see `Settings.links`
-    # Seconds from opening the disk until its committed entries were reapplied, or None if still replaying.
+    # seconds from opening the disk until its committed entries were reapplied, or None if still replaying
     recovery: float | None = None
     initial: bytes = b""  # the digest of the initial object, during bootstrap
     oldest_protocol: int = OLDEST_PROTOCOL

@@ -18,6 +18,7 @@ from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.routing_table import Table
 from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.ray.binding import Binding
 from rayraft.ray.cluster import Cluster, Origin, stop_supervisor
 from rayraft.ray.flows import resume_workers
@@ -50,6 +51,7 @@ MAX_ARCHIVE_RESTARTS = 3  # a start is planned again if the archive turns out to
 MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
 
 
+@normalize_arguments
 def start(
     machine: ClassOf[Instance],
     *,
@@ -64,12 +66,14 @@ def start(
     allow_colocated: bool = False,
     supervise: bool = True,
     settings: Settings | None = None,
-    timeout_s: float = DEFAULT_TIMEOUT_S,
-    start_timeout_s: float = 120.0,
+    timeout_s: Duration = DEFAULT_TIMEOUT_S,
+    start_timeout_s: Duration = 120.0,
     upgrade: bool | None = None,
     create: bool = True,
     archive: str | Path | Archive | Literal[False] | None = None,
     takeover: bool = False,
+    timeout: Duration = DEFAULT_TIMEOUT_S,
+    start_timeout: Duration = 120.0,
 ) -> Instance:
     """Start a Raft group that replicates one instance of your class, and return a handle to it.
 
@@ -107,6 +111,8 @@ def start(
         takeover: Whether to restore from the archive even if a group in another cluster is still writing to it. That
             group is fenced, and the commands that it has not archived are lost. By default, this call waits for it.
             It also lets a copy of the group's disks continue the original's archive.
+        timeout: Another name for ``timeout_s``.
+        start_timeout: Another name for ``start_timeout_s``.
 
     Raises:
         BadConfiguration: An argument is invalid.
@@ -125,6 +131,7 @@ def start(
             different moments of a reshard.
         DamagedArchive: An object that the restore needs is missing or damaged.
     """
+    timeout_s, start_timeout_s = to_seconds(timeout_s), to_seconds(start_timeout_s)
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)

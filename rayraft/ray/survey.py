@@ -272,10 +272,8 @@ def examine(data_dir: str, *, insist: bool = False) -> Answer:
         int(match[1]) + 1 for name in _list_directory(data_dir) if (match := _SHARD_DIRECTORY_PATTERN.fullmatch(name))
     ]
     in_whole = any(map(_NODE_DIRECTORY_PATTERN.fullmatch, beside))
-    ground, later = (
-        check_storage(data_dir, used),
-        any(_SHARD_DIRECTORY_PATTERN.fullmatch(name) and name != Path(data_dir).name for name in beside),
-    )
+    ground = check_storage(data_dir, used)
+    later = any(_SHARD_DIRECTORY_PATTERN.fullmatch(name) and name != Path(data_dir).name for name in beside)
     return Answer(
         directories, ground, _nonstandard_directories(data_dir), max(shards, default=0), in_whole, other_shards=later
     )

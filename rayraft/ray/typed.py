@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from rayraft.machine.routing_table import Table
     from rayraft.machine.typed import Instance
+    from rayraft.parameters import Duration
     from rayraft.ray.cluster import Cluster
 
     ClassOf: TypeAlias = type[Instance] | ActorClass[Instance]
@@ -28,6 +29,6 @@ if TYPE_CHECKING:
 
         def table(self) -> Table: ...
 
-        def rebalance(self, *, timeout_s: float = ...) -> int: ...
+        def rebalance(self, *, timeout_s: Duration = ..., timeout: Duration = ...) -> int: ...
 
         def reshard(self, shards: int, **options: Any) -> None: ...  # type: ignore[override]

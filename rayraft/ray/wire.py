@@ -32,12 +32,10 @@ def check_version(group: str, newest: int, oldest: int, machine: str = "") -> No
         where = f" on {machine}" if machine else ""
         raise WrongVersion(
             f"the nodes of {group!r}{where} run a version of rayraft with "
-            f"{_describe_protocols(min(oldest, newest), newest)}, "
-            "which is incompatible with the version installed here, with "
-            f"{_describe_protocols(OLDEST_PROTOCOL, PROTOCOL_VERSION)}. Shut the group down with `rayraft "
-            f"shutdown {group}`, "
-            "install the same version everywhere, and restart it on its existing directories, which loses no data. "
-            "Alternatively, install the group's version here"
+            f"{_describe_protocols(min(oldest, newest), newest)}, which is incompatible with the version installed "
+            f"here, with {_describe_protocols(OLDEST_PROTOCOL, PROTOCOL_VERSION)}. Shut the group down with `rayraft "
+            f"shutdown {group}`, install the same version everywhere, and restart it on its existing directories, "
+            "which loses no data. Alternatively, install the group's version here"
         )
 
 

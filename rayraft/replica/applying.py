@@ -79,6 +79,8 @@ class EntryApplier:
             self._halt(outcome, index)
             return []
         notes.applied = index
+        if not usual and index == notes.suspect:
+            self._crash_marker.record_survival()
         return outcome
 
     def _apply_crashed_or_repaired_entry(self, entry: Entry) -> Replies | HaltReason:
@@ -103,8 +105,6 @@ class EntryApplier:
         replies = apply_call_by_call(self._machine, entry, skipped, self._crash_marker.begin_call)
         self._crash_marker.clear_current_call()
         self._applied_repairs.update(repairs)
-        if is_suspect:
-            self._crash_marker.record_survival()
         return replies
 
     def _is_blocked(self, index: int) -> bool:

@@ -38,9 +38,8 @@ class CallByCallMachine:
     ) -> None:
         self._machine = machine
         self._packets = [request_packet(request) for request in decode_batch(entry.data).requests]
-        self._next_request_position = (
-            0  # a lower bound for the next request, since some requests never reach the object
-        )
+        # A lower bound for the next request, since some requests never reach the object.
+        self._next_request_position = 0
         self._skipped_positions = skipped
         self._before_call = begin
         self.tracebacks: dict[int, str] = {}

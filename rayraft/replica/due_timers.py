@@ -12,9 +12,8 @@ from rayraft.replica.clock import TurnClock
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 
-LOG_TIME_CHECKPOINT_SECONDS = (
-    10.0  # while timers are pending, a restart of all nodes sets log time back by at most this much
-)
+# While timers are pending, a restart of all nodes sets log time back by at most this much.
+LOG_TIME_CHECKPOINT_SECONDS = 10.0
 
 
 class ScheduledCallProposer:

@@ -31,9 +31,8 @@ from typing import Final
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.headroom import headroom
 
-CHILD_NICE_INCREMENT = (
-    5  # added to the parent's; under contention the child gets a third of its share, enough to finish in time
-)
+# Added to the parent's niceness; under contention the child gets a third of its share, enough to finish in time.
+CHILD_NICE_INCREMENT = 5
 MAX_LOCK_WAIT_SECONDS = 60.0  # seconds to wait for other children on the machine, so a hung one cannot block the rest
 POLL_SECONDS = 0.02  # seconds
 MAX_PAGE_COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks

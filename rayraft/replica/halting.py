@@ -14,9 +14,8 @@ from rayraft.replica.applying import EntryApplier
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 
-STUCK_LEADER_WAIT_ELECTION_TIMEOUTS = (
-    3  # election timeouts that a stuck leader waits to learn which other nodes are stuck
-)
+# Election timeouts that a stuck leader waits to learn which other nodes are stuck.
+STUCK_LEADER_WAIT_ELECTION_TIMEOUTS = 3
 
 
 class HaltedNodeRecovery:

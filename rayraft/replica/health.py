@@ -31,9 +31,8 @@ class Halt:
     index: int
     halted_since: float  # when the node halted or became leader, whichever is later
     next_index_to_apply: int  # the next entry to apply while the reason is BEHIND
-    rebuild_snapshot: SnapshotMeta | None = (
-        None  # the snapshot to rebuild from, once it is complete and durable on this node
-    )
+    # The snapshot to rebuild from, once it is complete and durable on this node.
+    rebuild_snapshot: SnapshotMeta | None = None
     keeps_existing_state: bool = False  # whether the node continues with its existing state
     snapshot_requested_at: float = NEVER  # when this node last requested a snapshot
     # The nodes that have requested a snapshot from this node during the halt, and when.

@@ -22,9 +22,8 @@ from rayraft.replica.forked import fork_count, has_live_child
 HUGE_PAGE_BYTES: Final = 2 << 20
 MIN_RESIDENT_FRACTION: Final = 15 / 16  # Python leaves the end of each 1 MiB arena unused
 COLLAPSE_THREAD_NICENESS: Final = 10
-COLLAPSE_PAUSE_SECONDS: Final = (
-    0.001  # seconds to sleep after each page, since page faults in other threads block during a collapse
-)
+# Seconds to sleep after each page, since page faults in other threads block during a collapse.
+COLLAPSE_PAUSE_SECONDS: Final = 0.001
 MAX_CONSECUTIVE_FAILURES: Final = 16  # consecutive failures after which the rest of a region is skipped
 RECOLLAPSE_AFTER_SECONDS: Final = 10.0  # seconds between calls to `prepare` after which memory is collapsed again
 THP_SETTING_FILE: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")

@@ -33,9 +33,8 @@ class LogTime:
         founded: int,
     ) -> None:
         self._raft, self._machine, self._health, self._clock = raft, machine, health, clock
-        self.bootstrap_time = (
-            founded  # the bootstrap time (see `cluster_creation_time`), stored next to the time in each entry
-        )
+        # The bootstrap time (see `cluster_creation_time`), stored next to the time in each entry.
+        self.bootstrap_time = founded
         self._wall_clock = time_of_day
         self._term = 0  # the term in which the log time was ``_base_log_time``
         self._base_log_time = 0

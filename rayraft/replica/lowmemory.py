@@ -18,9 +18,8 @@ from rayraft.storage.protocol import SnapshotStore
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-C_PICKLER_MEMORY_FRACTION: Final = (
-    0.7  # share of the headroom for the C pickler; the rest is for a retry with the compact memo
-)
+# Share of the headroom for the C pickler; the rest is for a retry with the compact memo.
+C_PICKLER_MEMORY_FRACTION: Final = 0.7
 # Bytes that a save may always allocate, since a small state causes no memory pressure.
 MIN_MEMORY_BUDGET_BYTES: Final = 16 << 20
 
@@ -74,9 +73,7 @@ class _MemoryLimitedWriter(io.RawIOBase):
             grown = heap_bytes() - self._initial_heap_bytes
             if grown > MIN_MEMORY_BUDGET_BYTES and (grown > self._memory_budget_bytes or headroom() < 0):
                 raise MemoryError(
-                    f"pickling needs more than the {format_megabytes(grown)} that were free "
-                    "below the OOM threshold. Give "
-                    ""
-                    "the node more memory, or make the object smaller"
+                    f"pickling needs more than the {format_megabytes(grown)} that were free below the OOM threshold. "
+                    "Give the node more memory, or make the object smaller"
                 )
         return self._target.write(data)

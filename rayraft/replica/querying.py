@@ -61,9 +61,8 @@ class PreparedQuery(msgspec.Struct):
 
     packet: bytes
     wrong_shard_status: Status = Status.WRONG_SHARD  # the status to return if another shard owns the keys
-    reply_prefix_and_suffix: tuple[bytes, bytes] | None = (
-        None  # the bytes before the size of the results, and after the results
-    )
+    # The bytes before the size of the results, and after the results.
+    reply_prefix_and_suffix: tuple[bytes, bytes] | None = None
 
     def reply(self, results: bytes) -> bytes:
         if self.reply_prefix_and_suffix is None:
@@ -153,9 +152,8 @@ class QueryRunner:
         self._standby = Standby(INLINE_QUERY_TIME_FRACTION * raft.config.election_timeout)
         self.run_event_loop: TakeOver | None = None  # set by the loop's owner; without it, a slow query blocks the node
         self._running: RunningQuery | None = None
-        self._turn_start = self._query_seconds_this_turn = (
-            0.0  # the start of the last turn, and the time spent on queries in it
-        )
+        # The start of the last turn, and the time spent on queries in it.
+        self._turn_start = self._query_seconds_this_turn = 0.0
         self._slow_methods: set[str] = set()
         self._trusted_fast_until: dict[str, float] = {}  # method -> time until which it is not suspected
         self.deferred_queries: dict[int, DeferredQuery] = {}  # by ticket, oldest first; call `advance` while not empty

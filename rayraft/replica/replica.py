@@ -331,6 +331,13 @@ class Replica:
         else:
             self._watch_handler.subscribe(poll, answer, link)
 
+    def watch_without_waiting(self, poll: bytes, answer: ReplyCallback) -> None:
+        """Like `watch`, but reply BUSY if there are no events yet and no lease is due for renewal."""
+        self.watch(poll, answer, token := object())
+        for watcher in self._watch_handler.drop_polls_for_link(token):
+            if not self._watch_handler.renew_lease_if_due(watcher):
+                answer(reply(Status.BUSY))
+
     def drop_polls_for_link(self, link: object) -> None:
         """Drop the polls that arrived over a connection that has closed."""
         self._watch_handler.drop_polls_for_link(link)

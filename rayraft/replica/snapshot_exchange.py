@@ -69,9 +69,8 @@ class SnapshotExchange:
         snapshot = self._store.snapshot()
         if snapshot.index >= message.index:
             self._sender.start(InstallSnapshot(raft.term, raft.id, message.src, snapshot))
-        elif (
-            raft.log.applied >= message.index > self._compaction.unverified_snapshot_index
-        ):  # a pending snapshot may be too old
+        elif raft.log.applied >= message.index > self._compaction.unverified_snapshot_index:
+            # A pending snapshot may be too old.
             self._compaction.request_snapshot()
 
     def send_chunks(self, now: float) -> None:

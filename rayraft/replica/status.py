@@ -64,17 +64,17 @@ class Stuck:
 class ReplicaStatus:
     """The status of a replica: its log indexes and, on a leader, the match index of each follower."""
 
-    role: str
-    term: int
-    leader: NodeId
+    role: str  # its Raft role, such as "leader" or "follower"
+    term: int  # its current Raft term
+    leader: NodeId  # the leader's node ID, or 0 if it knows of none
     serves: bool  # whether it is the leader and has applied everything committed before its term
-    first_index: int
-    last_index: int
-    commit: int
-    applied: int
-    snapshot: int
-    match: dict[NodeId, int]
-    sessions: int
+    first_index: int  # the oldest entry in its log
+    last_index: int  # the newest entry in its log
+    commit: int  # the last entry that it knows to be committed
+    applied: int  # the last entry that it has applied
+    snapshot: int  # the last entry that its snapshot covers
+    match: dict[NodeId, int]  # on a leader, the last entry that each node has stored
+    sessions: int  # the number of client sessions
     counters: Counters
     configuration: Configuration  # the newest one in the log
     configuration_committed: bool

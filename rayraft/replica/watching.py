@@ -30,9 +30,8 @@ from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.querying import PreparedQuery, QueryRunner
 
-LONG_POLL_TIMEOUT_SECONDS = (
-    30.0  # an idle poll then gets an empty response, which shows the client that it is still served
-)
+# An idle poll then gets an empty response, which shows the client that it is still served.
+LONG_POLL_TIMEOUT_SECONDS = 30.0
 
 
 @dataclass(slots=True, eq=False)
@@ -76,6 +75,8 @@ class WatchHandler:
         self._polls_by_prefix: dict[int | None, dict[str, dict[WaitingPoll, None]]] = {None: {}}
         self._topic_index = TopicIndex()
         self.next_expiry = FOREVER  # when the next poll times out
+        self._renewed_processes: set[str] = set()  # served by `renew_lease_if_due` in this keepalive interval
+        self._next_renewals_at = 0.0
 
     @property
     def poll_count(self) -> int:
@@ -192,10 +193,27 @@ class WatchHandler:
                 self._remove_poll(watcher)
                 watcher.reply_callback(self._encode_response(watcher.poll, self._last_published_event, []))
 
-    def drop_polls_for_link(self, link: object) -> None:
-        """Drop the polls that arrived over a connection that has closed."""
-        for watcher in [watcher for watcher in self.waiting_polls if watcher.link is link]:
+    def renew_lease_if_due(self, watcher: WaitingPoll) -> bool:
+        """Respond to a poll that cannot wait, once per keepalive interval and process. Return whether it did.
+
+        Only a response renews the process's lease, but the client polls again at once, so responses must be rare.
+        """
+        if self._clock.turn_start >= self._next_renewals_at:
+            self._next_renewals_at = self._clock.turn_start + self._liveness.keepalive_interval
+            self._renewed_processes.clear()
+        process = polling_process_name(watcher.poll)
+        if not process or process in self._renewed_processes:
+            return False
+        self._renewed_processes.add(process)
+        watcher.reply_callback(self._encode_response(watcher.poll, self._services.feed.last_event_number, []))
+        return True
+
+    def drop_polls_for_link(self, link: object) -> list[WaitingPoll]:
+        """Drop the polls that arrived over a connection, and return them."""
+        dropped = [watcher for watcher in self.waiting_polls if watcher.link is link]
+        for watcher in dropped:
             self._remove_poll(watcher)
+        return dropped
 
     def reject_all(self, data: bytes) -> None:
         for watcher in list(self.waiting_polls):
@@ -204,10 +222,8 @@ class WatchHandler:
 
     def _add_poll(self, watcher: WaitingPoll) -> None:
         if not self.waiting_polls:
-            self._last_published_event, self._last_shard_move = (
-                self._services.feed.last_event_number,
-                self._services.shard.last_move,
-            )
+            self._last_published_event = self._services.feed.last_event_number
+            self._last_shard_move = self._services.shard.last_move
         self.waiting_polls[watcher] = None
         if polling_process_name(watcher.poll):
             self._keepalive_polls[watcher] = None

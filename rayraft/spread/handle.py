@@ -24,6 +24,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.shards import Elsewhere, encode_broadcast
+from rayraft.parameters import Duration, normalize_arguments
 from rayraft.spread.router import Router, Routing, SplittableCall
 from rayraft.versions import pickled_as, stored_with
 
@@ -32,9 +33,8 @@ _COMMON_TAG_HINT = "give them a common {tag}"
 
 def not_atomic_error(operation: str, groups: int) -> BadCall:
     return BadCall(
-        f"{operation}: its keys are in {groups} shards, so it cannot be applied atomically: "
-        f"{_COMMON_TAG_HINT}, or allow each shard "
-        "to apply its part independently with handle.options(in_parts=True)"
+        f"{operation}: its keys are in {groups} shards, so it cannot be applied atomically: {_COMMON_TAG_HINT}, or "
+        "allow each shard to apply its part independently with handle.options(chunked=True)"
     )
 
 
@@ -73,7 +73,7 @@ class ShardedHandle(Handle):
     """The handle for an object sharded with ``rayraft.start(..., shards=N)``.
 
     Use it like any `Handle`. Each shard orders its own commands, so there is no ordering or atomicity across shards. A
-    command with keys in several shards is rejected unless ``options(in_parts=True)`` allows each shard to apply its
+    command with keys in several shards is rejected unless ``options(chunked=True)`` allows each shard to apply its
     part independently. In that case, if a shard is unavailable, some parts may take effect while others do not. Keys
     with the same tag in braces, such as ``{ann}/name`` and ``{ann}/age``, are always in the same shard.
     """
@@ -127,17 +127,30 @@ class ShardedHandle(Handle):
                 return self._shard_handle(routing, number)
             router.wait_for_new_routing(routing, self._timeout_s)
 
-    def options(self, *, in_parts: bool | None = None, **options: Any) -> ShardedHandle:
-        """Return a handle with different settings: those of `Handle.options`, plus ``in_parts``.
+    @normalize_arguments
+    def options(
+        self,
+        *,
+        timeout_s: Duration | None = None,
+        max_staleness_s: Duration | None = None,
+        chunked: bool | None = None,
+        in_parts: bool | None = None,
+        timeout: Duration | None = None,
+        **options: Any,
+    ) -> ShardedHandle:
+        """Return a handle with different settings. See `Handle.options`.
 
-        With ``in_parts=True``, a command whose keys are in several shards is split among them and is not atomic.
+        With ``chunked=True``, a command whose keys are in several shards is split among them and is not atomic.
         """
-        in_parts = self._in_parts if in_parts is None else in_parts
+        # The settings are pickled with the handle, so they must have the form that earlier versions accept.
+        durations = {"timeout_s": timeout_s, "max_staleness_s": max_staleness_s}
+        options = {name: value for name, value in durations.items() if value is not None} | options
+        chunked = self._in_parts if chunked is None else chunked
         settings = (*self._settings, options) if options else self._settings
-        return ShardedHandle((), self._sharded_object, in_parts, self._router, settings)
+        return ShardedHandle((), self._sharded_object, chunked, self._router, settings)
 
     def batch(self) -> ShardedBatch:  # type: ignore[override]
-        """Return a `Batch`. All its keys must be in one shard, unless the handle has ``in_parts=True``."""
+        """Return a `Batch`. All its keys must be in one shard, unless the handle has ``chunked=True``."""
         return ShardedBatch(self)
 
     def close(self) -> None:
@@ -312,12 +325,12 @@ class MergedResult:
         """Return True if every shard has replied."""
         return all(result.done() for result in self._results)
 
-    def result(self, timeout_s: float | None = None) -> Any:
+    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         answers: list[Any] = []
         for result in self._results:
             try:
-                answers.append(result.result(timeout_s))
+                answers.append(result.result(timeout_s, timeout=timeout))
             except self._mergeable_errors as error:
                 answers.append(error)
         return self._merge(answers)
@@ -394,11 +407,11 @@ class AllShardsResult(MergedResult):
         )
         self._results = self._send()
 
-    def result(self, timeout_s: float | None = None) -> Any:
+    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         while True:
             try:
-                return super().result(timeout_s)
+                return super().result(timeout_s, timeout=timeout)
             except Elsewhere:
                 self._retry()
 
@@ -411,7 +424,7 @@ class AllShardsResult(MergedResult):
 
 
 class ShardedBatch:
-    """Commands for one shard, or several with ``in_parts``, that are sent when a ``with`` block exits."""
+    """Commands for one shard, or several with ``chunked``, that are sent when a ``with`` block exits."""
 
     def __init__(self, handle: ShardedHandle) -> None:
         self._handle = handle

@@ -1,3 +1,9 @@
+"""A node's persistent data: its log, snapshots, identity and state on disk, and the backup format.
+
+Start with `protocol.py`, the interface that a replica uses. `rocks.py` implements the log, `snapshots.py` stores
+snapshots, and `memory.py` has in-memory stores for tests.
+"""
+
 from typing import TYPE_CHECKING
 
 from rayraft.lazy import lazy_attributes

@@ -91,10 +91,8 @@ class RecoveryPlan:
 
     def explain(self) -> str:
         """Describe what is kept and what may be lost, so that an operator can decide."""
-        best, used = (
-            self.most_advanced_survivor,
-            ", ".join(str(s.directory) for s in self.survivors if s not in self.excluded_survivors),
-        )
+        best = self.most_advanced_survivor
+        used = ", ".join(str(s.directory) for s in self.survivors if s not in self.excluded_survivors)
         left_out = [survivor.node for survivor in self.excluded_survivors]
         not_used = (
             f"NOT USED: nodes {left_out}. That log does not list them as members, their disks are old copies, they "
@@ -106,9 +104,8 @@ class RecoveryPlan:
             "KEPT: every entry of that log, including those that were never acknowledged.\n"
             f"MAY BE LOST: acknowledged commands after index {best.last_index}, which only the lost nodes "
             f"{list(self.lost_voters)} had. There is no way to tell how many there were.\n"
-            f"{not_used if left_out else ''}"
-            f"The voters will be {list(self.configuration.voters)}. The lost nodes can never rejoin: even if their "
-            "disks are found, their directories will be rejected.\n"
+            f"{not_used if left_out else ''}The voters will be {list(self.configuration.voters)}. The lost nodes can "
+            "never rejoin: even if their disks are found, their directories will be rejected.\n"
             f"USED: {used}. List every surviving disk in this one call. To include disks on other machines, mount "
             "them, or copy them here and back afterwards. Recovering disks one at a time creates a separate group for "
             "each, and those groups can never be merged."

@@ -97,9 +97,8 @@ class RocksLogStore:
         # (index, kind) of entries of `CONFIGURATION_AND_REPAIR_KINDS`, including old ones.
         self._configuration_and_repair_entries: list[tuple[int, int]] = []
         self._last_written_point = self._last_synced_point = SyncPoint(0, 1, 0)
-        self._rocksdb_sequence = (
-            0  # RocksDB's latest sequence number; may exceed ``_last_written_point`` after a power loss
-        )
+        # RocksDB's latest sequence number; may exceed ``_last_written_point`` after a power loss.
+        self._rocksdb_sequence = 0
         self._write_count = 0
         # Its first item gets `sequence_number` after each sync, before anything is acknowledged (`host_watermark`).
         self.host_watermark: MutableSequence[int] = [0]
@@ -374,10 +373,8 @@ class RocksLogStore:
             )
         self._log_start = anchor
         result = self._scan()
-        self._last_index, self._configuration_and_repair_entries = (
-            result.last_index,
-            result.configuration_and_repair_entries,
-        )
+        self._last_index = result.last_index
+        self._configuration_and_repair_entries = result.configuration_and_repair_entries
         stored = self._get(HARD_STATE, records.decode_hard_state_record, self._last_index + 1)
         if stored is None:
             raise self._damage_error(self._last_index + 1, "the record of term and vote is missing")
@@ -402,8 +399,7 @@ class RocksLogStore:
             raise self._damage_error(
                 min(watermark.lowest_written_index, self._last_index + 1),
                 f"writes {last_write + 1}..{watermark.sequence_number} had been synced but are missing; the log was "
-                "acknowledged up "
-                f"to index {watermark.last_index} but ends at {self._last_index}",
+                f"acknowledged up to index {watermark.last_index} but ends at {self._last_index}",
             )
 
     def _scan(self) -> ScanResult:

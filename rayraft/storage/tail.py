@@ -68,9 +68,8 @@ class _EndOfIntactWrites:
     offset: int
     next_sequence: int | None  # the expected next sequence number; None if no file has an intact write
     later_files: Sequence[Path]
-    next_record_is_damaged: (
-        bool  # True: the next record is damaged. False: it is intact, but writes are missing before it
-    )
+    # True: the next record is damaged. False: it is intact, but writes are missing before it.
+    next_record_is_damaged: bool
 
 
 def has_intact_tail(database: Path) -> bool:

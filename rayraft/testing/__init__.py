@@ -1,4 +1,7 @@
-"""Test an application without Ray, using in-process replicated objects, restarts and a controllable clock."""
+"""Test an application without Ray, using in-process replicated objects, restarts and a controllable clock.
+
+Start with `sandbox.py`. `node.py` runs the replica, and `plugin.py` provides the pytest fixture.
+"""
 
 from rayraft.lazy import load_everything
 from rayraft.testing.sandbox import Sandbox

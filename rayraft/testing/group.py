@@ -12,8 +12,9 @@ from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError, StateDiverged
-from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.arguments import sealed_arguments
 from rayraft.machine.marks import marked_methods
+from rayraft.parameters import Duration, normalize_arguments
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.node import SESSION_LIFETIME_SECONDS, LocalNode, replica_execution_context
@@ -31,7 +32,7 @@ class LocalGroup:
         self.name, self.blueprint = name, blueprint
         self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
         self.queries = frozenset(marks) - self.commands
-        self.sealed: SealedArguments = vars(blueprint.cls).get("__rayraft_sealed__", {})
+        self.sealed = sealed_arguments(blueprint.cls)
         self.should_verify_replay = verify and not blueprint.is_builtin
         self.run_host = LocalWorkers(clock, self.connect)
         self._registry_key = secrets.token_hex(8)
@@ -64,11 +65,6 @@ class LocalGroup:
         """The client shared by all unpickled handles, and the reference that keeps it open."""
         client = self._new_client(ClientConfig())
         return client, client.hold()
-
-    @cached_property
-    def workflow_inspection_handle(self) -> Handle | None:
-        """The handle that the sandbox uses to inspect workflow runs, or None if this is not a coordinator."""
-        return self.connect() if "begin_run" in self.commands else None
 
     def operator(self) -> LocalCluster:
         return LocalCluster(self.name)
@@ -130,7 +126,8 @@ class LocalCluster:
     def __init__(self, name: str) -> None:
         self.name = name
 
-    def shutdown(self, timeout_s: float = 30.0) -> None:
+    @normalize_arguments
+    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
         """Do nothing, so that application cleanup code can run. The group stops when its sandbox closes."""
 
     def __getattr__(self, name: str) -> NoReturn:

@@ -9,12 +9,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 from queue import Empty, SimpleQueue
+from typing import cast
 
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.leader import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
 from rayraft.machine.archived_calls import ArchivedCall, envelop
+from rayraft.machine.coordination.workflows import Workflows
 from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.paused_runs import workflows_of
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, reply
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.ready import RaftConfig
@@ -136,6 +140,10 @@ class LocalNode:
         """Return the seconds until the next call scheduled with `rayraft.after`."""
         due = self._replica.machine.services.timers.next_due_time
         return inf if due is None else max(0.0, (due - self._log_time()) / 1000)
+
+    def workflows(self) -> Workflows | None:
+        """Return a coordinator's runs, or None if it has none or this is another kind of object."""
+        return cast("Workflows | None", workflows_of(cast(ReplicatedMachine, self._replica.machine).machine._object))
 
     def advance_log_time(self) -> None:
         """Append the current time to the log, so that queries see it, and run the timers that are due."""

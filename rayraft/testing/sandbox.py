@@ -6,7 +6,6 @@ import inspect
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from datetime import timedelta
 from math import inf
 from typing import TYPE_CHECKING, Any, cast, overload
 
@@ -15,22 +14,23 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.ray.names import check_group_name
 from rayraft.ray.starting import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.group import SANDBOX_CLOSED_MESSAGE, LocalGroup
+from rayraft.testing.idle import BusyRun
 from rayraft.testing.node import replica_execution_context
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
     from rayraft.ray.typed import ClassOf
 
-MAX_CLOCK_ADVANCE_YEARS = (
-    25  # the total that the clock can advance; below `rayraft.testing.node.SESSION_LIFETIME_SECONDS`
-)
+# The total that the clock can advance; below `rayraft.testing.node.SESSION_LIFETIME_SECONDS`.
+MAX_CLOCK_ADVANCE_YEARS = 25
 RUNNING_STEP_WAIT_SECONDS = 5.0  # how long `advance` waits for a running step
-# Runs count as idle after this many consecutive idle polls, since events may be in transit between threads.
+# Runs count as idle after this many consecutive idle polls, because their threads keep running during a poll.
 IDLE_POLLS, POLL_SECONDS = 3, 0.002
 _DEPLOYMENT_OPTIONS = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
 
@@ -53,6 +53,7 @@ class Sandbox:
         self._groups: dict[str, LocalGroup] = {}
         self._is_closed = False
 
+    @normalize_arguments
     def start(
         self,
         machine: ClassOf[Instance],
@@ -60,8 +61,9 @@ class Sandbox:
         name: str | None = None,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
+        timeout_s: Duration = DEFAULT_TIMEOUT_S,
         verify: bool = True,
+        timeout: Duration = DEFAULT_TIMEOUT_S,
         **deployment: Any,
     ) -> Instance:
         """Start an object, or connect to it if it is running, and return a handle, like `rayraft.start`.
@@ -73,12 +75,13 @@ class Sandbox:
             kwargs: Keyword arguments for ``__init__``.
             timeout_s: The timeout for calls through the handle, in real time.
             verify: Whether `restart` and `close` replay the log on a second object and compare the two.
+            timeout: Another name for ``timeout_s``.
             deployment: Other arguments of `rayraft.start`, such as ``nodes`` and ``data_dir``. They are ignored, except
                 for ``shards``, which is rejected.
         """
         self._check_open()
         _check_deployment(deployment)
-        check_timeout(timeout_s)
+        check_timeout(timeout_s := to_seconds(timeout_s))
         marked_methods(cls := unwrap_user_class(machine))
         check_group_name(name := cls.__name__ if name is None else name)
         if (group := self._groups.get(name)) is None:
@@ -92,21 +95,31 @@ class Sandbox:
         return cast("Instance", group.connect(timeout_s, getattr(deployment.get("settings"), "client", None)))
 
     @overload
-    def connect(self, name: str, *, timeout_s: float = ..., config: ClientConfig | None = ...) -> Handle: ...
+    def connect(
+        self, name: str, *, timeout_s: Duration = ..., config: ClientConfig | None = ..., timeout: Duration = ...
+    ) -> Handle: ...
     @overload
     def connect(
-        self, name: str, machine: ClassOf[Instance], *, timeout_s: float = ..., config: ClientConfig | None = ...
+        self,
+        name: str,
+        machine: ClassOf[Instance],
+        *,
+        timeout_s: Duration = ...,
+        config: ClientConfig | None = ...,
+        timeout: Duration = ...,
     ) -> Instance: ...
+    @normalize_arguments
     def connect(
         self,
         name: str,
         machine: Any = None,
         *,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
+        timeout_s: Duration = DEFAULT_TIMEOUT_S,
         config: ClientConfig | None = None,
+        timeout: Duration = DEFAULT_TIMEOUT_S,
     ) -> Any:
         """Return a new handle for an object in this sandbox, like `rayraft.connect`. Raises NoSuchGroup."""
-        check_timeout(timeout_s)
+        check_timeout(timeout_s := to_seconds(timeout_s))
         cls = None if machine is None else unwrap_user_class(machine)
         return check_handle_class(cls, self._group(name).connect(timeout_s, config))
 
@@ -124,7 +137,7 @@ class Sandbox:
         """Return the sandbox's wall-clock time: `time.time()` plus the time skipped by `advance`."""
         return self._clock.now()
 
-    def advance(self, seconds: float | timedelta = 0, *, minutes: float = 0, hours: float = 0, days: float = 0) -> None:
+    def advance(self, seconds: Duration = 0, *, minutes: float = 0, hours: float = 0, days: float = 0) -> None:
         """Advance the clock of all objects and workflows, and return once everything due has run.
 
         The clock stops at every timer along the way, so a periodic timer fires as often as it would in real time.
@@ -133,7 +146,7 @@ class Sandbox:
         """
         self._check_open()
         left = self._total_seconds(seconds, minutes, hours, days)
-        stuck: list[dict[str, int]] = []
+        stuck: set[BusyRun] = set()
         while True:
             due = self._wait_until_idle(stuck)
             with replica_execution_context():
@@ -145,9 +158,6 @@ class Sandbox:
                 left -= jump
                 for group in self._running_groups():
                     group.node.advance_log_time()
-            for group in self._running_groups():
-                if (handle := group.workflow_inspection_handle) is not None:
-                    group.run_host.report_clock(handle)
 
     def _running_groups(self) -> list[LocalGroup]:
         return [group for group in self._groups.values() if group.node.shutdown_error is None]
@@ -162,8 +172,8 @@ class Sandbox:
             ]
             return self.now() + min(waits, default=inf)
 
-    def _total_seconds(self, seconds: float | timedelta, minutes: float, hours: float, days: float) -> float:
-        parts = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds, minutes, hours, days
+    def _total_seconds(self, seconds: Duration, minutes: float, hours: float, days: float) -> float:
+        parts = to_seconds(seconds), minutes, hours, days
         for part in parts:
             if isinstance(part, bool) or not isinstance(part, (int, float)) or not part >= 0:
                 raise BadCall(
@@ -177,28 +187,27 @@ class Sandbox:
             )
         return span
 
-    def _wait_until_idle(self, stuck: list[dict[str, int]]) -> float:
+    def _wait_until_idle(self, stuck: set[BusyRun]) -> float:
         """Wait until every workflow is blocked on the clock or the test. Return the time of the next timer.
 
-        That time is read before the final poll, so a timer that fires afterwards is not skipped. ``stuck`` holds the
-        runs' progress at the previous timeout, so a blocked step is waited for only once.
+        That time is read before the final poll, so a timer that fires afterwards is not skipped. ``stuck`` collects the
+        runs that were busy at a timeout, so a blocked step is waited for only once.
         """
-        hosts = [
-            (group.run_host, handle)
-            for group in self._running_groups()
-            if (handle := group.workflow_inspection_handle) is not None
-        ]
         deadline, quiet, before = time.monotonic() + RUNNING_STEP_WAIT_SECONDS, 0, None
         while True:
             due = self._next_timer_time()
-            polls = [host.idle_status_and_progress(handle) for host, handle in hosts]
-            progress = [counters for _, counters in polls]
-            is_idle = progress == stuck or all(is_idle for is_idle, _ in polls)
-            quiet, before = quiet + 1 if is_idle and progress == before else 0, progress
+            with replica_execution_context():
+                polls = [
+                    group.run_host.poll(flows)
+                    for group in self._running_groups()
+                    if (flows := group.node.workflows()) is not None
+                ]
+            busy, progress = {run for runs, _ in polls for run in runs}, [counters for _, counters in polls]
+            quiet, before = quiet + 1 if busy <= stuck and progress == before else 0, progress
             if quiet == IDLE_POLLS or not any(progress):
                 return due
             if time.monotonic() > deadline:
-                stuck[:] = progress
+                stuck |= busy
                 return due
             time.sleep(POLL_SECONDS)
 

@@ -10,17 +10,15 @@ from contextlib import suppress
 from math import inf
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.features import features_of
-from rayraft.coordination.flows import FINISHED_STATES, Flows
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.recording import WAIT
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import execute_run, take_run_from_shared_pool
 from rayraft.errors import CommandTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.pools import SHARED_POOL
-from rayraft.machine.coordination.schedules import RUN_PREFIX
+from rayraft.machine.coordination.workflows import Workflows
 from rayraft.testing.clock import SandboxClock
+from rayraft.testing.idle import BusyRun, busy_runs, timer_deadlines
 
 CLOCK_POLL_SECONDS = 0.02  # how often a waiting run checks whether the clock has advanced
 THREAD_JOIN_TIMEOUT_SECONDS = 1.0  # time for runs to unwind on close; Python cannot interrupt a step that takes longer
@@ -37,6 +35,9 @@ class LocalWorkers(WorkflowBackend):
 
     def now(self) -> float:
         return self._clock.now()
+
+    def clock_report(self) -> None:
+        """Report nothing: log time follows the sandbox clock, and a report in transit during a jump would be wrong."""
 
     def seconds_to_wait(self, until: float) -> float:
         return min(super().seconds_to_wait(until), CLOCK_POLL_SECONDS)
@@ -76,45 +77,18 @@ class LocalWorkers(WorkflowBackend):
         """Return the executing runs, whether in a worker thread or in a thread that called `Flow.result`."""
         return [run for run in [*workflow_runtime.runs] if run.backend is self]
 
-    def report_clock(self, coordinator: Handle) -> None:
-        """Tell the schedules the time after a jump, because a worker's request may still carry the earlier time."""
-        if features_of(coordinator).schedules and coordinator.count_runs(RUN_PREFIX):
-            coordinator.report_clock(self.now())
-
     def seconds_until_next_timer(self) -> float:
         """Return the seconds until the next timer of a run that is not suspended."""
         now = self.now()
         return min(
-            (until - now for run in self._executing_runs() for until in _timer_deadlines(run) if until > now),
+            (until - now for run in self._executing_runs() for until in timer_deadlines(run) if until > now),
             default=inf,
         )
 
-    def idle_status_and_progress(self, coordinator: Handle) -> tuple[bool, dict[str, int]]:
-        """Return whether all runs are waiting for a timer, a message or each other, and their progress counters."""
-        counts, runs = Flows(coordinator).counts(), self._executing_runs()
-        all_here = not counts.get("waiting") and counts.get("working", 0) <= len(runs)
-        is_idle = all_here and all(self._is_run_idle(run, coordinator) for run in runs)
-        return is_idle, counts | {run.ticket: run.history.version for run in runs}
-
-    def _is_run_idle(self, run: RunExecution, coordinator: Handle) -> bool:
-        operations, pauses, timers = {**run.recorder.operations}, {**run.suspender.waits}, _timer_deadlines(run)
-        children = [name for key, name in [*run.awaited_runs.items()] if key not in run.history.entries]
-        if run.running_steps or run.stop_exception is not None or not run.history.is_settled:
-            return False
-        if not run.step_retry_times and any(operation.kind != WAIT for operation in operations.values()):
-            return False  # during a backoff, the other steps may be waiting for the retried step
-        # Its message has arrived.
-        if any(pause.awaits_message and key not in operations for key, pause in pauses.items()):
-            return False
-        states = [coordinator.runs(name, exact=True).get(name, {}).get("state") for name in children]
-        if any(state is None or state in FINISHED_STATES for state in states):
-            return False
-        return bool(timers or pauses or children) and min(timers, default=inf) > self.now()
-
-
-def _timer_deadlines(run: RunExecution) -> list[float]:
-    pauses = [pause.until for pause in [*run.suspender.waits.values()] if pause.until is not None]
-    return [*pauses, *run.suspender.timer_deadlines.values(), *run.step_retry_times.values()]
+    def poll(self, flows: Workflows) -> tuple[set[BusyRun], dict[str, int]]:
+        """Return the runs that are not waiting for a timer, a message or each other, and progress counters for all."""
+        runs = self._executing_runs()
+        return busy_runs(flows, runs, self.now()), flows.counts("") | {run.ticket: run.history.version for run in runs}
 
 
 def _execute_run(run: RunExecution) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import shlex
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -13,7 +14,7 @@ from rich.markup import escape
 from typer.core import TyperGroup
 
 from rayraft.cli.common import (
-    HELP_PANEL_BENCH_AND_TEST,
+    HELP_PANEL_ESSENTIALS,
     Function,
     app,
     build_help,
@@ -95,7 +96,7 @@ class BenchGroup(TyperGroup):
 
 
 bench = typer.Typer(cls=BenchGroup, invoke_without_command=True)
-app.add_typer(bench, name="bench", help=_bench_help_text(), rich_help_panel=HELP_PANEL_BENCH_AND_TEST)
+app.add_typer(bench, name="bench", help=_bench_help_text(), rich_help_panel=HELP_PANEL_ESSENTIALS)
 
 
 def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
@@ -266,7 +267,8 @@ def _run_on_simulated_machines(plan: Plan, count: int, cores: float) -> int:
     with emulated_machines(plan, count, cores) as machines:
         if not any(word.startswith("--data-dir") for word in words):
             words += ["--data-dir", str(machines.data)]  # this path is on each machine's own disk
-        return run_on_first_machine(machines, [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head])
+        command = [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head]
+        return run_on_first_machine(machines, command, shlex.join(["rayraft", *sys.argv[1:]]))
 
 
 def _exit_if_data_lost(report: Report) -> None:

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, check_node_count, command, fail, flag
+from rayraft.cli.common import HELP_PANEL_TESTING, check_node_count, command, fail, flag
 from rayraft.console import make_console
 from rayraft.lab.chaos.archive.report import RESULTS_FILE, format_round, report_archive_chaos
 from rayraft.lab.chaos.archive.run import DEFAULT_UPLOAD_SECONDS, run_archive_chaos
@@ -30,7 +30,7 @@ ARCHIVE_PARAMETERS: Final = ("archive", "upload_seconds", "minutes", "seed", "fa
 
 
 @command(
-    HELP_PANEL_BENCH_AND_TEST,
+    HELP_PANEL_TESTING,
     exit_codes="0 if all responses and recoveries were correct, 1 if not or if the run or its final check did not "
     "finish, 2 on a usage error.",
 )

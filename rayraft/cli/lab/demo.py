@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_GETTING_STARTED, NodeCountOption, command, flag
+from rayraft.cli.common import HELP_PANEL_ESSENTIALS, NodeCountOption, command, flag
 from rayraft.lab.bench.demo import run_demo
 from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS
 from rayraft.lab.bench.plan import Plan
@@ -38,7 +38,7 @@ DEFAULT_WORKLOAD = WorkloadName("A")
 
 
 @command(
-    HELP_PANEL_GETTING_STARTED,
+    HELP_PANEL_ESSENTIALS,
     exit_codes="0 if nothing was lost; 1 if data was lost or the run failed; 2 for an invalid option.",
 )
 def demo(
@@ -46,9 +46,8 @@ def demo(
         WorkloadName,
         typer.Option(
             metavar="NAME",
-            help="YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records), "
-            "E (scans) or F "
-            "(read-modify-write); also W (write-only) or put (write-only, uniform keys).",
+            help="YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records), E "
+            "(scans) or F (read-modify-write); also W (write-only) or put (write-only, uniform keys).",
             case_sensitive=False,
         ),
     ] = DEFAULT_WORKLOAD,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
-from rayraft.cli.common import HELP_PANEL_BENCH_AND_TEST, command, flag, stderr_console
+from rayraft.cli.common import HELP_PANEL_TESTING, command, flag, stderr_console
 from rayraft.console import make_console
 from rayraft.errors import BadHistory
 from rayraft.ray.settings import MAX_NODES
@@ -24,7 +24,7 @@ _DEFAULT_INITIAL = object()  # None is a valid initial value
 
 
 @command(
-    HELP_PANEL_BENCH_AND_TEST,
+    HELP_PANEL_TESTING,
     exit_codes="0 if every run passed, 1 if any failed or did not finish, 2 on a usage error, 130 after Ctrl-C.",
 )
 def simulate(
@@ -107,7 +107,7 @@ def simulate(
 
 
 @command(
-    HELP_PANEL_BENCH_AND_TEST,
+    HELP_PANEL_TESTING,
     "check-history",
     "0 if all histories are linearizable, 1 if any is not, 2 if any is undecided or unreadable.",
 )

@@ -1,4 +1,7 @@
-"""The `monitoring` command, which writes configuration for Prometheus and Grafana."""
+"""The `monitoring` command, which writes configuration for Prometheus and Grafana.
+
+Start with `alerts.yml`, the alert rules. `dashboard.py` builds the dashboard, and the command is below.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_OPERATIONS, command, flag
+from rayraft.cli.common import HELP_PANEL_MONITORING, command, flag
 from rayraft.cli.monitoring.dashboard import grafana_dashboard
 from rayraft.errors import BadConfiguration
 
@@ -21,7 +24,7 @@ def alerts() -> str:
     return (resources.files(__name__) / "alerts.yml").read_text()
 
 
-@command(HELP_PANEL_OPERATIONS)
+@command(HELP_PANEL_MONITORING)
 def monitoring(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory.")],
     replace: Annotated[bool, flag("--replace", help="Overwrite files that have been edited.")] = False,

@@ -1,4 +1,7 @@
-"""The `ui` command: a live web UI for all groups in a Ray cluster."""
+"""The `ui` command: a live web UI for all groups in a Ray cluster.
+
+Start with `polling.py`, which builds the state that `server.py` serves and `page.html` renders.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,14 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_OPERATIONS, RayAddressOption, command, flag
+from rayraft.cli.common import HELP_PANEL_MONITORING, RayAddressOption, command, flag
 from rayraft.cli.ui.polling import ClusterPoller
 from rayraft.cli.ui.server import Server
 from rayraft.errors import BadConfiguration
 from rayraft.ray.session import ray_session
 
 
-@command(HELP_PANEL_OPERATIONS, exit_codes="0 on Ctrl-C, 1 on failure, 2 on a usage error.")
+@command(HELP_PANEL_MONITORING, exit_codes="0 on Ctrl-C, 1 on failure, 2 on a usage error.")
 def ui(
     port: Annotated[
         int, typer.Option(metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free one.")

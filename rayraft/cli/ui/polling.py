@@ -12,13 +12,15 @@ from functools import partial
 from typing import Any
 
 from rayraft.cli.flows import describe_omitted_runs, recent_runs
-from rayraft.cli.groups import LATENCY_PHASE_LABELS, GroupStatus, NodeTraffic
+from rayraft.cli.groups import GroupStatus, NodeTraffic
 from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
+from rayraft.cli.run_report import with_state_labels
 from rayraft.cli.ui.runs import cancel_run, find_runs, run_row, run_steps
 from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
 from rayraft.client.handle import Handle
 from rayraft.client.reads import MONITORING_READS
+from rayraft.client.trace import SPAN_LABELS
 from rayraft.connecting import connect
 from rayraft.coordination.features import features_of
 from rayraft.coordination.flows import Flows
@@ -220,7 +222,7 @@ def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS) if "failed" in handle._group.queries else {}
     runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if "runs" in handle._group.queries else {}
     return {
-        "places": dict(list(handle.overview().items())[:MAX_ITEMS_PER_LIST]),
+        "places": dict(list(with_state_labels(handle.overview()).items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),
         "runs": [run_row(run, facts) for run, facts in reversed(runs.items())],
         "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS_PER_LIST else "",
@@ -242,8 +244,8 @@ def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
 
 def _latency_breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
     """Return the latency breakdown of recent commands: the leader's phases, then a follower's concurrent phases."""
-    lanes = [{"who": "leader", "steps": [[LATENCY_PHASE_LABELS[name], getattr(steps, name)] for name in LEADER_SPANS]}]
+    lanes = [{"who": "leader", "steps": [[SPAN_LABELS[name], getattr(steps, name)] for name in LEADER_SPANS]}]
     if steps.follower is not None:
-        meanwhile = [[LATENCY_PHASE_LABELS[name], getattr(steps.follower, name)] for name in FOLLOWER_SPANS]
+        meanwhile = [[SPAN_LABELS[name], getattr(steps.follower, name)] for name in FOLLOWER_SPANS]
         lanes.append({"who": "follower (in parallel)", "steps": meanwhile})
     return lanes

@@ -24,9 +24,8 @@ RESPONSE_HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
-CSRF_TOKEN_HEADER: Final = (
-    "X-Rayraft-Key"  # CSRF protection: other sites can neither send this header nor guess its value
-)
+# CSRF protection: other sites can neither send this header nor guess its value.
+CSRF_TOKEN_HEADER: Final = "X-Rayraft-Key"
 MAX_BODY_BYTES: Final = 1 << 16  # maximum size of a request body
 
 

@@ -1,4 +1,8 @@
-"""The workflow engine: replays a function against its recorded history and records new outcomes."""
+"""The workflow engine: replays a function against its recorded history and records new outcomes.
+
+Start with `worker.py`, which takes a run and executes it, then read `execution.py`. `calls.py` runs steps,
+`recording.py` commits their outcomes, and `loop.py` makes asyncio deterministic.
+"""
 
 from typing import TYPE_CHECKING
 

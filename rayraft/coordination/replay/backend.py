@@ -27,6 +27,10 @@ class WorkflowBackend:
     def now(self) -> float:
         return time.time()
 
+    def clock_report(self) -> float | None:
+        """Return the time with which a request for a run corrects the coordinator's wake-up times, if any."""
+        return self.now()
+
     def seconds_to_wait(self, until: float) -> float:
         """Return how long to wait for a wall-clock time before checking again, or 0 if it has passed."""
         return max(0.0, until - self.now())

@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import inspect
 import sys
-import time
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
@@ -60,7 +59,6 @@ def _run_with_retries(
     step: StepFunction[Any, Any],
     claim: HistorySlot,
     attempt: Callable[[ThisStep], Waitable],
-    pause: Callable[[float], Any],
     may_start: Callable[[], Any],
 ) -> WaitGenerator[Outcome]:
     """Attempt a step until it succeeds or may not be retried.
@@ -68,6 +66,7 @@ def _run_with_retries(
     In a cancelled run, each attempt first waits for the result of ``may_start()``.
     """
     run, failures, crashes, error_text = claim.branch.run, 0, 0, ""
+    is_cancelled = partial(run.cancellation.is_undelivered, claim.branch)
     while True:
         if run.cancellation.reason and not (yield may_start()):
             return Outcome(error=asyncio.CancelledError())
@@ -100,7 +99,8 @@ def _run_with_retries(
             until = run.step_retry_times[claim.key] = run.backend.now() + delay
             run.step_attempts[claim.key] = failed._replace(next_retry=until)
             try:
-                yield SyncOrAsync(partial(pause, delay), partial(run.backend.sleep_until, until))
+                in_thread = partial(run.wait, claim.branch, is_cancelled, until=until)
+                yield SyncOrAsync(in_thread, partial(run.backend.sleep_until, until))
             finally:
                 del run.step_retry_times[claim.key]
                 run.step_attempts[claim.key] = failed
@@ -240,9 +240,7 @@ class InlineStepCall:
                 if self._mutation_tracker is None
                 else run.implicit_inputs.link_mutation_tracker(self._mutation_tracker)
             ):
-                outcome = take_steps(
-                    _run_with_retries(self._step, claim, self._attempt, self._back_off, self._may_start)
-                )
+                outcome = take_steps(_run_with_retries(self._step, claim, self._attempt, self._may_start))
                 entry = self._make_history_entry(outcome)
             run.recorder.record(entry)
         return self._deliver_outcome(claim.branch).get()
@@ -256,11 +254,6 @@ class InlineStepCall:
             return Outcome(error=timed_out(this, self._step.timeout))
 
         return SyncOrAsync(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_async, this))
-
-    def _back_off(self, seconds: float) -> None:
-        run, branch = self._run, self._history_slot.branch
-        until = run.backend.now() + seconds
-        run.wait(branch, lambda: run.cancellation.is_undelivered(branch), until=until)
 
     def _may_start(self) -> Waitable:
         def in_thread() -> bool:
@@ -362,9 +355,7 @@ class _AsyncStepTask:
         if self._is_finished:
             return
         call = self._call
-        work = wait_async(
-            _run_with_retries(call._step, call._history_slot, call._attempt, call._back_off, call._may_start)
-        )
+        work = wait_async(_run_with_retries(call._step, call._history_slot, call._attempt, call._may_start))
         self._task = self._context.run(asyncio.ensure_future, work)
         self._task.add_done_callback(self._on_task_done, context=self._context)
         if self._loop is not None:
@@ -427,7 +418,7 @@ async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedRe
     ready = await _resolve_dependencies(call)
     if isinstance(ready, RemoteCall):
         attempt: Any = partial(launch_step, ready)
-        ready = await wait_async(_run_with_retries(call.step, claim, attempt, time.sleep, may_start))
+        ready = await wait_async(_run_with_retries(call.step, claim, attempt, may_start))
     make_entry = partial(history_entry_for_outcome, claim, ready, call.step.spill_dir)
     may_write_file = ready.error is not None and call.step.spill_dir is not None
     entry, outcome = await run_in_thread(make_entry).with_timeout(None) if may_write_file else make_entry()

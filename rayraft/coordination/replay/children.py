@@ -23,6 +23,7 @@ from rayraft.coordination.replay.recording import EFFECT, WAIT
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import BadCall, CommandTimeout, Overloaded, SessionExpired
 from rayraft.machine.arguments import pickle_value
+from rayraft.parameters import Duration, normalize_arguments
 
 if TYPE_CHECKING:
     from rayraft.coordination.flow import Flow
@@ -141,7 +142,8 @@ def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall)
 
 
 class _UninterruptibleResult(RecordedResult):
-    def result(self, timeout: float | None = None) -> Any:
+    @normalize_arguments
+    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
         branch = self._branch()
         assert branch is not None
         self.run.wait(branch, self.is_recorded, awaits_calls=True)

@@ -132,6 +132,7 @@ class RunExecution(Holding):
         self.executor_branches: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
         self.threads: set[threading.Thread] = set()  # user threads in which branches have started
         self.running_steps: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
+        self.idle_at_version = -1  # that of the last branch to wait; see `on_idle`
         self._has_warned_of_size = False
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
@@ -369,10 +370,8 @@ class RunExecution(Holding):
 
     def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
         """Stop the run if a replay cannot tell whether this thread is new or is a recorded thread that changed."""
-        entries, first_steps = (
-            self.history.entries,
-            re.compile(rf"{re.escape(parent.path)}/{THREAD_BRANCH_PREFIX}[^/]*:1"),
-        )
+        entries = self.history.entries
+        first_steps = re.compile(rf"{re.escape(parent.path)}/{THREAD_BRANCH_PREFIX}[^/]*:1")
         keys = [key for key in [*self.history.unreplayed_keys] if first_steps.fullmatch(key)]
         keys, left, deadline = [key for key in keys if entries[key].call.startswith(f"{name}(")], 0, 0.0
         while keys := [key for key in keys if key in self.history.unreplayed_keys]:
@@ -442,12 +441,13 @@ class RunExecution(Holding):
                 is_due = suspend_in <= 0 and version == self.history.version
                 if is_due and (running_loop() is None or len(asyncio.all_tasks()) == 1):
                     raise self.suspender.suspend()
-            self.on_idle()
+            self.on_idle(branch, version)
             seconds = min(left, suspend_in if suspend_in > 0 else CLOCK_CHECK_SECONDS)
             workflow_runtime.backend.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
 
-    def on_idle(self) -> None:
-        """Note that the workflow has begun to wait."""
+    def on_idle(self, branch: Branch, version: int) -> None:
+        """Note that a branch has begun to wait, and has nothing to do until the history exceeds ``version``."""
+        self.idle_at_version = branch.idle_at_version = version
         self.host.release_slot()
         if not self.host.is_worker:  # a worker records the marker when it suspends the run
             for marker in self.wait_markers():

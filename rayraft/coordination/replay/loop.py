@@ -429,11 +429,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     def _deliver_next_entry(self) -> None:
         run, history = self._run, self._run.history
         with history.lock:
-            arrived, self._newly_committed_entries, horizon = (
-                self._newly_committed_entries,
-                deque(),
-                history.settled_below_seq,
-            )
+            arrived, self._newly_committed_entries = self._newly_committed_entries, deque()
+            horizon, version = history.settled_below_seq, history.version
         self.is_propagating_cancellation = False
         self.tasks_cancelled_at_call.clear()
         for entry in arrived:
@@ -466,7 +463,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._wake()
             heapq.heappop(self._deliverable_waiters)[2].deliver()
         elif not self._deliverable_waiters and not self.running_steps:
-            self._on_idle()
+            self._on_idle(version)
 
     def _deliver_cancellation(self, seq: int, *, is_live: bool) -> bool:
         """Cancel the main task if the run's cancellation is next in order. Return whether it was cancelled."""
@@ -547,9 +544,9 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._recheck_timer.cancel()
         self._recheck_timer = self._real_timer(seconds, self._wake)
 
-    def _on_idle(self) -> None:
+    def _on_idle(self, version: int) -> None:
         run = self._run
-        run.on_idle()
+        run.on_idle(self._branch, version)
         if run.gate.held:
             self._recheck_after(POLL_SECONDS)
         elif run.host.is_worker and run.suspender.waits:

@@ -17,6 +17,7 @@ from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.history import FLAG_RECEIVED_MESSAGE, HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, Unreadable
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import HistorySlot, RunExecution
@@ -33,12 +34,13 @@ class StepResult:
         self.call = call
         self.arrival = WaitableFuture()  # resolves to an `Outcome`
 
-    def result(self, timeout: float | None = None) -> Any:
+    @normalize_arguments
+    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
         if not workflow_runtime.backend.wait_for_remote_steps(
             self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit
         ):
-            raise self._timeout(timeout)
+            raise self._timeout(to_seconds(timeout))
         return self.arrival.result().get()
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -84,7 +86,8 @@ class RecordedResult(StepResult):
         scope = CURRENT_WORKFLOW_SCOPE.get()
         return self.run.branch(scope, self.key.encode) if isinstance(scope, Branch) and scope.run is self.run else None
 
-    def result(self, timeout: float | None = None) -> Any:
+    @normalize_arguments
+    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
         self.mark_awaited()
         limit, branch = check_timeout(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)

@@ -58,7 +58,7 @@ def acquire_run(
     def make(ticket: str, answer: Any) -> Any:
         return RunExecution(Mailbox.for_handle(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
-    now = backend_for(group).now()
+    now = backend_for(group).clock_report()
     return (
         yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED, **options)
     )

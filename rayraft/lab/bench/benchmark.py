@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
+
 if TYPE_CHECKING:
     from rayraft.lab.bench.report.report import Report
 
 
+@normalize_arguments
 def benchmark(
     *what: Any,
     arguments: Any = (),
-    seconds: float = 8,
+    seconds: Duration = 8,
     repeats: int = 1,
     address: str | None = None,
     **options: Any,
@@ -46,4 +49,6 @@ def benchmark(
     """
     from rayraft.lab.bench.notebook import run_benchmark
 
+    if "warmup" in options:
+        options["warmup"] = to_seconds(options["warmup"])
     return run_benchmark(what, arguments, repeats, address, {"seconds": seconds, **options})

@@ -111,10 +111,8 @@ def _run_workload(target: GroupUnderTest, workload: Workload, seconds: float, ou
         with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests below reveal any mismatch
             cluster.wait_until_equal()
         digests = cluster.digests()
-    end, times = (
-        min(kill.killed_at + DOWNTIME_WINDOW_SECONDS, result.started_at + result.seconds),
-        result.recorder.completion_times,
-    )
+    end = min(kill.killed_at + DOWNTIME_WINDOW_SECONDS, result.started_at + result.seconds)
+    times = result.recorder.completion_times
     reads = result.latencies([Operation.READ, Operation.SCAN])
     latencies = {"read": reads, "write": result.latencies(WRITE_OPERATIONS)}
     return WorkloadOutcome(

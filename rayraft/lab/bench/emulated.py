@@ -10,6 +10,7 @@ from typing import Final
 
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.report.metrics import TYPED_COMMAND_ENV_VAR
 from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
@@ -50,9 +51,10 @@ def emulated_machines(plan: Plan, count: int, cores: float) -> Iterator[Machines
         yield machines
 
 
-def run_on_first_machine(machines: Machines, command: Sequence[str]) -> int:
+def run_on_first_machine(machines: Machines, command: Sequence[str], typed_command: str = "") -> int:
     """Measure the round trips from the first machine, run the command there, and return its exit code."""
     round_trips = {to: round(machines.round_trip_ms(1, to), 3) for to in machines.machines if to != 1}
     # Entering the machine resets the working directory, which relative paths in the command depend on.
     command = ["env", f"--chdir={os.getcwd()}", *command]
-    return machines.popen(1, command, environment={ROUND_TRIPS_ENV_VAR: json.dumps(round_trips)}).wait()
+    environment = {ROUND_TRIPS_ENV_VAR: json.dumps(round_trips), TYPED_COMMAND_ENV_VAR: typed_command}
+    return machines.popen(1, command, environment=environment).wait()

@@ -88,10 +88,8 @@ def run_from_file(path: str) -> None:
 
 
 def _run_here(plan: Plan, chosen: Mapping[str, SectionFunction], repeats: int, address: str | None) -> Report:
-    report, stage = (
-        NotebookReport.of(plan),
-        NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True)),
-    )
+    report = NotebookReport.of(plan)
+    stage = NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True))
     with with_archive_store(plan, chosen, address) as plan, bench_session(address, stage):
         try:
             run_sections(plan, chosen, Console(quiet=True), repeats, report, stage)

@@ -294,16 +294,14 @@ class Plan:
         with self.start_group(stage, **options) as handle:
             with stage.phase(f"Loading {records:,} records of {self.put_value_bytes:,} bytes", records) as phase:
                 verifier.preload_records(
-                    handle.options(in_parts=True) if "shards" in options else handle, records, phase.advance
+                    handle.options(chunked=True) if "shards" in options else handle, records, phase.advance
                 )
             yield GroupUnderTest(handle, verifier, records, self.seed, stage, self.warmup)
 
     def shared_group(self, stage: ProgressDisplay, records: int = 0) -> AbstractContextManager[GroupUnderTest]:
         """Return a preloaded key-value store, reusing the previous section's store if its settings match."""
-        new, kind = (
-            self.preloaded_group(stage, records),
-            (self.nodes, self.put_value_bytes, records or self.record_count, self.settings),
-        )
+        new = self.preloaded_group(stage, records)
+        kind = (self.nodes, self.put_value_bytes, records or self.record_count, self.settings)
         return new if self.shared is None else contextlib.nullcontext(self.shared.get_or_start(kind, new))
 
 

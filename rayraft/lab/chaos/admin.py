@@ -71,7 +71,7 @@ def start_group(
 
 def load_bulk_data() -> None:
     with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
-        load_blocks(handle.options(in_parts=True) if isinstance(handle, ShardedHandle) else handle)
+        load_blocks(handle.options(chunked=True) if isinstance(handle, ShardedHandle) else handle)
 
 
 def start_gateway(host: str, token: str, certificate: Path, key: Path) -> None:

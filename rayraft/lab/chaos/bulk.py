@@ -8,6 +8,7 @@ check detects a block that is stale, torn or damaged. A hash tag keeps each bloc
 from __future__ import annotations
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from typing import Any, Final
 
@@ -50,4 +51,6 @@ def load_blocks(store: Any, count: int = BLOCK_COUNT) -> None:
 
 def damaged_blocks(store: Any, count: int = BLOCK_COUNT) -> list[str]:
     """Read every block, and return the registers of the damaged ones."""
-    return [block_register(block) for block in range(count) if read_block(store, block) == DAMAGED_BLOCK]
+    with ThreadPoolExecutor(16) as pool:  # sequential reads would take one round trip each
+        values = pool.map(lambda block: read_block(store, block), range(count))
+        return [block_register(block) for block, value in enumerate(values) if value == DAMAGED_BLOCK]

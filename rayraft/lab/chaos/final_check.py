@@ -17,14 +17,12 @@ from rayraft.lab.chaos.machines import BedError
 from rayraft.lab.chaos.work import find_worker_violations, finish_work
 from rayraft.ray.operate.deadlines import deadline, deadline_expired, seconds_left
 
-FINAL_STATE, HISTORY, REPLICAS, ARCHIVE, BLOCKS, WORK = (
-    "final state",
-    "history",
-    "replicas",
-    "archive",
-    "blocks",
-    "work",
-)
+FINAL_STATE = "final state"
+HISTORY = "history"
+REPLICAS = "replicas"
+ARCHIVE = "archive"
+BLOCKS = "blocks"
+WORK = "work"
 PROGRESS_SECONDS: Final = 10.0
 HISTORY_SECONDS: Final = 10.0  # kept for the history if the final state cannot be read
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import rayraft
+from rayraft.coordination.run_states import state_label
 from rayraft.errors import CommandTimeout, RayraftError
 from rayraft.lab.chaos.load import Throttle
 from rayraft.lab.chaos.machines import selector
@@ -226,7 +227,8 @@ def finish_work() -> list[str]:
             pass
     while runs := {run: told["state"] for run, told in coord.runs(limit=0).items() if told["state"] != "done"}:
         if time.monotonic() > deadline:
-            raise RayraftError(f"some runs did not finish: {runs}")
+            states = {run: state_label(state) for run, state in runs.items()}
+            raise RayraftError(f"some runs did not finish: {states}")
         time.sleep(1.0)
     counts = rayraft.Progress(coord, BATCH_JOB_NAME).counts()
     if jobs.qsize() or jobs.taken() or counts["todo"] or counts["doing"]:

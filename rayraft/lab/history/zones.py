@@ -43,10 +43,8 @@ def check_zones(operations: Sequence[Operation], initial: State) -> bool | None:
         cluster = clusters.get(one.output)
         if cluster is None or _return_time(one) < cluster.write_invoked_at:
             return False
-        cluster.earliest_return, cluster.latest_invocation = (
-            min(cluster.earliest_return, _return_time(one)),
-            max(cluster.latest_invocation, one.invoked),
-        )
+        cluster.earliest_return = min(cluster.earliest_return, _return_time(one))
+        cluster.latest_invocation = max(cluster.latest_invocation, one.invoked)
     # An unacknowledged write that no read saw has an unbounded backward zone, which lies inside no other zone.
     return _zones_are_consistent(list(clusters.values()))
 

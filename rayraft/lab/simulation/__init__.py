@@ -1,7 +1,7 @@
 """Deterministic simulation: run the real `Replica` on a simulated network, disk and clock, from one seed.
 
-Start at `run.Simulation`. `plan` and `features` draw a run's settings, a `World` is one launch of a group, and
-`invariants` and `oracle` check it. `campaign` runs many seeds.
+Start with `run.py`. `plan.py` and `features.py` draw a run's settings, `world.py` is one launch of a group, and
+`invariants.py` and `oracle.py` check it. `campaign.py` runs many seeds.
 """
 
 from rayraft.lab.simulation.invariants import InvariantViolated

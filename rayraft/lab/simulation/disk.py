@@ -140,11 +140,9 @@ class SimulatedLog(MemoryLogStore):
             else:
                 raise self._invariants.fail("damage", f"node {self.node} accepted a partially written record")
         kept = self._last_surviving_write(self.synced_writes + keep)
-        undone, self._undo_records, self._synced_undo_records = (
-            self._synced_undo_records,
-            [*self._synced_undo_records, *self._undo_records],
-            [],
-        )
+        undone = self._synced_undo_records
+        self._undo_records = [*self._synced_undo_records, *self._undo_records]
+        self._synced_undo_records = []
         super().crash(kept - self.synced_writes + len(undone))
         self.synced_writes = kept
         self._mark_durable()

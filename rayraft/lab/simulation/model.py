@@ -139,11 +139,9 @@ class ReferenceModel:
             return "" if status is Status.WRONG_SHARD else f"got {status.name} for another shard's keys"
         if number > session.last_applied_sequence + 1:
             return "" if status is Status.OUT_OF_ORDER else f"got {status.name} for an out-of-order request"
-        session.last_applied_sequence, session.last_used, session.last_confirmed_sequence = (
-            number,
-            self.time,
-            max(session.last_confirmed_sequence, answered),
-        )
+        session.last_applied_sequence = number
+        session.last_used = self.time
+        session.last_confirmed_sequence = max(session.last_confirmed_sequence, answered)
         self.first_reply[key] = answer
         calls = request_commands(request)
         expected = [

@@ -126,9 +126,8 @@ class Node:
             witnesses=initial_configuration.witnesses,
             sealed=True,
         )
-        self.wrong_disk_identity: Identity | None = (
-            None  # another node's disk, which the next process opens instead of its own
-        )
+        # Another node's disk, which the next process opens instead of its own.
+        self.wrong_disk_identity: Identity | None = None
         self._damage_disk_on_exit: Callable[[], None] | None = None  # damages the disk once the process has exited
         self.removed = not disk.is_usable  # removed from the group and permanently stopped
         self.disk_damage = "" if disk.is_usable else "its disk is lost"  # why the disk is permanently unusable

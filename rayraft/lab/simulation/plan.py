@@ -176,14 +176,12 @@ class Plan:
     partition_shapes: tuple[PartitionShape, ...]
     fault_interval: float
     fault_burst_seconds: float  # approximate length of a burst of faults
-    seconds_between_fault_bursts: (
-        float  # approximate time between bursts, in which the group does work that the next burst can disrupt
-    )
+    # Approximate time between bursts, in which the group does work that the next burst can disrupt.
+    seconds_between_fault_bursts: float
     # The slowest and fastest clock rates. Without ``drift``, most rates are near 1.
     clock_rates: tuple[float, float] = (0.5, 2.0)
-    max_clock_drift: float | None = (
-        None  # the clock drift bound that all nodes assume and all clocks obey; None disables leases
-    )
+    # The clock drift bound that all nodes assume and all clocks obey; None disables leases.
+    max_clock_drift: float | None = None
     witnesses: int = 0  # in the initial configuration
     session_ttl_ms: int = 0  # 0 selects the default TTL, which is longer than any run
     session_end_probability: float = 0.0  # the probability that a client with no command in flight replaces its session
@@ -215,20 +213,17 @@ class Plan:
         ttl = f"{self.session_ttl_ms} ms" if self.session_ttl_ms else "default"
         faults = ", ".join(display_name(fault.value) for fault in (*self.faults, *dict.fromkeys(self.disasters)))
         return (
-            f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
-            f" {self.election_timeout} s\n"
+            f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout "
+            f"{self.election_timeout} s\n"
             f"features: {', '.join(one.value for one in Feature if self.has(one)) or 'none'}\n"
-            f"network: loss {self.message_loss_probability:.0%}, duplicates "
-            f"{self.message_duplicate_probability:.0%} (late by up to "
-            f"{self.max_duplicate_delay:.1f} s),"
-            f" delay {1000 * self.median_message_delay:.2f} ms (spread {self.message_delay_sigma}); sync "
-            f"{1000 * self.sync_latency:.2f} ms\n"
-            f"workload: {self.clients} clients, each with up to {self.max_requests_in_flight} requests in flight; "
-            "a snapshot every"
-            f" {self.snapshot_entries} entries, keeping {self.snapshot_trailing}\n"
-            f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, drift bound {self.max_clock_drift};"
-            f" session TTL {ttl}, ended early {self.session_end_probability:.0%};"
-            f" reads: {', '.join(one.name.lower() for one in self.consistencies)}\n"
+            f"network: loss {self.message_loss_probability:.0%}, duplicates {self.message_duplicate_probability:.0%} "
+            f"(late by up to {self.max_duplicate_delay:.1f} s), delay {1000 * self.median_message_delay:.2f} ms "
+            f"(spread {self.message_delay_sigma}); sync {1000 * self.sync_latency:.2f} ms\n"
+            f"workload: {self.clients} clients, each with up to {self.max_requests_in_flight} requests in flight; a "
+            f"snapshot every {self.snapshot_entries} entries, keeping {self.snapshot_trailing}\n"
+            f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, drift bound "
+            f"{self.max_clock_drift}; session TTL {ttl}, ended early {self.session_end_probability:.0%}; reads: "
+            f"{', '.join(one.name.lower() for one in self.consistencies)}\n"
             f"operators: {', '.join(one.value for one in self.admin_operations) or 'none'}; witnesses: "
             f"{self.witnesses}\n"
             f"faults: {faults or 'none'}; partitions: {cuts}"

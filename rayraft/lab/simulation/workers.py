@@ -301,9 +301,8 @@ class Worker(SessionClient[Command]):
             ticket = dice.choice([*self._waiting_claims])
             # Even if its request is still in flight.
             self._send_command("put_back", self._waiting_claims.pop(ticket), ticket)
-        elif (
-            self._own_events_position[1] != POLL_FROM_CURRENT_POSITION
-        ):  # the mailbox is open, so no notification can be missed
+        elif self._own_events_position[1] != POLL_FROM_CURRENT_POSITION:
+            # The mailbox is open, so no notification can be missed.
             self._start_random_request()
 
     def _new_ticket(self) -> str:

@@ -1,4 +1,8 @@
-"""Ship a user's class to the nodes, store it there, and detect when its code has changed."""
+"""Ship a user's class to the nodes, store it there, and detect when its code has changed.
+
+Start with `classes.py`, which serializes a class. `modules.py` stores its source, `fingerprint.py` detects edits,
+`migration.py` upgrades the state, and `lint.py` finds nondeterminism.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -47,9 +47,8 @@ from rayraft.versions import pickled_as
 
 PYTHON_VERSION = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version
 _BYTECODE_MARKER = b"CodeType"  # appears in every pickle that contains bytecode
-_SOURCES_TRAILER = struct.Struct(
-    ">I8s"
-)  # follows the sources attached to an initial class: their length and `_SOURCES_MAGIC`
+# Follows the sources attached to an initial class: their length and `_SOURCES_MAGIC`.
+_SOURCES_TRAILER = struct.Struct(">I8s")
 _SOURCES_MAGIC = b"rayraft\x01"
 
 

@@ -571,7 +571,7 @@ class Coordinator(HandleMembers):
         name: str,
         ticket: str,
         run: str,
-        clock: float,
+        clock: float | None,
         code: bytes = b"",
         works: bool = True,
         again: bool = False,

@@ -1,4 +1,7 @@
-"""State on disk: `DiskDict`, and the rows behind all the DiskDicts of one replica."""
+"""State on disk: `DiskDict`, and the rows behind all the DiskDicts of one replica.
+
+Start with `disk_dict.py`, then read `tables.py` and `rows.py`. The database is `rayraft.storage.state_db`.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,7 @@
-"""Move rows between shards: copy, verify, then delete. `rayraft.spread.resharding` drives the steps."""
+"""Move rows between shards: copy, verify, then delete. `rayraft.spread.resharding` drives the steps.
+
+Start with `state.py`, a shard's record of a move, then read `commands.py`. `pages.py` reads and stores the rows.
+"""
 
 from typing import TYPE_CHECKING
 

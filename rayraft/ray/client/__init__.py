@@ -1,4 +1,7 @@
-"""The Ray-specific part of the client: finding and calling nodes, and draining commands at exit."""
+"""The Ray-specific part of the client: finding and calling nodes, and draining commands at exit.
+
+Start with `endpoints.py`, which connects `rayraft.client` to the nodes. `callers.py` sets up the link to each node.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -10,10 +10,17 @@ from ray.exceptions import TaskCancelledError
 from rayraft.client import interrupts
 
 _last_cancelled_task = threading.local()  # ``task`` is the last task interrupted on this thread; it may be cleaning up
+_ForeignThread = getattr(threading, "_DummyThread", threading.Thread)  # how Python represents the threads of Ray
 
 
 def raise_if_cancelled() -> bool:
-    """Raise TaskCancelledError, once, if the method running on this thread was canceled."""
+    """Raise TaskCancelledError, once, if the method running on this thread was canceled.
+
+    Return False on a thread that runs no actor method, so that hundreds of waiting workflows do not poll.
+    """
+    thread = threading.current_thread()
+    if thread is not threading.main_thread() and not isinstance(thread, _ForeignThread):
+        return False
     context = ray.get_runtime_context()
     try:
         cancelled = context.is_canceled()

@@ -1,1 +1,4 @@
-"""Compatibility package. The code is in `rayraft.ray.process.hosting`."""
+"""Old module names, which stored pickles and other versions of rayraft still refer to.
+
+Start with `rayraft.ray.process.hosting`, which has the code.
+"""

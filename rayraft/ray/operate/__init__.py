@@ -1,4 +1,8 @@
-"""Operations on a group: membership changes, rolling restarts, upgrades, backups and repairs."""
+"""Operations on a group: membership changes, rolling restarts, upgrades, backups and repairs.
+
+Start with `group.py`, the node actors that every operation calls. `members.py`, `rolling.py`, `upgrades.py`,
+`backup.py` and `repairing.py` implement the methods of `rayraft.Cluster`.
+"""
 
 from typing import TYPE_CHECKING
 

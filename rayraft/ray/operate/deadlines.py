@@ -14,6 +14,8 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import ParamSpec, TypeVar
 
+from rayraft.errors import BadConfiguration
+
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 
@@ -21,6 +23,12 @@ FOREVER = float("inf")
 MIN_WAIT_SECONDS = 0.5  # minimum wait for a call made after the deadline; most nodes respond sooner
 POLL_SECONDS = 0.05
 _deadline: ContextVar[float] = ContextVar("end", default=FOREVER)  # on the monotonic clock
+
+
+def check_not_negative(timeout_s: float) -> None:
+    """Reject a negative or NaN timeout. Call this before an operation that must not stop halfway."""
+    if not timeout_s >= 0:
+        raise BadConfiguration(f"timeout_s must be 0 or more seconds, not {timeout_s!r}. Nothing was changed")
 
 
 def deadline(timeout_s: float) -> AbstractContextManager[None]:

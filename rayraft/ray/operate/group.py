@@ -10,9 +10,11 @@ from typing import Any
 
 from ray.exceptions import ActorDiedError
 
+from rayraft.backoff import Backoff
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, StateDiverged, WrongGroup
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client.connection import run_until_deadline
@@ -29,6 +31,7 @@ from rayraft.replica.divergence import Divergence
 log = logging.getLogger("rayraft")
 MAX_CAUGHT_UP_LAG = 100  # log entries by which a node under load may lag and still count as caught up
 STATE_COMPARISON_INTERVAL_SECONDS = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
+INITIAL_TRIGGER_BACKOFF, MAX_TRIGGER_BACKOFF = 5.0, 60.0  # seconds between requests for a state comparison
 CATCH_UP_STALL_SECONDS = 1.0  # nodes that apply nothing for this long are compared as they are
 UNKNOWN_DIVERGENCE_CAUSE_HINT = (
     "the command that caused it is not known yet: `rayraft status` shows it once it is identified. A command must "
@@ -73,8 +76,10 @@ class GroupActors:
         """Return a node's Ray actor handle."""
         return self._handles[node]
 
-    def reports(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
+    @normalize_arguments
+    def reports(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
         """Return each node's report, or the error if the node did not respond within ``timeout_s`` seconds."""
+        timeout_s = to_seconds(timeout_s)
         reports = self._call_nodes("report", timeout_s)
         leader = newest_leader(reports)
         if leader is None or leader.configuration.members() == self.nodes:
@@ -110,14 +115,16 @@ class GroupActors:
                 check_version(self._name, report.protocol, report.oldest_protocol, report.host)
         return answers
 
-    def status(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
+    @normalize_arguments
+    def status(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
         """Return each node's report by node ID, or the error if it did not respond within ``timeout_s`` seconds."""
         return self.reports(timeout_s)
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def leader(self, timeout_s: float = 30.0) -> NodeId:
+    def leader(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> NodeId:
         """Wait until a leader is serving and return its ID. Raises NoQuorum after ``timeout_s`` seconds."""
-        report, _ = self.leader_report(timeout_s)
+        report, _ = self.leader_report(to_seconds(timeout_s))
         return report.node_id
 
     @deadline_from_timeout_argument
@@ -150,19 +157,23 @@ class GroupActors:
         except (NoSuchGroup, NoQuorum):  # it may be restarting
             pass
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def digests(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
+    def digests(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Return the applied index and state hash of every node that responds and holds a replica.
 
         A warning names each node that fails or does not respond. To require all nodes, use `wait_until_equal`.
         """
-        answers = self._call_nodes("digest", timeout_s)
+        answers = self._call_nodes("digest", to_seconds(timeout_s))
         if failed := errors_by_node(answers):
             log.warning("some digests of %r are missing: %s", self.name, format_node_reasons(failed))
         return _digests_from_reports(answers)
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def wait_until_equal(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
+    def wait_until_equal(
+        self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0
+    ) -> dict[NodeId, tuple[int, str]]:
         """Wait until all nodes have the same applied index and state. Return the index and state hash of each node.
 
         Use this only on an idle group, because under load the nodes are never at the same index. If replicas differ,
@@ -171,7 +182,7 @@ class GroupActors:
         Raises StateDiverged if the replicas still differ, naming the responsible command if it is known. Raises
         CommandTimeout if nodes are unreachable or have not converged after ``timeout_s`` seconds.
         """
-        compared = False
+        triggers, diverged_at = Backoff(INITIAL_TRIGGER_BACKOFF, MAX_TRIGGER_BACKOFF), 0
         digests: dict[NodeId, tuple[int, str]] = {}
         answers: dict[NodeId, Any] = {}
         for _ in poll():
@@ -190,14 +201,17 @@ class GroupActors:
                 self.look_again()
             elif len(set(digests.values())) <= 1:
                 return digests
-            elif _diverged_nodes(digests):
-                if not compared:
-                    self._trigger_state_comparison()
-                    compared = True
-                elif any(divergence.culprit and not divergence.by_majority for divergence in self._divergences()):
+            elif differing := _diverged_nodes(digests):
+                diverged_at = diverged_at or digests[differing[0]][0]
+                reported = self._divergences() if triggers.attempts else []
+                if any(divergence.culprit and not divergence.by_majority for divergence in reported):
                     break  # no majority agrees on a state, so no replica will be rebuilt
+                # A request is lost if there is no leader or the leader changes.
+                if time.monotonic() >= triggers.retry_at and all(each.index <= diverged_at for each in reported):
+                    self._trigger_state_comparison()
+                    triggers.postpone(time.monotonic())
                 time.sleep(STATE_COMPARISON_INTERVAL_SECONDS)
-        raise self._convergence_error(answers, timeout_s)
+        raise self._convergence_error(answers, to_seconds(timeout_s))
 
     def _applied_after_catching_up(self) -> dict[NodeId, int]:
         """Return the nodes' applied indexes once they are equal or stall, or after half of the remaining time.
@@ -256,13 +270,15 @@ class GroupActors:
             if all(status.last_index >= goal for status in running_replicas(reports).values()):
                 return
 
-    def take_snapshot(self, timeout_s: float = 600.0) -> dict[NodeId, str]:
+    @normalize_arguments
+    def take_snapshot(self, timeout_s: Duration = 600.0, *, timeout: Duration = 600.0) -> dict[NodeId, str]:
         """Take a snapshot and compact the log on every node, one node at a time and the leader last.
 
         This keeps a majority free to serve requests. A node that takes longer than ``timeout_s`` seconds finishes in
         the background. Returns the nodes that did not finish, each with the reason. A state on disk needs only a
         checkpoint, so its nodes take theirs at the same time.
         """
+        timeout_s = to_seconds(timeout_s)
         with deadline(timeout_s):
             leading = serving_leader(self.quick_reports())
         leader = leading.leader if leading is not None else NO_NODE

@@ -36,9 +36,8 @@ log = logging.getLogger("rayraft")
 LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
 REMOVAL_NOTICE_TIMEOUT_SECONDS = 5.0  # timeout for a removed node to notice its removal
 ROLLBACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
-FAILED_JOIN_CLEANUP_SECONDS = (
-    10.0  # timeout for a node that failed to join to flag its disk; its process may still be starting
-)
+# Timeout for a node that failed to join to flag its disk; its process may still be starting.
+FAILED_JOIN_CLEANUP_SECONDS = 10.0
 DISK_SURVEY_TIMEOUT_SECONDS = 90.0  # timeout for surveying a new node's machine; Ray abandons a hung worker after 60 s
 DIRECTORY_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for a running node to notice that its directory was emptied
 USED_IDS_SURVEY_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
@@ -430,9 +429,8 @@ def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:
         if isinstance(request, TransferLeadership) and not deadline_expired():
             return  # the caller checks which node is the leader now
     raise MembershipRefused(
-        f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. "
-        "It may still take "
-        "effect: check handle.cluster.configuration(), or try again"
+        f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. It may "
+        "still take effect: check handle.cluster.configuration(), or try again"
     )
 
 

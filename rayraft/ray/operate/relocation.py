@@ -202,10 +202,8 @@ def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
         elif isinstance(old, HostedNode):
             moves += _cohosted_moves(spec, running, up)
         with contextlib.suppress(NameTaken):
-            specs, process = (
-                sorted((spec for _, spec in moves), key=lambda spec: shard_number_of(spec.group)),
-                actor_running_node(old),
-            )
+            specs = sorted((spec for _, spec in moves), key=lambda spec: shard_number_of(spec.group))
+            process = actor_running_node(old)
             actors = in_group_environment(cluster, replace_actor, process, specs, without=process)
             cluster.admit(node, actors[spec.group, node])
             for record, moved in moves:

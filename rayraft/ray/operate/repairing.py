@@ -240,13 +240,13 @@ def _join(nodes: list[NodeId]) -> str:
 
 def _already_applied_error(stuck: Stuck, repair: Repair, nodes: list[NodeId]) -> RayraftError:
     text = (
-        f"{stuck.command} (entry {stuck.index}) was previously applied by node {_join(nodes)}, so it may have been "
-        "acknowledged to its caller. Find and undo what has changed since then, such as a library or a machine, "
-        "then run `rayraft retry`."
+        f"{stuck.command} (entry {stuck.index}) was previously applied by node {_join(nodes)}, or was in its log at a "
+        "power loss, so it may have been acknowledged to its caller. Find and undo what has changed since then, such "
+        "as a library or a machine, then run `rayraft retry`."
     )
     if repair.upgrade:
         return UpgradeFailed(f"{text} The class was not upgraded, because it could give the command another result")
-    return RayraftError(f"{text} To skip the command anyway, pass although_answered=True")
+    return RayraftError(f"{text} To skip the command anyway, pass allow_acknowledged=True")
 
 
 def _no_action_error(cluster: GroupActors, stuck: Stuck, decision: RepairStep, reports: Reports) -> RayraftError:
@@ -265,7 +265,7 @@ def _no_action_error(cluster: GroupActors, stuck: Stuck, decision: RepairStep, r
         return NoQuorum(f"{text}: {cluster.name!r} has no stable leader. Check that a majority of the nodes is up")
     return RayraftError(
         f"{text}, because an unreachable node may have applied it ({format_node_reasons(reasons)}). Bring that node "
-        "back. To proceed without it and undo anything it acknowledged, pass without_absent=True"
+        "back. To proceed without it and undo anything it acknowledged, pass ignore_unreachable=True"
     )
 
 

@@ -69,10 +69,8 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
     zones = _zones(reports) if nodes < len(configuration.voters) else {}
-    stay, healthy = (
-        _voters_to_keep(configuration, reports, nodes, cluster.leader(seconds_left()), zones),
-        _healthy_replicas(reports),
-    )
+    stay = _voters_to_keep(configuration, reports, nodes, cluster.leader(seconds_left()), zones)
+    healthy = _healthy_replicas(reports)
     unhealthy, coming = [node for node in stay if node not in healthy], nodes - len(stay)
     if nodes - len(unhealthy) < majority(nodes):
         raise MembershipRefused(

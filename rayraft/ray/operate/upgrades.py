@@ -178,9 +178,8 @@ def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node:
     if missing:
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: it contains "
-            f"instances of {', '.join(missing)}, which this driver does not define. "
-            f"{moved_class_hint(missing[0])}, and "
-            "call start again"
+            f"instances of {', '.join(missing)}, which this driver does not define. {moved_class_hint(missing[0])}, "
+            "and call start again"
         )
 
 
@@ -200,7 +199,7 @@ def _dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: boo
         )
         raise UpgradeFailed(
             f"nothing was changed because some nodes could not confirm that they can load {name}: {absent}. Bring "
-            "them back or remove them first, or pass without_absent=True to proceed without them. A node that "
+            "them back or remove them first, or pass ignore_unreachable=True to proceed without them. A node that "
             "cannot load the class stops when it reaches the upgrade"
         )
     return int(answers[leader])

@@ -41,9 +41,8 @@ from rayraft.storage.space import check_free_space, path_exists
 
 POLL_SECONDS = 2.0
 SNAPSHOT_SCRUB_SECONDS = 600.0
-LEADERSHIP_TRANSFER_INTERVAL_SECONDS = (
-    60.0  # minimum interval; if all disks are full, leadership would rotate endlessly
-)
+# The minimum interval; if all disks are full, leadership would rotate endlessly.
+LEADERSHIP_TRANSFER_INTERVAL_SECONDS = 60.0
 _NEVER_REPLACED_PATHS = ("", "log", "log/acknowledged", "log/rocksdb", "snapshots")  # never replaced while a node runs
 
 

@@ -25,9 +25,8 @@ WARN_BELOW_FREE_FRACTION: Final = 0.10  # free memory below Ray's threshold, as 
 REARM_ABOVE_FREE_FRACTION: Final = 0.15
 ASSUMED_ALLOCATION_BYTES_PER_SECOND: Final = 2 << 30  # bytes per second that another process may allocate
 MEMORY_CHECK_INTERVAL_RANGE: Final = (0.1, 3.0)  # the minimum and maximum interval
-LARGE_OBJECT_FRACTION: Final = (
-    0.40  # of the limit; a snapshot in a forked child needs up to 2.5 times the object's size
-)
+# A fraction of the limit; a snapshot in a forked child needs up to 2.5 times the object's size.
+LARGE_OBJECT_FRACTION: Final = 0.40
 REARM_BELOW_OBJECT_FRACTION: Final = 0.35
 MIN_LARGE_OBJECT_BYTES: Final = 64 << 20  # below this, buffers and caches dominate the estimate
 DISK_STATE_CACHE_BYTES: Final = 500_000_000  # what the database behind DiskDicts may use, whatever its size

@@ -11,6 +11,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
+from rayraft.backoff import Backoff
 from rayraft.links.deadman import DeadManSwitch
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.hub import Connection
@@ -33,10 +34,10 @@ INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 5.0  # seconds between attempts to reach a 
 # connection is still in exponential backoff, so a new one works sooner.
 PEER_UNRESPONSIVE_SECONDS = 0.4
 MAX_LINKS_PER_PEER = 2  # per peer, because both sides may connect at once
+MAX_DEADMAN_ATTEMPTS = 10  # per link; a firewall may allow connections in only one direction
 RECONNECT_TIMEOUT_SECONDS = 0.3  # connect timeout for a silent peer; the kernel would retry only after 1 s, 3 s and 7 s
-RECONNECTS_PER_ACTOR_LOOKUP = (
-    16  # locate the peer through Ray once in this many attempts; that is slow if the Ray head is down
-)
+# Locate the peer through Ray once in this many attempts; that is slow if the Ray head is down.
+RECONNECTS_PER_ACTOR_LOOKUP = 16
 FOREVER = float("inf")
 
 
@@ -170,23 +171,31 @@ class RayTransport:
         links.append(link)
         if len(links) > MAX_LINKS_PER_PEER:
             links[0].drop()
-        self._start_deadman(link.node, peer)
+        try:
+            self._deadman_switch = self._deadman_switch or DeadManSwitch()
+        except OSError:  # out of file descriptors; the link itself reveals a crash a few ms later
+            return
+        arguments = link.node, peer, link, self._deadman_switch
+        threading.Thread(target=self._open_deadman, args=arguments, name="rayraft-deadman-link", daemon=True).start()
 
-    def _start_deadman(self, node: NodeId, peer: Peer) -> None:
-        if peer.offer is not None:
-            try:
-                self._deadman_switch = self._deadman_switch or DeadManSwitch()
-            except OSError:  # out of file descriptors; the link itself reveals a crash a few ms later
+    def _open_deadman(self, node: NodeId, peer: Peer, link: Connection, switch: DeadManSwitch) -> None:
+        """Open a connection to ``node`` that closes immediately if this process is killed.
+
+        Greetings and their replies arrive in any order, so the known offer may be missing or belong to the peer's
+        previous process. Each retry therefore requests the offer again.
+        """
+        backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        while link in peer.links and backoff.attempts < MAX_DEADMAN_ATTEMPTS:
+            with contextlib.suppress(Exception):  # the peer or the Ray head is unreachable
+                if (offer := self._request_offer(node, peer) if backoff.attempts else peer.offer) is not None:
+                    sock, _ = offer.connect(is_peer=True)
+                    FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
+                    switch.adopt(node, sock)
+                    return
+            if self._closed.wait(backoff.next_delay()):
                 return
-            whom = node, peer.offer, self._deadman_switch
-            threading.Thread(target=self._open_deadman, args=whom, name="rayraft-deadman-link", daemon=True).start()
-
-    def _open_deadman(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
-        """Open a connection to ``node`` that closes immediately if this process is killed."""
-        with contextlib.suppress(OSError):
-            sock, _ = offer.connect(is_peer=True)
-            FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
-            switch.adopt(node, sock)
+            if backoff.attempts > 1:  # the previous actor may still be answering
+                peer.actor.on_call_failed()
 
     def register_deadman(self, node: NodeId, link: Connection) -> None:
         """Register ``link`` as the connection that closes as soon as the process of ``node`` exits."""
@@ -275,8 +284,17 @@ class RayTransport:
                 cut_off = isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
                 if peer.links or (cut_off and not force_lookup and peer.actor.handle is not None):
                     return False  # Ray would not reach it sooner
+        offer = self._request_offer(node, peer)
+        if self._offer is None or offer is None or peer.links:  # the greeting may have made the peer connect
+            return False
+        self._loop.add_link(node, *offer.connect(self._node))
+        return True
+
+    def _request_offer(self, node: NodeId, peer: Peer) -> Offer | None:
+        """Exchange offers with the peer through Ray. Return None if it accepts no links or belongs to another group."""
         if peer.actor.handle is None:
             peer.actor.update(self._runtime.find(self._group, node))
+        known = peer.offer
         try:
             offer = self._runtime.greet(peer.actor.handle, self._node, self._offer)
         except Exception:
@@ -284,15 +302,10 @@ class RayTransport:
             raise
         if self.is_foreign(offer):
             peer.actor.refresh()
-            return False
-        peer.offer = offer
-        if self._offer is None or peer.offer is None:
-            return False
-        if peer.links:  # the greeting has made the peer connect, before this node knew its address
-            self._loop.post(lambda _: self._start_deadman(node, peer))
-            return False
-        self._loop.add_link(node, *peer.offer.connect(self._node))
-        return True
+            return None
+        if peer.offer is known:  # otherwise the peer has greeted this node meanwhile, possibly from a newer process
+            peer.offer = offer
+        return peer.offer
 
     # --- remote calls -------------------------------------------------------------------------------------------------
 

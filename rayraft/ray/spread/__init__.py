@@ -1,4 +1,7 @@
-"""Sharded objects: start, find and manage all shards as a unit."""
+"""Sharded objects: start, find and manage all shards as a unit.
+
+Start with `cluster.py`. `resharding.py` changes the number of shards, and `rayraft.spread` routes the calls.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -65,9 +65,8 @@ def single_shard_error(path: Path, header: BackupHeader) -> DamagedBackup:
         else ("the directory of a complete backup")
     )
     return DamagedBackup(
-        f"{path} holds only shard {shard_number_of(header.group)} of {object_name_of(header.group)!r}, so the "
-        "keys of the other "
-        f"shards would be missing. Restore {directory}"
+        f"{path} holds only shard {shard_number_of(header.group)} of {object_name_of(header.group)!r}, so the keys of "
+        f"the other shards would be missing. Restore {directory}"
     )
 
 

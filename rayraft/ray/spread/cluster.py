@@ -21,13 +21,14 @@ from rayraft.machine.routes import MAX_SHARDS, Route
 from rayraft.machine.routing_table import Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client.connection import run_with_timeout
 from rayraft.ray.cluster import Cluster, Found, Passed, connect, find_cluster, stop_supervisor
 from rayraft.ray.names import Groups, find_nodes, list_groups, shard_name, shard_number_of, shard_numbers_in
 from rayraft.ray.operate.actors import gather, map_concurrently
-from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, seconds_left
+from rayraft.ray.operate.deadlines import check_not_negative, deadline, deadline_from_timeout_argument, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment
 from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
@@ -267,20 +268,31 @@ class ShardedCluster:
         groups = self.groups
         return dict(zip(groups, map_concurrently(work, groups.values()), strict=True))
 
-    def status(self, timeout_s: float = 5.0) -> dict[int, dict[NodeId, NodeReport | Exception]]:
+    @normalize_arguments
+    def status(
+        self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0
+    ) -> dict[int, dict[NodeId, NodeReport | Exception]]:
         """Return each node's report by shard, or the error if it did not respond within ``timeout_s`` seconds."""
         return self._map_shards(lambda group: group.status(timeout_s))
 
-    def leader(self, timeout_s: float = 30.0) -> dict[int, NodeId]:
+    @normalize_arguments
+    def leader(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> dict[int, NodeId]:
         """Wait until every shard has a serving leader, and return the leaders. Raises NoQuorum."""
         return self._map_shards(lambda group: group.leader(timeout_s))
 
-    def scale(self, nodes: int, *, timeout_s: float = 600.0) -> None:
+    @normalize_arguments
+    def scale(self, nodes: int, *, timeout_s: Duration = 600.0, timeout: Duration = 600.0) -> None:
         """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
         self._map_shards(lambda group: group.scale(nodes, timeout_s=timeout_s))
 
+    @normalize_arguments
     def reshard(
-        self, shards: int, *, timeout_s: float = 3600.0, on_progress: ProgressCallback = lambda table: None
+        self,
+        shards: int,
+        *,
+        timeout_s: Duration = 3600.0,
+        on_progress: ProgressCallback = lambda table: None,
+        timeout: Duration = 3600.0,
     ) -> None:
         """Change the number of shards without downtime. New shards are started, and empty ones are shut down.
 
@@ -293,22 +305,24 @@ class ShardedCluster:
         """
         check_shard_count(shards)
         self.refresh()
-        with deadline(timeout_s):
+        with deadline(to_seconds(timeout_s)):
             reshard(self._shard, self._parts[1], shards, on_progress)
             self.refresh()
             refresh_routers(self.name)
             self._distribute_leaders()
         shut_down_empty_shards(self)
 
-    def take_snapshot(self, timeout_s: float = 600.0) -> dict[int, dict[NodeId, str]]:
+    @normalize_arguments
+    def take_snapshot(self, timeout_s: Duration = 600.0, *, timeout: Duration = 600.0) -> dict[int, dict[NodeId, str]]:
         """Make every node take a snapshot and compact its log.
 
         Return, by shard, the nodes that did not finish and why.
         """
         return self._map_shards(lambda group: group.take_snapshot(timeout_s))
 
+    @normalize_arguments
     @deadline_from_timeout_argument
-    def rebalance(self, *, timeout_s: float = 3600.0) -> int:
+    def rebalance(self, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0) -> int:
         """Distribute nodes and leaders evenly over the live machines, and return the number of nodes moved.
 
         Call this after adding machines. Nodes move one at a time, without downtime. Raises the same errors as
@@ -344,25 +358,36 @@ class ShardedCluster:
                     return spec
         raise NoQuorum(f"no node of {self.name!r} is responding")
 
+    @normalize_arguments
     def restart_nodes(
         self,
         *,
         allow_downtime: bool = False,
-        timeout_s: float = 600.0,
+        timeout_s: Duration = 600.0,
         on_progress: Progress = ignore_progress,
         runtime_env: Mapping[str, Any] | None = None,
+        timeout: Duration = 600.0,
     ) -> None:
         """Perform a rolling restart of every node, one shard at a time. See `Cluster.restart_nodes`."""
         renewed: set[Any] = set()
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         for group in self:
-            with deadline(timeout_s):
+            with deadline(to_seconds(timeout_s)):
                 group.refresh()  # its hosts may have been replaced
                 restart_nodes(group, allow_downtime, on_progress, renewed, environment)
-        with deadline(timeout_s):
+        with deadline(to_seconds(timeout_s)):
             restart_supervisor(self.groups[0], environment)
 
-    def upgrade(self, machine: type, *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
+    @normalize_arguments
+    def upgrade(
+        self,
+        machine: type,
+        *,
+        ignore_unreachable: bool = False,
+        timeout_s: Duration = 120.0,
+        without_absent: bool = False,
+        timeout: Duration = 120.0,
+    ) -> int:
         """Upgrade the class one shard at a time, and return its version. Reconnect to call new methods.
 
         Raises the same errors as `Cluster.upgrade`. A migration is first tested on all shards. If a shard still fails,
@@ -370,16 +395,18 @@ class ShardedCluster:
         if the class is unchanged, but an edited ``__rayraft_migrate__`` must accept an object that it has migrated.
         """
         check_routes(cls := unwrap_user_class(machine), len(self.numbers))
-        with deadline(timeout_s):
+        with deadline(to_seconds(timeout_s)):
             groups = groups_to_upgrade(list(self), cls)
         for group in groups[1:]:
-            with deadline(timeout_s):
+            with deadline(to_seconds(timeout_s)):
                 if not is_stuck(group.quick_reports()):
-                    dry_run_migration(group, cls, without_absent=without_absent)
+                    dry_run_migration(group, cls, without_absent=ignore_unreachable)
         versions: dict[str, int] = {}
         for group in groups:
             try:
-                versions[group.name] = group.upgrade(machine, without_absent=without_absent, timeout_s=timeout_s)
+                versions[group.name] = group.upgrade(
+                    machine, ignore_unreachable=ignore_unreachable, timeout_s=timeout_s
+                )
             except UpgradeFailed as error:
                 if not versions:
                     raise
@@ -389,7 +416,10 @@ class ShardedCluster:
                 ) from None
         return max(versions.values())
 
-    def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> dict[int, BackupHeader]:
+    @normalize_arguments
+    def backup(
+        self, path: str | Path, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0
+    ) -> dict[int, BackupHeader]:
         """Write one backup file per shard to the directory ``path``, creating it if needed. See `rayraft.restore`.
 
         ``path`` can also be a prefix in object storage, such as ``s3://bucket/monday``.
@@ -414,7 +444,8 @@ class ShardedCluster:
                 )
         return headers
 
-    def flush_archive(self, timeout_s: float = 60.0) -> None:
+    @normalize_arguments
+    def flush_archive(self, timeout_s: Duration = 60.0, *, timeout: Duration = 60.0) -> None:
         """Wait until every acknowledged command is in the archive. See `Cluster.flush_archive`."""
         self._map_shards(lambda group: group.flush_archive(timeout_s))
 
@@ -426,11 +457,13 @@ class ShardedCluster:
         self.refresh()
         return _fetch_routing_table(self._shard(0), self._parts[1], DEFAULT_TIMEOUT_S)
 
-    def shutdown(self, timeout_s: float = 30.0) -> None:
+    @normalize_arguments
+    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
         """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it.
 
         Raises ArchiveUnavailable, after all shards have stopped, if any shard's archive may be incomplete.
         """
+        check_not_negative(to_seconds(timeout_s))
         stop_supervisor(self.name, self._binding)
         running = list_groups()
         shards = self._shards(shard_numbers_in(running, self.name), running)

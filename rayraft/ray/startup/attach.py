@@ -13,7 +13,7 @@ from rayraft.machine.marks import command_flags, marked_methods
 from rayraft.raft.types import NodeId
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.names import find_supervisor
+from rayraft.ray.names import find_supervisor, object_name_of
 from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.operate.group import initial_voters, newest_class_report, serving_leader
 from rayraft.ray.operate.locations import current_group_record
@@ -112,11 +112,16 @@ class StrandedNodeRelocator:
 
 def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options: StartOptions) -> None:
     newest, voters = newest_class_report(reports), initial_voters(reports)
-    if options.nodes not in (len(cluster.nodes), len(voters)):
+    for report in reports.values():
+        if report.node_id in voters and machine_name_in(options.data_dir, Path(report.directory).parent) is None:
+            raise GroupExists(
+                f"group {cluster.name!r} is already running in another data directory: {report.directory}"
+            )
+    if options.nodes not in (count := len(cluster.nodes), len(voters)):
+        whole = object_name_of(cluster.name)  # resizing only one shard is never the fix
         raise GroupExists(
-            f"group {cluster.name!r} is already running with {len(cluster.nodes)} nodes, not {options.nodes}: resize "
-            f"it with rayraft.connect({cluster.name!r}).cluster.scale({options.nodes}), or choose another name for a "
-            "new group"
+            f"group {whole!r} is already running with {count} nodes, not {options.nodes}: pass nodes={count}, resize "
+            f"it with rayraft.connect({whole!r}).cluster.scale({options.nodes}), or choose another name for a new group"
         )
     name = options.class_description.name
     methods = command_flags(marked_methods(options.cls))
@@ -127,11 +132,6 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
             f"rayraft.connect({cluster.name!r}).cluster.shutdown(), or upgrade it to a new version of its class with "
             f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
         )
-    for report in reports.values():
-        if report.node_id in voters and machine_name_in(options.data_dir, Path(report.directory).parent) is None:
-            raise GroupExists(
-                f"group {cluster.name!r} is already running in another data directory: {report.directory}"
-            )
 
 
 def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> None:
@@ -161,7 +161,7 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
         )
     elif changed and may_upgrade:
         try:
-            version = cluster.upgrade(options.cls, without_absent=resumed and not stuck, timeout_s=seconds_left())
+            version = cluster.upgrade(options.cls, ignore_unreachable=resumed and not stuck, timeout_s=seconds_left())
         except UpgradeFailed as error:
             # Another client upgraded it first.
             if not resumed or newest_class_report(cluster.reports()).version != report.version:

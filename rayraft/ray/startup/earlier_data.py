@@ -20,9 +20,8 @@ def describe_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> str:
 def _evidence_of_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> Iterator[str]:
     if survey.copied_directories:
         yield (
-            f"its data is in {', '.join(survey.copied_directories)}, which was copied or renamed and may be "
-            "stale. To use it, "
-            f"move it to {data_dir} under the name of a machine that is up; to start fresh, move it elsewhere"
+            f"its data is in {', '.join(survey.copied_directories)}, which was copied or renamed and may be stale. To "
+            f"use it, move it to {data_dir} under the name of a machine that is up; to start fresh, move it elsewhere"
         )
     if names := sorted(str(place) for place, has_data in survey.machines_without_rayraft.items() if has_data):
         yield f"there is data in {data_dir} on {', '.join(names)}, where rayraft cannot be imported: install it there"
@@ -39,8 +38,7 @@ def _evidence_of_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> 
             yield (
                 f"this Ray cluster last ran it in {where}, and no machine has that data now. Bring those machines or "
                 "their volumes back, or restore a backup. To start fresh, run `rayraft forget "
-                f"{object_name_of(group)}` "
-                "first"
+                f"{object_name_of(group)}` first"
             )
     for disk in survey.disks_of_kind(DiskKind.REMOVED):
         down = {str(place) for place in disk.places.values() if not any(each.is_at(place) for each in survey.machines)}

@@ -208,9 +208,8 @@ def _bootstrap(cluster: Cluster, options: StartOptions, cluster_id: str) -> Rest
         restored = options.seed_disks(cluster)
     elif options.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
         raise BadConfiguration(
-            f"{options.class_description.name}.__init__ is not deterministic: the nodes created different "
-            "objects, so the "
-            "group was not bootstrapped. Make __init__ depend only on its arguments, and pass timestamps, random "
+            f"{options.class_description.name}.__init__ is not deterministic: the nodes created different objects, so "
+            "the group was not bootstrapped. Make __init__ depend only on its arguments, and pass timestamps, random "
             "numbers and IDs in args or kwargs"
         )
     _run_bootstrap_phase(cluster, voters, "seal")
@@ -265,9 +264,8 @@ def _run_bootstrap_phase(
     answers = gather({node: getattr(cluster.actor(node), phase).remote(*arguments) for node in nodes})
     if failed := errors_by_node(answers):
         raise NoQuorum(
-            f"could not bootstrap {cluster.name!r} because some nodes are unreachable: "
-            f"{format_node_reasons(failed)}. Start it "
-            "again to continue"
+            f"could not bootstrap {cluster.name!r} because some nodes are unreachable: {format_node_reasons(failed)}. "
+            "Start it again to continue"
         )
     _raise_fatal_node_errors(cluster.name, answers.values())
     return answers

@@ -169,7 +169,7 @@ def plan_start(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
 def not_sharded_error(name: str) -> BadConfiguration:
     return BadConfiguration(
         f"{name!r} is not sharded: start it without shards=. To shard it, take a backup and restore it with shards= "
-        "under another name and data_dir"
+        "into a new data_dir"
     )
 
 

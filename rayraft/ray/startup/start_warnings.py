@@ -44,8 +44,7 @@ def _warn_about_writers(options: StartOptions, grounds: Mapping[Place, Ground]) 
         warn_once(
             directory,
             f"other users can write to {directory} ({_format_machines(directory, writable)}), and the nodes of "
-            f"{options.name!r} "
-            f"run code from there: protect it with `chmod -R go-w {directory}`",
+            f"{options.name!r} run code from there: protect it with `chmod -R go-w {directory}`",
         )
 
 

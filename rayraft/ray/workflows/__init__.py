@@ -1,4 +1,7 @@
-"""Building blocks for `rayraft.ray.flows`: runtime environments, actor lifecycle, dispatching and steps."""
+"""Building blocks for `rayraft.ray.flows`: runtime environments, actor lifecycle, dispatching and steps.
+
+Start with `actors.py`, which names and places the actors. `dispatching.py` creates workers, and `tasks.py` runs steps.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -84,10 +84,8 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
     max_calls = options.pop("max_calls", 1 if options.get("num_gpus") else None)  # like Ray, to free the GPU
     boxed = [at for at, each in enumerate(call.externals) if type(each) is Boxed]
     externals = [each.reference if type(each) is Boxed else each for each in call.externals]
-    function, modules = (
-        _put_if_large(call.function, len(call.function)),
-        _put_if_large(code.active_shipped_modules, len(code.active_shipped_modules.sources)),
-    )
+    function = _put_if_large(call.function, len(call.function))
+    modules = _put_if_large(code.active_shipped_modules, len(code.active_shipped_modules.sources))
     try:
         remote = _remote_function_for_step(step.name, max_calls)
         about = this, function, call.arguments, modules, step.spill_dir, step.timeout, boxed

@@ -1,1 +1,4 @@
-"""Load generation: what to send (`definition.py`, YCSB), how to send it (`run.py`, `loops.py`), and verification."""
+"""Load generation for the benchmarks, including YCSB, and verification of the results.
+
+Start with `definition.py`, which says what to send. `run.py` and `loops.py` send it, and `verifier.py` checks it.
+"""

@@ -26,9 +26,8 @@ LINEARIZABILITY_CHECK_LIMITS: Final = Limits(max_transitions=100_000)
 ABSENT_KEY_VERSION: Final = -1  # the version of a key that does not exist
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_IN_FLIGHT: Final = 4
-VALUE_SUFFIX_VARIANTS: Final = (
-    2  # a key alternates among this many value suffixes, so consecutive versions differ throughout
-)
+# A key alternates among this many value suffixes, so consecutive versions differ throughout.
+VALUE_SUFFIX_VARIANTS: Final = 2
 _VALUE_HEADER: Final = struct.Struct("<qQ")  # version, key
 VERSION_STRUCT: Final = struct.Struct("<q")
 _RANDOM_POOL_BYTES: Final = 1 << 20
@@ -143,10 +142,8 @@ class WriteVerifier:
 
     def verify(self, handle: Any, on_progress: Callable[[int], None] = lambda keys: None) -> Verification:
         """Read back every key ever written and check the history. No writes may run concurrently."""
-        verification, chunks = (
-            Verification(len(self._issued_versions)),
-            self._key_chunks([*self._issued_versions], on_progress),
-        )
+        verification = Verification(len(self._issued_versions))
+        chunks = self._key_chunks([*self._issued_versions], on_progress)
         sent = ((keys, clock(), handle.get_many.remote([*map(self.key_name, keys)])) for keys in chunks)
         for keys, begin, result in pipelined(sent, CHUNKS_IN_FLIGHT):
             values = result.result()

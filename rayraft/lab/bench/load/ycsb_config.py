@@ -138,10 +138,8 @@ def _describe(workload: Workload) -> str:
 
 def _read_field_lengths(reader: _PropertyReader) -> Lengths:
     distribution = reader.choice("fieldlengthdistribution", "constant", "uniform", "zipfian", "histogram")
-    histogram, longest = (
-        reader.text("fieldlengthhistogram", "hist.txt"),
-        reader.integer("fieldlength", 100, 1, MAX_LENGTH),
-    )
+    histogram = reader.text("fieldlengthhistogram", "hist.txt")
+    longest = reader.integer("fieldlength", 100, 1, MAX_LENGTH)
     reader.known.add("minfieldlength")
     if distribution == "constant":
         return Lengths((longest,))

@@ -1,1 +1,4 @@
-"""The systems that rayraft is compared with, and their processes. `clients/` holds the programs that load them."""
+"""The systems that rayraft is compared with, such as etcd, PySyncObj and DBOS.
+
+Start with `systems.py`. `processes.py` manages their processes, and `clients/` holds the programs that load them.
+"""

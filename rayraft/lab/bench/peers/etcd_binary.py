@@ -33,8 +33,9 @@ def check_etcd_path(given: str | Path) -> str:
     """Return the absolute path, because the members run in other working directories. Raises BadConfiguration."""
     path = os.path.abspath(shutil.which(command := os.path.expanduser(str(given))) or command)
     if not etcd_version(path):
+        why = f"`{path} --version` does not print an etcd version" if os.path.exists(path) else f"{path} does not exist"
         raise BadConfiguration(
-            f"etcd must be the path of an etcd server binary, but `{path} --version` does not print an etcd version. "
+            f"etcd must be the path of an etcd server binary, but {why}. "
             "Give the executable itself, such as /opt/etcd/etcd"
         )
     return path

@@ -99,6 +99,8 @@ class Change:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Comparison:
+    """The change in each metric between two benchmark results, and its significance. Printing it shows a table."""
+
     before: SavedRun
     after: SavedRun
     changes: list[Change]
@@ -170,11 +172,9 @@ class Comparison:
             return f"Too few repeats to tell a change from noise. Run both with --repeats {min_repeats()} or more."
         return (
             "p is the probability of a difference this large by chance; a metric counts as changed if p < "
-            f"{SIGNIFICANCE_LEVEL}. "
-            f"Of these {len(tested)} metrics, about {SIGNIFICANCE_LEVEL * len(tested):.0f} will appear changed by "
-            "chance, so "
-            "trust changes that show up in several related metrics. Test: exact two-sided Mann-Whitney U over the "
-            "repeats."
+            f"{SIGNIFICANCE_LEVEL}. Of these {len(tested)} metrics, about {SIGNIFICANCE_LEVEL * len(tested):.0f} will "
+            "appear changed by chance, so trust changes that show up in several related metrics. Test: exact "
+            "two-sided Mann-Whitney U over the repeats."
         )
 
 

@@ -29,6 +29,8 @@ RAY_DEFAULT_NICENESS: Final = 15
 # The percentiles stored for each latency distribution.
 QUANTILES: Final = (0, 1, 5, *range(10, 100, 10), 95, 98, 99, 99.5, 99.9, 99.99, 100)
 
+TYPED_COMMAND_ENV_VAR = "RAYRAFT_BENCH_COMMAND"  # on an emulated machine, the command that started the machines
+
 
 class Unit(str, enum.Enum):
     PER_SECOND = "1/s"
@@ -224,7 +226,7 @@ def describe_environment() -> dict[str, Any]:
         "niceness": node_niceness(),
         WORKER_NICENESS_ENV_VAR: os.environ.get(WORKER_NICENESS_ENV_VAR, f"{RAY_DEFAULT_NICENESS} (Ray's default)"),
         "commit": git_commit(),
-        "command": shlex.join([program, *sys.argv[1:]]),
+        "command": os.environ.get(TYPED_COMMAND_ENV_VAR) or shlex.join([program, *sys.argv[1:]]),
     }
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rayraft.client.trace import STEPS
+from rayraft.client.trace import SPAN_LABELS, STEPS
 from rayraft.console import format_duration
 from rayraft.lab.bench.aliases import split_size
 from rayraft.lab.bench.report.curve_plot import draw_curves, draw_offered
@@ -62,10 +62,8 @@ def plot_report(report: Report) -> Iterator[Plot]:
         results = report.results(name)
         section, nodes = split_size(name)
         if section in ("curve", "offered"):
-            repeats, nodes = (
-                [one[name].as_json() for one in report.repeats if name in one],
-                nodes or report.settings["nodes"],
-            )
+            repeats = [one[name].as_json() for one in report.repeats if name in one]
+            nodes = nodes or report.settings["nodes"]
             yield Plot(
                 name, results.title, draw_curves(repeats) if section == "curve" else draw_offered(repeats, nodes)
             )
@@ -203,10 +201,12 @@ def draw_breakdown(anatomy: Results) -> bytes:
         for row in anatomy.rows:  # the rows for sequential puts come first
             if isinstance(cell := row.cells.get(percentile), Metric) and not math.isnan(cell.value):
                 durations.setdefault(row.name.strip(), cell.value)
-        leader = {span: durations[span] for span in STEPS}
+        leader = {span: durations[SPAN_LABELS[span]] for span in STEPS}
         lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(durations['total'])}": leader}
         follower = {
-            span: durations[name] for span in FOLLOWER_SPANS if (name := f"follower, in parallel: {span}") in durations
+            span: durations[name]
+            for span in FOLLOWER_SPANS
+            if (name := f"follower, in parallel: {SPAN_LABELS[span]}") in durations
         }
         begins = [0.0]
         if follower:  # the follower's lane ends when the leader starts to apply the entry
@@ -218,11 +218,13 @@ def draw_breakdown(anatomy: Results) -> bytes:
                 lanes[f"{who}, {format_duration(durations[name])}"] = {"": durations[name]}
                 begins.append(0.0)
         for lane, (begin, spans) in enumerate(zip(begins, lanes.values(), strict=True)):
-            for name, seconds in spans.items():
-                color, label = SPAN_COLORS.get(name, GRID_COLOR), name if lane == 0 else ""
+            for span, seconds in spans.items():
+                name = SPAN_LABELS.get(span, "")
+                color, label = SPAN_COLORS.get(span, GRID_COLOR), name if lane == 0 else ""
                 axes.barh(lane, seconds, 0.62, begin, color=color, alpha=0.6, edgecolor="white", label=label)
                 if seconds > MIN_SPAN_FRACTION_FOR_LABEL * durations["total"]:
-                    axes.text(begin + seconds / 2, lane, name, ha="center", va="center", fontsize=8, color=TEXT_COLOR)
+                    text = name.replace(" ", "\n")
+                    axes.text(begin + seconds / 2, lane, text, ha="center", va="center", fontsize=8, color=TEXT_COLOR)
                 begin += seconds
         axes.set_yticks(range(len(lanes)), [*lanes])
         axes.invert_yaxis()

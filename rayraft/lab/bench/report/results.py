@@ -81,6 +81,8 @@ class Results:
             output.add_row(escape(row.name), *cells, *[count] * any(counts))
         left_out = any(math.isnan(cell.value) for row in self.rows for cell in row.percentiles)
         output.caption = escape("\n".join([*self.notes, *[TOO_FEW_SAMPLES_FOOTNOTE] * left_out])) or None
+        if not self.rows:  # otherwise the title and the notes wrap at the width of an empty table
+            output.expand = True
         return output
 
     @classmethod

@@ -39,9 +39,8 @@ QUICK_SECTIONS: Final = (
     "gateway",
     "imports",
 )
-TARGETS_FOOTNOTE: Final = (
-    "target: the value rayraft should reach; a / b is the ratio of two results from this run"  # printed below the table
-)
+# Printed below the table.
+TARGETS_FOOTNOTE: Final = "target: the value rayraft should reach; a / b is the ratio of two results from this run"
 
 
 def quick_plan(plan: Plan) -> Plan:

@@ -1,1 +1,4 @@
-"""The sections of `rayraft bench`. Each measures one thing and returns its results. `index.py` lists them."""
+"""The sections of `rayraft bench`. Each measures one thing and returns its results.
+
+Start with `index.py`, which lists them. `breakdown.py` is a short example.
+"""

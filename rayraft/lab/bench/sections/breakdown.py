@@ -8,7 +8,7 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
-from rayraft.client.trace import STEPS, Trace
+from rayraft.client.trace import SPAN_LABELS, STEPS, Trace
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import measure_interleaved
 from rayraft.lab.bench.load.run import run_with_action
@@ -100,28 +100,26 @@ def breakdown_results(
             for percentile, cut in cuts.items():
                 cells[percentile] = cut.metric(f"{name}.{percentile}.{span}", cut.steps[span])
                 cells[f"share of {percentile}"] = fraction_metric(cut.steps[span] / cut.total)
-            rows.append(Row(f"  {span}", cells))
+            rows.append(Row(f"  {SPAN_LABELS[span]}", cells))
         rows.append(Row("  total", {at: cut.metric(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
         for span in FOLLOWER_SPANS if all(cut.follower for cut in cuts.values()) else ():
             times = {percentile: cut.metric("", cut.follower[span]) for percentile, cut in cuts.items()}
-            rows.append(Row(f"  follower, in parallel: {span}", times))
+            rows.append(Row(f"  follower, in parallel: {SPAN_LABELS[span]}", times))
     if etcd is not None:
         rows.append(Row("etcd, sequential", etcd.p50_p99_cells("etcd")))
     else:
         rows.append(Row(f"etcd was not measured: {left_out}"))
     rows.append(Row("rayraft, untraced", untraced.p50_p99_cells("untraced")))
     details = dict(value_size=size, callers=callers, **breakdowns, untraced=untraced, etcd=etcd, left_out=left_out)
-    notes = [f"{span}: {what}" for span, what in STEPS.items()]
+    notes = [f"{SPAN_LABELS[span]}: {what}" for span, what in STEPS.items()]
     return Results(f"Put latency breakdown, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
 def _trace_under_load(plan: Plan, target: GroupUnderTest, value: bytes) -> list[Trace]:
     """Trace one caller's puts while `Plan.callers` coroutines write concurrently."""
     traces: list[Trace] = []
-    traced, load = (
-        target.handle.options(trace=traces.append),
-        target.put_only_load(ClientStyle.AWAITED, plan.callers, seconds=3600.0),
-    )
+    traced = target.handle.options(trace=traces.append)
+    load = target.put_only_load(ClientStyle.AWAITED, plan.callers, seconds=3600.0)
 
     def put() -> None:
         end = clock() + plan.seconds

@@ -65,12 +65,10 @@ def coordination(plan: Plan, stage: ProgressDisplay) -> Results:
             ]
             measured["few"], measured["many"] = (median(times) for times in zip(*turns, strict=True))
         with stage.phase("Draining a queue"):
-            span, value, jobs, puts = (
-                plan.seconds / MEASUREMENT_ROUNDS,
-                bytes(plan.put_value_bytes),
-                list[float](),
-                list[float](),
-            )
+            span = plan.seconds / MEASUREMENT_ROUNDS
+            value = bytes(plan.put_value_bytes)
+            jobs = list[float]()
+            puts = list[float]()
             for _ in range(MEASUREMENT_ROUNDS):
                 jobs.append(asyncio.run(_measure_queue(coord, span)))
                 puts.append(

@@ -151,10 +151,8 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
     """Linearizable, lease, follower and stale reads."""
     size, each, count = plan.put_value_bytes, plan.seconds / 2, plan.sequential
     with plan.with_settings(max_clock_drift=CLOCK_DRIFT).preloaded_group(stage) as target:
-        batch, readers = (
-            min(plan.batch, target.records),
-            {kind: _with_read_mode(target, kind) for kind in plan.read_kinds},
-        )
+        batch = min(plan.batch, target.records)
+        readers = {kind: _with_read_mode(target, kind) for kind in plan.read_kinds}
         gets = [partial(reader.handle.get, key_name(0)) for reader in readers.values()]
         with (
             baselines.actor_call_baseline() as plain,
@@ -168,11 +166,9 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
         ).rate
         with stage.phase("Plain calls with large replies"):
             answered = baselines.large_reply_throughput(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
-        kinds, load = (
-            [],
-            Load(
-                GET_ONLY_WORKLOAD, target.records, ClientStyle.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed
-            ),
+        kinds = []
+        load = Load(
+            GET_ONLY_WORKLOAD, target.records, ClientStyle.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed
         )
         for one, (name, reader) in zip(ones, readers.items(), strict=True):
             single = reader.run(f"{name} reads", load)

@@ -129,7 +129,7 @@ def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
     groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.record_count)
     with plan.preloaded_group(stage, shards=groups, supervise=False, **SHARDED_TIMEOUTS) as target:
         handle: Any = target.handle
-        parts = handle.options(in_parts=True)
+        parts = handle.options(chunked=True)
         for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, PRELOAD_BATCH_SIZE)):
             parts.put_many(
                 {f"other-{number}": number for number in range(first, min(first + PRELOAD_BATCH_SIZE, keys))}
@@ -179,8 +179,6 @@ def resharding_results(
         "missing": missing,
         "verification": verification,
     }
-    title, intact = (
-        f"Resharding {keys:,} keys from {groups} to {2 * groups} shards",
-        verification.intact and not missing,
-    )
+    title = f"Resharding {keys:,} keys from {groups} to {2 * groups} shards"
+    intact = verification.intact and not missing
     return Results(title, rows, notes, details=details, intact=intact)

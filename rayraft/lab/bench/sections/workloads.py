@@ -76,10 +76,8 @@ def _prepare_run(plan: Plan, config: WorkloadConfig) -> WorkloadRun:
         sizes = [max(size, MIN_RECORD_BYTES) for size in sizes]
     plan = replace(plan, value_size=round(fmean(sizes)), rate=plan.rate or config.target)
 
-    records, seconds = (
-        config.records or plan.record_count,
-        config.seconds or (None if config.operations else plan.seconds),
-    )
+    records = config.records or plan.record_count
+    seconds = config.seconds or (None if config.operations else plan.seconds)
     if config.records and plan.records != defaults.records:
         warnings.append(f"{name}: --records is ignored because recordcount is set; use -p recordcount={plan.records}")
     if seconds != plan.seconds != defaults.seconds:

@@ -1,7 +1,7 @@
 """Run many nodes on one machine, each in its own process, behind a single host actor.
 
-An idle Ray worker uses 110 MB and nearly 1% of a core. A process without Ray, forked from a preloaded parent, uses a
-tenth of the memory and no CPU time.
+Start with `host.py`, the actor, then read `guest.py`, the process of a node. An idle Ray worker uses 110 MB and nearly
+1% of a core. A process without Ray, forked from a preloaded parent, uses a tenth of the memory and no CPU time.
 """
 
 from typing import TYPE_CHECKING

@@ -39,11 +39,9 @@ class RestoreCost(NamedTuple):
 
 
 def archive_until_next_snapshot(directory: Path, state_bytes: int, value_bytes: int, rate: float) -> SteadyLeader:
-    machine, snapshots, meta = (
-        ReplicatedMachine(ObjectMachine(KeyValue)),
-        FileSnapshotStore(directory),
-        SnapshotMeta(1, 1),
-    )
+    machine = ReplicatedMachine(ObjectMachine(KeyValue))
+    snapshots = FileSnapshotStore(directory)
+    meta = SnapshotMeta(1, 1)
     machine.apply(SteadyLeader(SteadyLoad(0, rate), WriterTuning(), 1).entries(1, 1, 0)[0])
     for key in range(state_bytes // value_bytes):
         machine.run_commands(pack_calls([encode_call("put", (str(key), os.urandom(value_bytes)), {})]))

@@ -1,1 +1,4 @@
-"""The `disk` section: the same steps on a group (`group.py`) and on etcd (`etcd.py`), in one `table.py`."""
+"""The `disk` section: state on disk, compared with etcd.
+
+Start with `section.py`. It runs the same steps on a group (`group.py`) and on etcd (`etcd.py`), for one `table.py`.
+"""
