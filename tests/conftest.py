@@ -23,7 +23,7 @@ from rayraft.lab.bench import quiet
 from rayraft.lab.offline import offline_environment
 from rayraft.ray.process.priority import set_niceness
 
-pytest_plugins = ["tests.s3", "tests.azurite", "tests.parts", "tests.overlap"]
+pytest_plugins = ["tests.s3", "tests.azurite", "tests.parts", "tests.overlap", "tests.stalls"]
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -103,7 +103,7 @@ def _build_the_cli_once() -> Iterator[None]:
 def ray_cluster() -> Iterator[None]:
     import ray
 
-    from tests.ray.machines import patiently
+    from tests.ray.machines import retry_startup
 
     with pytest.MonkeyPatch.context() as patch:
         for name, value in LIGHT_RAY.items():
@@ -114,7 +114,7 @@ def ray_cluster() -> Iterator[None]:
             starting_ray.setattr(ray._private.utils, "get_dashboard_dependency_error", ImportError, raising=False)
             silent = {"include_dashboard": False, "log_to_driver": False, "logging_level": logging.ERROR}
             no_metrics = {"enable_metrics_collection": False}
-            patiently(lambda: ray.init("local", num_cpus=4, _system_config=no_metrics, **silent))
+            retry_startup(lambda: ray.init("local", num_cpus=4, _system_config=no_metrics, **silent))
         with contextlib.suppress(AttributeError):  # it opens the logs of all past workers ten times a second
             ray._private.worker._global_node.kill_log_monitor()
         yield

@@ -367,8 +367,8 @@ class Group:
 
     def elect(self, id: NodeId) -> None:
         """Let ``id`` win an election. The other nodes' timers run out, too, but their requests for votes are lost."""
-        patience = self[id].config.election_timeout
-        self.now += patience
+        election_timeout = self[id].config.election_timeout
+        self.now += election_timeout
         for other, raft in list(self.up()):
             if not raft.is_leader:
                 raft.tick(self.time(other))

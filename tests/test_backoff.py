@@ -18,14 +18,14 @@ def test_the_delay_does_not_overflow_in_a_long_outage() -> None:
     assert Backoff(0.5, 3.0, attempts=1_000_000).delay == 3.0
 
 
-def test_a_postponed_retry_survives_a_reset() -> None:
+def test_resetting_the_backoff_does_not_change_an_already_scheduled_retry() -> None:
     backoff = Backoff(0.5, 3.0)
     assert [backoff.postpone(10.0), backoff.postpone(20.0)] == [0.5, 1.0]
     backoff.reset()
     assert backoff.retry_at == 21.0
 
 
-def test_jitter_stays_in_range_and_ignores_the_global_seed() -> None:
+def test_jittered_delays_stay_in_range_and_do_not_depend_on_the_global_random_seed() -> None:
     state, runs = random.getstate(), []
     for _ in range(20):
         random.setstate(state)

@@ -7,9 +7,8 @@ import json
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -19,21 +18,16 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft import cli
 from rayraft.cli import all_commands
-from rayraft.errors import DamagedLog, NoQuorum, NoSuchGroup
+from rayraft.errors import NoQuorum
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.raft.types import Configuration
-from rayraft.ray.placement import Place
-from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.ray.supervision import Rules, Supervision
-from rayraft.replica import Counters, ReplicaStatus
-from tests.bench.test_report import kills
+from rayraft.ray.spec import NodeState
+from tests.bench.support import kills
+from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
 
-
-def invoke(*arguments: str) -> Any:
-    return CliRunner().invoke(cli.app, arguments, env={"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"})
+__all__ = ["ledger", "no_ray"]  # fixtures
 
 
 def commands(group: Any, path: str = "") -> Iterator[str]:
@@ -48,13 +42,13 @@ COMMANDS = list(commands(all_commands()))
 # --- help, version, options -------------------------------------------------------------------------------------------
 
 
-def test_version() -> None:
+def test_version_option_prints_the_package_version() -> None:
     result = invoke("--version")
     assert result.exit_code == 0
     assert result.output == f"rayraft {rayraft.__version__}\n"
 
 
-def test_recover_says_that_all_disks_have_to_be_named_at_once() -> None:
+def test_recover_help_says_to_pass_all_surviving_disks_at_once() -> None:
     text = " ".join(invoke("recover", "--help").stdout.split())
     assert "Pass all surviving disks in a single invocation" in text
 
@@ -70,7 +64,7 @@ ALIASES = [
 
 
 @pytest.mark.parametrize(("line", "parameter", "new", "old"), ALIASES)
-def test_both_spellings_of_an_option_work(line: str, parameter: str, new: str, old: str) -> None:
+def test_renamed_option_accepts_both_its_new_and_old_name(line: str, parameter: str, new: str, old: str) -> None:
     name, *arguments = line.split()
     command = all_commands().commands[name]
     for options in ([], [new], [old]):
@@ -81,7 +75,9 @@ def test_both_spellings_of_an_option_work(line: str, parameter: str, new: str, o
     assert old not in help_text
 
 
-def test_errors_name_the_new_spelling_of_an_option(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_messages_show_legacy_python_argument_names_as_the_current_cli_flags(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def fail(*_: Any, **__: Any) -> None:
         raise NoQuorum("pass without_absent=True or although_answered=True")
 
@@ -89,7 +85,17 @@ def test_errors_name_the_new_spelling_of_an_option(monkeypatch: pytest.MonkeyPat
     assert invoke("skip", "kv").stderr == "error: pass --ignore-unreachable or --allow-acknowledged\n"
 
 
-def test_help_names_every_command() -> None:
+def test_error_messages_show_python_arguments_as_cli_flags_only_if_the_command_has_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def fail(*_: Any, **__: Any) -> None:
+        raise NoQuorum("pass ignore_unreachable=True or allow_acknowledged=True, not chunked=True")
+
+    monkeypatch.setattr(cli.repair, "ray_session", fail)
+    assert invoke("skip", "kv").stderr == "error: pass --ignore-unreachable or --allow-acknowledged, not chunked=True\n"
+
+
+def test_help_lists_the_main_commands() -> None:
     result = invoke("--help")
     assert result.exit_code == 0
     for command in ("demo", "bench", "check-history", "list", "status", "snapshot", "shutdown"):
@@ -112,7 +118,7 @@ def test_the_help_of_the_bench_describes_each_section() -> None:
 
 
 @pytest.mark.parametrize("command", ["demo", "bench", "list", "status", "snapshot", "shutdown"])
-def test_every_command_takes_an_address(command: str) -> None:
+def test_cluster_commands_have_an_address_option(command: str) -> None:
     result = invoke(command, "--help")
     assert result.exit_code == 0
     assert "--address" in result.output
@@ -134,103 +140,18 @@ def test_every_command_takes_an_address(command: str) -> None:
         (["nonsense"], "No such command"),
     ],
 )
-def test_bad_options_exit_with_2(no_ray: None, arguments: list[str], problem: str) -> None:
+def test_invalid_options_exit_with_status_2_and_no_traceback(no_ray: None, arguments: list[str], problem: str) -> None:
     result = invoke(*arguments)
     assert result.exit_code == 2
     assert problem in " ".join(result.output.split())
     assert "Traceback" not in result.output
 
 
-@pytest.fixture
-def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make commands believe that they are connected."""
-    monkeypatch.setattr("ray.nodes", list)
-
-    @contextlib.contextmanager
-    def session(address: str | None = None, **options: object) -> Iterator[None]:
-        yield
-
-    for module in (cli.ray_status, cli.operations):
-        monkeypatch.setattr(module, "ray_session", session)
-
-
 # --- groups -----------------------------------------------------------------------------------------------------------
 
 
-def replica(role: str, commit: int, applied: int) -> ReplicaStatus:
-    return ReplicaStatus(
-        role=role,
-        term=7,
-        leader=1,
-        serves=role == "leader",
-        first_index=1,
-        last_index=commit,
-        commit=commit,
-        applied=applied,
-        snapshot=0,
-        match={},
-        sessions=1,
-        counters=Counters(),
-        configuration=Configuration(voters=(1, 2), learners=(3,)),
-        configuration_committed=True,
-        removed=False,
-    )
-
-
-def report(node: int, state: NodeState, error: rayraft.RayraftError | None, status: ReplicaStatus | None) -> NodeReport:
-    return NodeReport(
-        node_id=node,
-        state=state,
-        error=error,
-        identity=None,
-        pid=100 + node,
-        directory=f"data/node-{node}",
-        methods={},
-        host="somewhere",
-        rss_bytes=64 << 20,
-        disk_bytes=1 << 20,
-        replica=status,
-        home=Place("", f"machine-{node}"),
-        places={4: Place("", "machine-4")},
-        niceness=-5,
-    )
-
-
-class FakeCluster:
-    nodes = (1, 2, 3, 4)
-    failed: Mapping[int, str] = MappingProxyType({})
-
-    def __init__(self, name: str) -> None:
-        if name != "ledger":
-            raise NoSuchGroup(f"no group {name!r} is running in this Ray cluster\n(running: ledger)")
-
-    def status(self) -> dict[int, NodeReport | Exception]:
-        damaged = DamagedLog("entry 5 fails its checksum", directory="data/node-3", index=5)
-        return {
-            1: report(1, NodeState.RUNNING, None, replica("leader", 90, 90)),
-            2: report(2, NodeState.RUNNING, None, replica("follower", 80, 75)),
-            3: report(3, NodeState.FAILED, damaged, None),
-            4: TimeoutError("no answer within 5.0 s"),
-        }
-
-    def supervision(self) -> Supervision:
-        return Supervision(Rules(), 7, ("node 3 is damaged, and is replaced in 9 s",), (), None)
-
-    def take_snapshot(self) -> Mapping[int, str]:
-        return self.failed
-
-
-@pytest.fixture
-def ledger(no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli.operations, "shut_down", lambda name, timeout_s: FakeCluster(name))
-    monkeypatch.setattr(cli.ray_status, "list_groups", lambda: {"ledger": [1, 2, 3]})
-    for module in (cli.ray_status, cli.operations):
-        monkeypatch.setattr(module, "find_cluster", FakeCluster)
-        monkeypatch.setattr(module, "groups_of", lambda name: [name])
-
-
 @pytest.mark.usefixtures("ledger")
-def test_status_as_a_table() -> None:
+def test_status_table_shows_roles_errors_and_supervisor_notes() -> None:
     result = invoke("status", "ledger")
     assert result.exit_code == 0
     for word in ("leader", "follower", "failed", "no answer", "data/node-2", "64.0 MiB", "somewhere"):
@@ -249,7 +170,7 @@ def test_status_fits_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("ledger")
-def test_status_as_json() -> None:
+def test_status_json_has_the_state_lag_and_machine_of_each_node() -> None:
     result = invoke("status", "ledger", "--json")
     assert result.exit_code == 0
     found = json.loads(result.output)
@@ -263,21 +184,21 @@ def test_status_as_json() -> None:
 
 
 @pytest.mark.usefixtures("ledger")
-def test_list() -> None:
+def test_list_prints_the_running_groups_as_text_or_json() -> None:
     assert json.loads(invoke("list", "--json").output) == {"ledger": [1, 2, 3]}
     assert "ledger" in invoke("list").output
 
 
 @pytest.mark.usefixtures("ledger")
 @pytest.mark.parametrize("command", ["snapshot", "shutdown"])
-def test_commands_on_a_group(command: str) -> None:
+def test_snapshot_and_shutdown_succeed_and_print_the_group_name(command: str) -> None:
     result = invoke(command, "ledger")
     assert result.exit_code == 0
     assert "ledger" in result.output
 
 
 @pytest.mark.usefixtures("ledger")
-def test_a_snapshot_says_who_did_not_save(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_command_reports_failed_nodes_and_exits_1_if_all_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeCluster, "failed", {2: "no answer", 4: "it is still saving its state"})
     result = invoke("snapshot", "ledger")
     assert result.exit_code == 0
@@ -300,14 +221,14 @@ def test_status_shows_members_without_an_actor(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.usefixtures("ledger")
 @pytest.mark.parametrize("command", ["status", "snapshot", "shutdown"])
-def test_an_unknown_group_is_one_line_on_stderr(command: str) -> None:
+def test_unknown_group_prints_a_one_line_error_to_stderr(command: str) -> None:
     result = invoke(command, "nobody")
     assert result.exit_code == 1
     assert result.stdout == ""
     assert result.stderr == "error: no group 'nobody' is running in this Ray cluster (running: ledger)\n"
 
 
-def test_a_command_that_is_terminated_leaves_in_order() -> None:
+def test_sigterm_runs_cleanup_before_the_command_exits() -> None:
     program = (
         "import time, rayraft.cli.common as common\n"
         "@common.app.command()\n"
@@ -338,7 +259,7 @@ def test_a_command_that_is_terminated_leaves_in_order() -> None:
         ("nowhere:Shop", "ModuleNotFoundError"),
     ],
 )
-def test_a_module_that_can_not_be_imported_is_one_line(
+def test_upgrade_prints_a_one_line_error_for_an_unimportable_module(
     name: str, reason: str, no_ray: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "bad_syntax.py").write_text("def :\n")
@@ -351,12 +272,12 @@ def test_a_module_that_can_not_be_imported_is_one_line(
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_a_semaphore_that_nobody_holds_is_free() -> None:
+def test_semaphore_without_holders_is_shown_as_free() -> None:
     """It is listed although nobody uses it, once it was resized."""
     assert cli.coordination._describe_coordination_primitive({"size": 6, "holding": [], "waiting": []}) == "free"
 
 
-def test_an_error_names_the_options_of_its_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_message_rewrites_python_arguments_as_cli_options(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any, **__: Any) -> None:
         raise NoQuorum("allow_downtime=True does it; see start(..., upgrade=True), ray.init(address=...)")
 
@@ -378,7 +299,7 @@ def rayraft_command(*arguments: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_the_demo(tmp_path: Path) -> None:
+def test_demo_kills_the_leader_and_loses_no_acknowledged_write(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     options = [
         "--seconds",
@@ -412,7 +333,9 @@ def test_the_demo(tmp_path: Path) -> None:
     assert not list((tmp_path / "data").iterdir())  # removed
 
 
-def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bench_validates_outputs_and_options_before_measuring(
+    tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An error after twenty minutes of measuring would be too late."""
     (tmp_path / "file").write_text("")
     result = invoke("bench", "--json", str(tmp_path / "file" / "a.json"))
@@ -427,7 +350,9 @@ def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, m
     assert "'rayraft[plot]'" in " ".join(result.output.split())
 
 
-def test_a_report_of_a_run_that_ended_early(tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bench_saves_a_partial_report_if_the_run_fails(
+    tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def run(plan: Plan, names: list[str], console: object, repeats: int, report: Report) -> None:
         report.add(0, "kills", kills(0.1, 0.1))
         report.ended_early = "in section memory: NoQuorum: nobody leads"
@@ -449,7 +374,7 @@ def test_a_report_of_a_run_that_ended_early(tmp_path: Path, no_ray: None, monkey
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_the_bench(tmp_path: Path) -> None:
+def test_bench_runs_the_selected_sections_and_writes_a_json_report(tmp_path: Path) -> None:
     file = tmp_path / "bench.json"
     sections = ["sequential", "packed", "workload", "kills"]
     sizes = ["--records", "100", "--seconds", "1", "--commands", "40", "--kills", "2"]
@@ -507,13 +432,13 @@ def histories(tmp_path: Path) -> dict[str, str]:
     return {name: str(tmp_path / name) for name in texts}
 
 
-def test_a_good_history(histories: dict[str, str]) -> None:
+def test_check_history_exits_0_for_a_linearizable_history(histories: dict[str, str]) -> None:
     result = invoke("check-history", histories["good"])
     assert result.exit_code == 0
     assert f"{histories['good']}: linearizable: yes (register, 2 operations, 1 keys, " in result.output
 
 
-def test_a_bad_history_is_explained(histories: dict[str, str]) -> None:
+def test_check_history_exits_1_and_explains_a_violation(histories: dict[str, str]) -> None:
     result = invoke("check-history", histories["good"], histories["bad"])
     assert result.exit_code == 1
     assert "linearizable: yes (register" in result.output
@@ -521,14 +446,16 @@ def test_a_bad_history_is_explained(histories: dict[str, str]) -> None:
     assert "key '[a]': client 0: read => 'xx'  [3 .. 4]\n  cannot be linearized; expected 'x'\n" in result.output
 
 
-def test_an_undecided_history(histories: dict[str, str]) -> None:
+def test_check_history_exits_2_for_an_undecided_history(histories: dict[str, str]) -> None:
     result = invoke("check-history", histories["crowd"], "--steps", "1000")
     assert result.exit_code == 2
     assert "linearizable: undecided (register, 21 operations, 1 keys, " in result.output
     assert "the search reached its limits" in result.output
 
 
-def test_a_history_that_can_not_be_read(histories: dict[str, str], tmp_path: Path) -> None:
+def test_check_history_reports_an_unreadable_file_and_checks_the_rest(
+    histories: dict[str, str], tmp_path: Path
+) -> None:
     result = invoke("check-history", histories["broken"], histories["good"])
     assert result.exit_code == 2
     assert "error: broken, line 5: not a Jepsen log line: 'and so on'" in result.output

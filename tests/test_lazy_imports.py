@@ -6,9 +6,6 @@ import ast
 import os
 import pickle
 import re
-import subprocess
-import sys
-import textwrap
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -16,27 +13,20 @@ import pytest
 
 import rayraft
 from rayraft.machine.foreign import Foreign
+from tests.support import ASSERT_NO_RAY, run
 
 PACKAGE = Path(rayraft.__file__).parent
 NEEDS_RAY = {"Cluster", "connect", "forget", "restore", "start"}
-ASSERT_NO_RAY = "assert not {'ray', 'rocksdict'} & sys.modules.keys()"
 
 
-def run(*parts: str, stdin: bytes = b"") -> None:
-    """Run a program in a fresh interpreter, and fail with its output unless it succeeds."""
-    program = "\n".join(["import sys", *map(textwrap.dedent, parts)])
-    result = subprocess.run([sys.executable, "-c", program], input=stdin, capture_output=True, check=False)
-    assert result.returncode == 0, f"{program}\n{result.stderr.decode()}"
-
-
-def test_the_lazy_table_matches_the_typed_imports_and_all() -> None:
+def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:
     imports = [node for node in ast.walk(ast.parse(Path(rayraft.__file__).read_text())) if type(node) is ast.ImportFrom]
     typed = {alias.name: node.module for node in imports if "." in str(node.module) for alias in node.names}
     assert typed == rayraft._MODULE_BY_NAME
     assert typed.keys() == {*rayraft.__all__, "__version__"}
 
 
-def test_import_loads_nothing_else() -> None:
+def test_importing_rayraft_loads_only_the_lazy_import_module() -> None:
     run("""
         import rayraft
         assert {*rayraft.__all__} <= {*dir(rayraft)}
@@ -50,7 +40,7 @@ def test_the_client_api_and_reply_types_import_neither_ray_nor_rocksdb() -> None
     run(f"from rayraft import {names}", "import rayraft.spread.handle, rayraft.ray.spec", ASSERT_NO_RAY)
 
 
-def test_submodules_resolve_as_attributes() -> None:
+def test_submodules_are_accessible_as_package_attributes_without_an_explicit_import() -> None:
     run("""
         import rayraft
         rayraft.errors.NoQuorum, rayraft.machine.coordination.coordinator.Coordinator, rayraft.client.handle.Handle
@@ -60,7 +50,7 @@ def test_submodules_resolve_as_attributes() -> None:
         """)
 
 
-def test_every_relocated_name_can_be_unpickled_first() -> None:
+def test_pickles_that_use_old_module_paths_load_in_a_fresh_process_without_importing_ray() -> None:
     pattern = re.compile(r'^@pickled_as\("([\w.]+)"(?:, "(\w+)")?\)\n(?:@.*\n)*(?:class|def) (\w+)', re.MULTILINE)
     found = [match for file in PACKAGE.rglob("*.py") for match in pattern.findall(file.read_text())]
     name_by_module = {module: alias or name for module, alias, name in found if not module.startswith("rayraft.ray.")}
@@ -69,7 +59,7 @@ def test_every_relocated_name_can_be_unpickled_first() -> None:
         run(f"import pickle; pickle.loads(b'c{module}\\n{name}\\n.')", ASSERT_NO_RAY)
 
 
-def test_a_process_that_already_has_ray_imports_nothing_later() -> None:
+def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
     run("""
         import ray, rayraft
         assert {*rayraft.__all__} <= vars(rayraft).keys()
@@ -78,11 +68,11 @@ def test_a_process_that_already_has_ray_imports_nothing_later() -> None:
 
 
 @pytest.mark.parametrize("module", ["rayraft.ray.process.hosting.preload", "rayraft.testing"])
-def test_hosted_nodes_and_sandboxes_load_everything(module: str) -> None:
+def test_importing_the_node_preload_or_testing_module_loads_the_whole_public_api_eagerly(module: str) -> None:
     run(f"import {module}", "assert {*rayraft.__all__} <= vars(rayraft).keys()")
 
 
-def test_object_refs_are_rejected_if_ray_is_imported_later() -> None:
+def test_object_ref_arguments_are_rejected_even_if_ray_is_imported_after_rayraft() -> None:
     run("""
         from rayraft import BadCall
         from rayraft.machine.arguments import pickle_value
@@ -96,7 +86,7 @@ def test_object_refs_are_rejected_if_ray_is_imported_later() -> None:
         """)
 
 
-def test_the_ray_backend_is_installed_if_ray_is_imported_later() -> None:
+def test_ray_backend_is_installed_even_if_ray_is_imported_after_rayraft() -> None:
     run("""
         from rayraft.coordination.replay.runtime import workflow_runtime
         assert not workflow_runtime.backend.reference_types
@@ -119,7 +109,7 @@ def test_a_fork_is_detected_if_the_child_is_the_first_to_use_rayraft() -> None:
         """)
 
 
-def test_cached_functions_in_arguments_are_pickled_by_value() -> None:
+def test_functools_cache_function_passed_as_an_argument_is_pickled_by_value() -> None:
     run("""
         import functools, pickle
         from rayraft.machine.arguments import pickle_value
@@ -143,7 +133,7 @@ def test_an_actor_handle_in_a_reply_stays_pickled_without_ray() -> None:
     run(program, ASSERT_NO_RAY, stdin=pickle.dumps(Foreign("ActorHandle", b"", b"cray.actor\nActorHandle\n.")))
 
 
-def test_stored_source_is_not_bound_by_modules_that_load_later() -> None:
+def test_temporarily_overriding_a_modules_source_does_not_affect_lazily_imported_modules() -> None:
     run("""
         import rayraft
         from rayraft.machine.code.modules import KEYVALUE_MODULE, Overlay, Source
@@ -156,7 +146,7 @@ def test_stored_source_is_not_bound_by_modules_that_load_later() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_every_module_can_be_imported_first() -> None:
+def test_every_module_imports_in_a_fresh_interpreter() -> None:
     files = [file.relative_to(PACKAGE.parent).with_suffix("") for file in PACKAGE.rglob("*.py")]
     modules = [".".join(file.parts).removesuffix(".__init__") for file in files if file.name != "__main__"]
     with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -165,7 +155,7 @@ def test_every_module_can_be_imported_first() -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="raising a priority requires root")
 @pytest.mark.parametrize("is_worker", [True, False])
-def test_only_a_ray_worker_imports_at_the_priority_of_its_raylet(is_worker: bool) -> None:
+def test_import_temporarily_uses_the_raylets_cpu_priority_only_inside_a_ray_worker(is_worker: bool) -> None:
     run(f"""
         import os, ray
         raylet, seen = os.nice(0), []

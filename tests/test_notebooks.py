@@ -10,7 +10,7 @@ import pytest
 NOTEBOOKS = sorted((Path(__file__).parents[1] / "notebooks").glob("*.ipynb"))
 
 
-def test_there_are_notebooks_with_output() -> None:
+def test_notebooks_are_stored_with_output_and_without_errors() -> None:
     nbformat = pytest.importorskip("nbformat")
     assert [path.stem for path in NOTEBOOKS] == ["benchmarks", "client", "coordination", "flows"]
     for path in NOTEBOOKS:
@@ -25,7 +25,7 @@ def test_there_are_notebooks_with_output() -> None:
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_a_notebook_runs(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_notebook_runs_from_top_to_bottom(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nbformat, nbclient = pytest.importorskip("nbformat"), pytest.importorskip("nbclient")
     pytest.importorskip("ipykernel")
     pytest.importorskip("matplotlib")

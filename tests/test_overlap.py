@@ -47,7 +47,7 @@ def test_every_test_is_scheduled_once(workers: int, cluster: int, others: int) -
     assert Counter(item.path for item in overlapped(items, workers)) == Counter(range(cluster + others))
 
 
-def test_two_workers_start_ray_once_and_stop_it_before_their_other_tests(tmp_path: Path) -> None:
+def test_only_two_xdist_workers_start_ray_and_each_stops_it_before_its_non_ray_tests(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     for name in "abcd":
         (tmp_path / f"test_{name}.py").write_text(TESTS)

@@ -22,26 +22,26 @@ needs_tools = pytest.mark.skipif(not (shutil.which("make") and shutil.which("git
 
 
 @pytest.mark.parametrize("parts", [1, 7, 200])
-def test_every_test_is_in_exactly_one_part(parts: int) -> None:
+def test_splitting_the_suite_puts_every_test_in_exactly_one_part(parts: int) -> None:
     assert sorted(item.nodeid for part in range(1, parts + 1) for item in select_part(ITEMS, part, parts)) == IDS
 
 
 @pytest.mark.parametrize("text", ["0/4", "5/4", "4", "a/b", "-1/4"])
-def test_an_invalid_part_is_rejected(text: str) -> None:
+def test_invalid_part_argument_is_rejected(text: str) -> None:
     with pytest.raises(argparse.ArgumentTypeError, match="K from 1 to N"):
         parse_part(text)
 
 
-def test_consecutive_shares_cover_every_test_once() -> None:
+def test_consecutive_ci_subsets_cover_every_test_once() -> None:
     assert sorted(item.nodeid for number in range(1000, 1000 + SHARES) for item in select_share(ITEMS, number)) == IDS
 
 
-def test_every_file_of_a_share_comes_first_in_some_round() -> None:
+def test_ci_rotates_the_file_order_so_that_every_test_file_eventually_runs_first() -> None:
     first = {select_share(ITEMS, number)[0].nodeid for number in range(0, 50 * SHARES, SHARES)}
     assert first == {item.nodeid for item in select_share(ITEMS, 0)}
 
 
-def test_a_share_is_taken_from_the_selected_tests_and_stops_at_its_time_limit(tmp_path: Path) -> None:
+def test_share_option_runs_part_of_the_selected_tests_until_its_deadline(tmp_path: Path) -> None:
     (tmp_path / "test_sample.py").write_text(
         "import pytest, tests.parts\n"
         "def test_unselected(): assert False\n"
@@ -80,7 +80,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 @needs_tools
-def test_each_commit_takes_the_next_share_and_new_seeds(checkout: Path) -> None:
+def test_each_new_commit_makes_ci_run_the_next_test_subset_with_new_random_seeds(checkout: Path) -> None:
     run(checkout, "git", "init")
     choices = []
     for _ in range(3):
@@ -93,7 +93,7 @@ def test_each_commit_takes_the_next_share_and_new_seeds(checkout: Path) -> None:
 
 
 @needs_tools
-def test_without_git_the_source_determines_the_share_and_the_seeds(checkout: Path) -> None:
+def test_ci_test_subset_and_seeds_are_derived_from_the_source_outside_a_git_repository(checkout: Path) -> None:
     before = share_and_seed(checkout)
     assert share_and_seed(checkout) == before
     (checkout / "rayraft" / "__init__.py").write_text("# changed\n")

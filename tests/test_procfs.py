@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 
 @pytest.mark.parametrize("title", [b"a) Z 1 (b", "обработчик".encode()[:15]], ids=["parentheses", "cut character"])
-def test_a_process_is_recognized_whatever_its_title(title: bytes) -> None:
+def test_proc_stat_is_parsed_despite_parentheses_or_bad_utf8_in_the_name(title: bytes) -> None:
     """The kernel truncates a title to 15 bytes, even in the middle of a character."""
     program = f"open('/proc/self/comm', 'wb', buffering=0).write({title!r}); import rayraft.client.identity as i; "
     program += "print(i.this_process(), flush=True); input()"

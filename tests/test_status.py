@@ -15,7 +15,7 @@ from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.supervision import Rules, Supervision
 from rayraft.replica.divergence import Divergence
 from rayraft.replica.status import Stuck
-from tests.test_cli import FakeCluster, invoke, ledger, no_ray, replica, report
+from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
 
 __all__ = ["ledger", "no_ray"]  # fixtures
 Reports = dict[int, NodeReport | Exception]
@@ -40,7 +40,9 @@ def healthy() -> Reports:
     return {n: report(n, NodeState.RUNNING, None, leader if n == 1 else follower) for n in (1, 2, 3)}
 
 
-def test_a_zone_with_a_majority_is_named(shown: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_warns_if_one_zone_holds_a_majority_of_voters(
+    shown: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
     reports = {node: replace(found, home=Place("", f"ip-{node}")) for node, found in healthy().items()}
     voters = Configuration(voters=(1, 2, 3))
     reports = {
@@ -55,16 +57,16 @@ def test_a_zone_with_a_majority_is_named(shown: Callable[..., list[str]], monkey
         assert ("warning: zone a holds 2 of the 3 voters of ledger" in shown(reports)[0]) is is_named
 
 
-def test_a_healthy_group_needs_no_words(shown: Callable[..., list[str]]) -> None:
+def test_status_of_a_healthy_group_prints_no_notes(shown: Callable[..., list[str]]) -> None:
     assert shown(healthy())[1:] == []
 
 
-def test_who_is_back_since_the_supervisor_looked_is_not_called_away(shown: Callable[..., list[str]]) -> None:
+def test_status_hides_an_outdated_supervisor_note_about_a_recovered_node(shown: Callable[..., list[str]]) -> None:
     notes = ("node 2 does not answer, and is replaced in 290 s", "a change of the members is under way")
     assert shown(healthy(), *notes, about=(2,))[1:] == ["supervisor: a change of the members is under way"]
 
 
-def test_a_process_that_was_killed(shown: Callable[..., list[str]]) -> None:
+def test_status_explains_that_a_killed_node_will_be_restarted(shown: Callable[..., list[str]]) -> None:
     killed = ActorUnavailableError("RpcError: UNAVAILABLE, and much more", None)
     note = "node 2 does not answer, and is replaced in 290 s"
     output, *lines = shown({**healthy(), 2: killed}, note, about=(2,))
@@ -75,14 +77,14 @@ def test_a_process_that_was_killed(shown: Callable[..., list[str]]) -> None:
     ]
 
 
-def test_a_full_disk(shown: Callable[..., list[str]]) -> None:
+def test_status_shows_a_node_with_a_full_disk_as_failed(shown: Callable[..., list[str]]) -> None:
     full = report(3, NodeState.FAILED, DiskFull("the disk of /data is full: make room there"), None)
     output, *lines = shown({**healthy(), 3: full}, "node 3 cannot serve, and is replaced in 290 s", about=(3,))
     assert "failed" in output
     assert lines[0] == "node 3: the disk of /data is full: make room there"
 
 
-def test_a_stuck_command_is_named_once(shown: Callable[..., list[str]]) -> None:
+def test_status_reports_a_command_that_crashes_all_nodes_only_once(shown: Callable[..., list[str]]) -> None:
     stuck = Stuck(7, (0, 0), "shrink('broken.png')", 3)
     found: Reports = {
         node: report(
@@ -97,7 +99,7 @@ def test_a_stuck_command_is_named_once(shown: Callable[..., list[str]]) -> None:
     assert lines[0].startswith("nodes 1, 2, 3: shrink('broken.png') (entry 7) crashed this node's process")
 
 
-def test_a_diverged_node_is_told_by_one_line(shown: Callable[..., list[str]]) -> None:
+def test_status_reports_a_diverged_node_in_one_line(shown: Callable[..., list[str]]) -> None:
     known = Divergence(7, (2,), True)
     named = replace(known, culprit="roll() is not deterministic")
     found = healthy()

@@ -13,10 +13,12 @@ import rayraft
 from rayraft.cli import app
 from rayraft.cli.groups import GroupStatus
 from rayraft.cli.top import render_group, render_shards
+from rayraft.cli.ui.polling import _latency_breakdown_rows
+from rayraft.machine.steps import FollowerSteps, LeaderSteps
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Replica
 from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, quantile
-from tests.bench.test_sections import text
+from tests.bench.support import text
 from tests.replica.support import Caller, Group
 
 
@@ -29,7 +31,7 @@ def look(group: Group, at: float, pid: int = 1) -> GroupStatus:
     return GroupStatus({node: report(node, replica, pid) for node, replica in group.replicas.items()}, at)
 
 
-def test_rates_are_those_since_the_last_look() -> None:
+def test_top_computes_rates_since_the_previous_poll() -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -42,7 +44,7 @@ def test_rates_are_those_since_the_last_look() -> None:
     assert "is the leader, no writes" in text(render_group("kv", look(group, 12.0), look(group, 13.0)))
 
 
-def test_a_new_process_has_no_rates_yet() -> None:
+def test_top_shows_no_rates_for_a_just_restarted_process() -> None:
     group = Group()
     leader = group.elect()
     Caller(group, leader)
@@ -51,7 +53,7 @@ def test_a_new_process_has_no_rates_yet() -> None:
     assert f"node {leader.raft.id} is the leader" in shown
 
 
-def test_it_says_that_there_is_no_leader_and_why() -> None:
+def test_top_shows_a_leaderless_group_as_unavailable_with_the_node_errors() -> None:
     group = Group()
     group.elect()
     now = GroupStatus(
@@ -62,7 +64,7 @@ def test_it_says_that_there_is_no_leader_and_why() -> None:
     assert "has not answered within 3 s [red]" in " ".join(shown.split())
 
 
-def test_of_two_that_believe_to_lead_that_of_the_newer_term_does() -> None:
+def test_top_shows_the_leader_with_the_higher_term_if_two_claim_leadership() -> None:
     group = Group()
     led = report(1, group.elect())
     assert led.replica is not None
@@ -71,7 +73,7 @@ def test_of_two_that_believe_to_lead_that_of_the_newer_term_does() -> None:
     assert "kv: node 2 is the leader" in text(render_group("kv", GroupStatus({}), now))
 
 
-def test_a_spread_object_has_a_line_for_each_group() -> None:
+def test_top_shows_one_line_per_shard() -> None:
     groups = {"kv#0": Group(), "kv#1": Group()}
     leaders = {name: group.elect() for name, group in groups.items()}
     callers = {name: Caller(group, leaders[name]) for name, group in groups.items()}
@@ -101,15 +103,27 @@ def line_of(group: str, shown: str) -> str:
         ({len(BUCKET_BOUNDS_SECONDS): 1}, 0.99, BUCKET_BOUNDS_SECONDS[-1]),
     ],
 )
-def test_a_quantile_lies_in_its_bucket(counts: dict[int, int], share: float, seconds: float) -> None:
+def test_histogram_quantile_is_interpolated_within_its_bucket(
+    counts: dict[int, int], share: float, seconds: float
+) -> None:
     whole = [counts.get(place, 0) for place in range(len(BUCKET_BOUNDS_SECONDS) + 1)]
     assert quantile(whole, share) == pytest.approx(seconds)
 
 
 @pytest.mark.cluster
-def test_it_is_shown_once_where_there_is_no_terminal(start_group: Callable[..., rayraft.Handle]) -> None:
+def test_top_prints_once_and_exits_without_a_terminal(start_group: Callable[..., rayraft.Handle]) -> None:
     start_group(rayraft.KeyValue, "watched").put("a", 1)
     result = CliRunner().invoke(app, ["top", "watched", "--interval", "0.1"])
     assert result.exit_code == 0, result.output
     assert "watched: node" in result.output
     assert CliRunner().invoke(app, ["top", "nobody"]).exit_code == 1
+
+
+def test_top_and_the_web_ui_show_the_same_span_labels_as_a_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+    spans = LeaderSteps(0.001, 0.002, 0.003, 0.004, 0.005, FollowerSteps(0.001, 0.002, 0.003, 0.004))
+    monkeypatch.setattr(GroupStatus, "latency_breakdown", spans)
+    leader, follower = ([name for name, _ in lane["steps"]] for lane in _latency_breakdown_rows(spans))
+    assert leader == ["event loop", "log write", "fsync", "quorum wait", "apply"]
+    assert follower == ["network", "event loop", "log write", "fsync"]
+    output = " ".join(text(render_group("kv", GroupStatus({}), GroupStatus({}))).split())
+    assert not [name for name in leader if f" {name} " not in output]

@@ -54,21 +54,21 @@ def sent(record: Any, to: Any) -> Any:
 
 
 @pytest.mark.parametrize("cls", [Old, New, OldStruct, NewStruct])
-def test_the_same_version_gets_the_same(cls: Any) -> None:
+def test_record_round_trips_within_the_same_version(cls: Any) -> None:
     assert sent(cls(name="a"), cls) == cls(name="a")
 
 
-def test_what_an_older_version_did_not_send_has_its_default() -> None:
+def test_fields_missing_from_an_older_version_get_their_defaults() -> None:
     assert sent(Old("a", 2), New) == New("a", 2, {"here": 1})
     assert sent(OldStruct(name="a"), NewStruct) == NewStruct(name="a", size=7)
 
 
-def test_what_a_newer_version_sends_too_is_left_out() -> None:
+def test_extra_fields_from_a_newer_version_are_ignored() -> None:
     assert sent(New("a", 2, {"there": 3}), Old) == Old("a", 2)
     assert sent(NewStruct(name="a", size=9), OldStruct) == OldStruct(name="a")
 
 
-def test_an_object_that_was_stored_long_ago_opens_and_is_pickled_as_it_was() -> None:
+def test_old_stored_record_loads_and_pickles_back_to_the_same_bytes() -> None:
     opened = sent(First("a", 2), Second)
     assert opened == Second("a", 2)
     assert sent(opened, First) == First("a", 2)

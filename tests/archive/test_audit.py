@@ -48,7 +48,7 @@ LOSSES: dict[str, Callable[[ScriptedLeader], object]] = {
 
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_lost_object_is_repaired_and_earlier_history_is_kept(loss: str, restarts: bool) -> None:
+def test_archive_writer_repairs_a_lost_object_and_earlier_times_stay_restorable(loss: str, restarts: bool) -> None:
     leader = leader_with_snapshots(3)
     early = point_at(leader.chain, leader.head, 1_030.0)
     LOSSES[loss](leader)
@@ -71,7 +71,7 @@ def test_a_lost_object_is_repaired_and_earlier_history_is_kept(loss: str, restar
         leader.restore(point_at(leader.chain, leader.head, start - 0.01))
 
 
-def test_nothing_is_acknowledged_until_the_repair_is_complete() -> None:
+def test_durable_call_is_not_acknowledged_until_a_lost_archived_snapshot_is_replaced() -> None:
     leader = leader_with_snapshots(1)
     lose_snapshot(leader)
     leader.restart()
@@ -94,18 +94,20 @@ def check_rollback(records: int, unchecked: int) -> None:
 
 @pytest.mark.parametrize("records", [1, 3, 25, 40])
 @pytest.mark.parametrize("unchecked", [0, 5])
-def test_a_rollback_is_noticed_before_the_next_acknowledgment(records: int, unchecked: int) -> None:
+def test_writer_repairs_a_rolled_back_bucket_before_acknowledging_the_next_durable_call(
+    records: int, unchecked: int
+) -> None:
     check_rollback(records, unchecked)
 
 
-def test_planted_trust_in_a_successful_create_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_skipping_the_bucket_rollback_check_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit.Auditor, "_holds_records_up_to", lambda *_: True)
     with pytest.raises(DamagedArchive, match="is missing"):
         check_rollback(3, 0)
 
 
 @pytest.mark.parametrize("temporary_seconds", [2, 200], ids=["shorter than the real chain", "longer"])
-def test_a_volume_that_appears_late_continues_its_chain(temporary_seconds: int) -> None:
+def test_archive_on_a_volume_that_is_mounted_late_stays_fully_restorable(temporary_seconds: int) -> None:
     leader = ScriptedLeader(30.0)
     leader.run(100, leader.commit)
     leader.run(2)
@@ -120,7 +122,7 @@ def test_a_volume_that_appears_late_continues_its_chain(temporary_seconds: int) 
     assert_restores_everything(leader)
 
 
-def test_history_returns_with_a_volume_that_was_empty_for_a_while() -> None:
+def test_old_history_is_restorable_after_a_temporarily_empty_volume_returns() -> None:
     leader = leader_with_snapshots(3)
     volume, leader.bucket.objects = leader.bucket.objects, {}
     leader.run(100, leader.commit)
@@ -133,7 +135,7 @@ def test_history_returns_with_a_volume_that_was_empty_for_a_while() -> None:
     leader.restore(point_at(leader.chain, leader.head, 1_030.0))
 
 
-def test_a_release_follows_an_audit() -> None:
+def test_archive_writer_replaces_a_lost_snapshot_before_it_shuts_down() -> None:
     leader = leader_with_snapshots(1)
     lose_snapshot(leader)
     leader.is_final = True
@@ -142,7 +144,7 @@ def test_a_release_follows_an_audit() -> None:
     assert_restores_everything(leader)
 
 
-def test_a_sequence_of_durable_calls_costs_about_one_request_each() -> None:
+def test_sequential_durable_calls_cost_about_one_object_store_request_each() -> None:
     leader = ScriptedLeader(HOUR)
     leader.run(5)
     before = leader.bucket.requests
@@ -152,7 +154,7 @@ def test_a_sequence_of_durable_calls_costs_about_one_request_each() -> None:
     assert leader.bucket.requests - before <= 500 * 1.1
 
 
-def test_a_time_before_a_record_that_outlived_a_rollback_is_refused() -> None:
+def test_restore_to_a_time_in_a_gap_left_by_a_bucket_rollback_is_rejected() -> None:
     leader = leader_with_snapshots(1)
     before = leader.chain.header(leader.head.first_segment + 2)
     header, entries = leader.chain.record(before.number + 1)

@@ -17,8 +17,8 @@ from rayraft.errors import ArchiveUnavailable, BadConfiguration, DamagedBackup
 from rayraft.lab.s3_server import S3Server
 from rayraft.ray.operate.backup import local_backup
 from rayraft.ray.spread.backups import replacing_backup, verify_complete
-from tests.archive.test_buckets import names
-from tests.ray.spread.test_backup_sets import write
+from tests.archive.support import names
+from tests.ray.spread.support import write
 
 pytestmark = pytest.mark.long
 
@@ -36,7 +36,9 @@ def groups_at(url: str) -> list[str]:
     return groups
 
 
-def test_a_sharded_backup_replaces_the_previous_one(s3: S3Server, tmp_path: Path) -> None:
+def test_uploading_a_sharded_backup_replaces_all_files_of_the_previous_backup_at_the_url(
+    s3: S3Server, tmp_path: Path
+) -> None:
     url = s3.url("replaced")
     upload_set(url, tmp_path, "old#0", "old#1", "old#2")
     upload_set(url, tmp_path, "new#0", "new#1")
@@ -46,7 +48,7 @@ def test_a_sharded_backup_replaces_the_previous_one(s3: S3Server, tmp_path: Path
         groups_at(f"{url}/shard-1-of-2.backup")
 
 
-def test_a_failed_replacement_is_rejected_and_leaves_a_complete_copy(
+def test_failed_backup_overwrite_raises_an_error_with_the_url_of_a_complete_copy(
     s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url, upload = s3.url("interrupted"), CloudBucket.upload
@@ -78,7 +80,7 @@ def test_a_missing_or_damaged_backup_is_reported_by_its_url(s3: S3Server) -> Non
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("shards", [None, 2])
-def test_a_backup_at_a_url_becomes_a_new_group(
+def test_backup_at_an_s3_url_can_be_restored_as_a_new_group(
     s3: S3Server, start_group: Callable[..., Any], tmp_path: Path, shards: int | None
 ) -> None:
     url, name = s3.url(f"backups/kv-{shards}"), f"kv-{shards}"

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import secrets
 import stat
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -18,23 +16,9 @@ from rayraft.archive.cloud_bucket import PART_BYTES, CloudBucket
 from rayraft.archive.urls import open_bucket
 from rayraft.errors import ArchiveUnavailable
 from rayraft.lab.s3_server import S3Server
+from tests.archive.support import OPERATIONS, Open, names, open_at
 
-Open = Callable[[str], Bucket]
-OPERATIONS: dict[str, Callable[[Bucket], object]] = {
-    "list": lambda bucket: [*bucket.list("")],
-    "read": lambda bucket: bucket.read("a"),
-    "delete": lambda bucket: bucket.delete(["a"]),
-    "create": lambda bucket: bucket.create("a", b"data"),
-}
-
-
-@pytest.fixture(params=["directory", *(pytest.param(store, marks=pytest.mark.long) for store in ("s3", "azure"))])
-def open_at(request: pytest.FixtureRequest, tmp_path: Path) -> Open:
-    if request.param == "s3":
-        root = request.getfixturevalue("s3").url(secrets.token_hex(4))
-    else:
-        root = request.getfixturevalue("azure_url") if request.param == "azure" else tmp_path
-    return lambda prefix: open_bucket(f"{root}/{prefix}")
+__all__ = ["open_at"]  # fixtures
 
 
 @pytest.fixture
@@ -42,11 +26,7 @@ def bucket(open_at: Open) -> Bucket:
     return open_at("jobs")
 
 
-def names(bucket: Bucket, directory: str = "") -> list[str]:
-    return [each.name for each in bucket.list(directory)]
-
-
-def test_an_object_is_written_once(bucket: Bucket) -> None:
+def test_create_does_not_overwrite_an_existing_object(bucket: Bucket) -> None:
     assert (names(bucket), bucket.read("log/1")) == ([], None)
     assert bucket.create("log/1", b"first")
     assert not bucket.create("log/1", b"second")
@@ -73,7 +53,7 @@ def test_exactly_one_concurrent_create_succeeds(bucket: Bucket) -> None:
             assert bucket.read(name) == contents[created.index(True)]
 
 
-def test_a_listing_is_in_the_order_of_full_names(bucket: Bucket) -> None:
+def test_bucket_lists_objects_sorted_by_their_full_names(bucket: Bucket) -> None:
     expected = ["B", "a-b", "a.b/c", "a/b", "a/c/d", "a0", "x.tmp", "é"]
     for name in reversed(expected):
         bucket.create(name, b"data")
@@ -93,14 +73,14 @@ def test_listing_and_deleting_span_several_pages(bucket: Bucket) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["jobs", "my jöbs", "a%20b#c+d"])
-def test_a_prefix_is_literal_and_does_not_match_longer_ones(open_at: Open, prefix: str) -> None:
+def test_bucket_prefix_is_literal_and_does_not_match_longer_prefixes(open_at: Open, prefix: str) -> None:
     open_at(f"{prefix}2").create("other", b"data")
     open_at(f"{prefix}/").create("ü x/é", b"data")
     assert names(open_at(prefix)) == names(open_at(prefix), "ü x") == ["ü x/é"]
     assert sorted(names(open_at(""))) == [f"{prefix}/ü x/é", f"{prefix}2/other"]
 
 
-def test_the_store_passes_the_probe(bucket: Bucket) -> None:
+def test_bucket_capability_probe_succeeds_and_leaves_no_objects_behind(bucket: Bucket) -> None:
     assert Chain(bucket).probe() > 1e9
     assert names(bucket) == []
 
@@ -116,7 +96,7 @@ def test_a_deleted_name_can_be_created_again(bucket: Bucket) -> None:
 # --- directories ------------------------------------------------------------------------------------------------------
 
 
-def test_files_are_private_and_empty_directories_are_pruned(tmp_path: Path) -> None:
+def test_directory_bucket_creates_owner_only_files_and_removes_empty_directories(tmp_path: Path) -> None:
     bucket = open_bucket(str(tmp_path / "jobs"))
     bucket.create("a/b/c", b"data")
     assert [stat.S_IMODE(path.stat().st_mode) for path in sorted(tmp_path.rglob("*"))] == [0o700, 0o700, 0o700, 0o600]
@@ -138,7 +118,7 @@ def test_pruning_does_not_fail_a_concurrent_create(tmp_path: Path) -> None:
     assert not [*tmp_path.iterdir()]
 
 
-def test_a_crashed_writers_file_is_hidden_and_eventually_removed(tmp_path: Path) -> None:
+def test_leftover_temp_files_are_hidden_from_listings_and_deleted_when_old(tmp_path: Path) -> None:
     bucket = open_bucket(str(tmp_path))
     bucket.create("log/1", b"data")
     recent, abandoned = (tmp_path / "log" / f".{digit * 32}.tmp" for digit in "01")
@@ -152,14 +132,16 @@ def test_a_crashed_writers_file_is_hidden_and_eventually_removed(tmp_path: Path)
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("root", ["file", "file/jobs", "unmounted", "unmounted/jobs"])
-def test_an_unusable_directory_is_not_an_empty_one(tmp_path: Path, root: str, operation: str) -> None:
+def test_unusable_directory_raises_archive_unavailable(tmp_path: Path, root: str, operation: str) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "unmounted").symlink_to(tmp_path / "nowhere")
     with pytest.raises(ArchiveUnavailable, match=root):
         OPERATIONS[operation](open_bucket(str(tmp_path / root)))
 
 
-def test_an_unreadable_directory_is_not_an_empty_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_an_unreadable_directory_raises_archive_unavailable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def deny(path: Path) -> None:  # file modes do not restrict root
         raise PermissionError(13, "Permission denied")
 
@@ -169,7 +151,7 @@ def test_an_unreadable_directory_is_not_an_empty_one(tmp_path: Path, monkeypatch
             names(open_bucket(str(tmp_path)))
 
 
-def test_a_name_cannot_leave_the_directory(tmp_path: Path) -> None:
+def test_object_name_with_path_traversal_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="not an object name"):
         open_bucket(str(tmp_path / "jobs")).create("../other", b"data")
 
@@ -192,7 +174,7 @@ def test_wrong_credentials_are_reported_without_their_values(
 
 @pytest.mark.long
 @pytest.mark.parametrize("operation", ["list", "read", "delete"])  # SeaweedFS creates a bucket on the first write
-def test_a_missing_bucket_is_not_an_empty_one(s3: S3Server, operation: str) -> None:
+def test_missing_s3_bucket_raises_archive_unavailable(s3: S3Server, operation: str) -> None:
     with pytest.raises(ArchiveUnavailable, match="the bucket does not exist"):
         OPERATIONS[operation](open_bucket("s3://missing/jobs"))
 
@@ -207,7 +189,9 @@ def test_a_large_file_is_uploaded_in_parts_and_streamed_back(s3: S3Server, tmp_p
 
 
 @pytest.mark.long
-def test_a_client_fails_during_an_outage_and_recovers(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_bucket_raises_during_an_outage_and_works_again_afterwards(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     bucket = open_bucket(s3.url("outage"))
     bucket.create("kept", b"data")
     with monkeypatch.context() as patch, s3.paused():
@@ -228,7 +212,7 @@ def test_a_client_fails_during_an_outage_and_recovers(s3: S3Server, monkeypatch:
 
 @pytest.mark.long
 @pytest.mark.parametrize("operation", ["list", "read", "create"])  # a batch of deletes reports only missing objects
-def test_a_missing_container_is_not_an_empty_one(azure_url: str, operation: str) -> None:
+def test_missing_azure_container_raises_a_permanent_error(azure_url: str, operation: str) -> None:
     with pytest.raises(ArchiveUnavailable, match="the bucket does not exist") as caught:
         OPERATIONS[operation](open_bucket("az://missing/jobs"))
     assert failure_of(caught.value) is StoreFailure.PERMANENT

@@ -58,7 +58,7 @@ class History:
 
 
 @pytest.mark.parametrize("start", [0, 9_990])
-def test_every_range_has_the_entries_of_its_records(start: int) -> None:
+def test_reading_records_from_bundles_gives_the_same_result_as_reading_them_one_by_one(start: int) -> None:
     history = History([1] * 10 + [500] + [150] * 4, start=start)
     history.append(history.head.successor(RecordKind.CLAIM, nonce=2))
     history.extend([2] * 9)
@@ -68,7 +68,7 @@ def test_every_range_has_the_entries_of_its_records(start: int) -> None:
             history.assert_reads_like_records(first, last)
 
 
-def test_a_bundle_replaces_all_of_its_records_but_the_last() -> None:
+def test_reading_a_bundle_costs_two_requests_instead_of_one_per_record() -> None:
     history = History([1] * 81)
     before = history.bucket.requests
     assert len([*read_segments(history.chain, 3, 81)]) == 10 + 2
@@ -76,7 +76,9 @@ def test_a_bundle_replaces_all_of_its_records_but_the_last() -> None:
 
 
 @pytest.mark.parametrize("damage", ["deleted", "deleted after the listing", "empty", "flipped", "undecodable"])
-def test_an_unusable_bundle_falls_back_to_the_records(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_falls_back_to_individual_records_if_their_bundle_is_missing_or_corrupt(
+    damage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     history = History([1] * 30)
     name, objects, listing = history.bundle_names[1], history.bucket.objects, [*history.bucket.list("bundles")]
     data = objects.pop(name)
@@ -96,11 +98,11 @@ def with_foreign_bundles(nonce: int, now: float) -> History:
 
 
 @pytest.mark.parametrize(("nonce", "now"), [(2, 0.0), (1, 5.0)], ids=["another writer", "before a rollback"])
-def test_bundles_of_another_history_are_ignored(nonce: int, now: float) -> None:
+def test_reader_ignores_record_bundles_that_belong_to_a_different_archive_history(nonce: int, now: float) -> None:
     with_foreign_bundles(nonce, now).assert_reads_like_records(1, 30)
 
 
-def test_a_planted_constant_fingerprint_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_giving_all_bundles_the_same_fingerprint_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bundles, "fingerprint", lambda header: "0" * 16)
     with pytest.raises(AssertionError):
         with_foreign_bundles(2, 0.0).assert_reads_like_records(1, 30)
@@ -108,7 +110,9 @@ def test_a_planted_constant_fingerprint_is_caught(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("writer", [{"claim": 3}, {"nonce": 2}])
 @pytest.mark.parametrize("length", [1, 10], ids=["records", "bundle"])
-def test_records_of_two_chains_are_damage(writer: dict[str, int], length: int) -> None:
+def test_reading_a_log_that_mixes_records_of_two_writers_raises_damaged_archive(
+    writer: dict[str, int], length: int
+) -> None:
     history = History([1] * 7)
     history.head = structs.replace(history.head, **writer)
     history.extend([1] * length)
@@ -116,14 +120,14 @@ def test_records_of_two_chains_are_damage(writer: dict[str, int], length: int) -
         [*read_segments(history.chain, 1, history.head.number)]
 
 
-def test_a_missing_record_outside_the_bundles_is_damage() -> None:
+def test_missing_unbundled_record_raises_damaged_archive() -> None:
     history = History([1] * 10)
     history.bucket.delete([record_name(9)])
     with pytest.raises(DamagedArchive, match=f"{record_name(9)} is missing"):
         [*read_segments(history.chain, 1, 10)]
 
 
-def test_only_bundles_without_a_needed_record_expire() -> None:
+def test_bundle_expires_only_when_all_its_records_have_expired() -> None:
     history = History([1] * 30, start=9_990)
     names = history.bundle_names
     history.bucket.create("bundles/notes.txt", b"")
@@ -132,11 +136,11 @@ def test_only_bundles_without_a_needed_record_expire() -> None:
     assert [*expired_bundles(history.chain, 10**6)] == names
 
 
-def test_large_records_are_not_uploaded_twice() -> None:
+def test_large_records_are_not_bundled() -> None:
     assert not History([300] * 30).bundle_names
 
 
-def test_a_stalled_upload_keeps_a_bounded_number_of_bundles() -> None:
+def test_bundle_upload_queue_stays_bounded_while_uploads_are_stalled() -> None:
     history = History([])
     history.uploads_bundles = False
     history.extend([1] * 200)

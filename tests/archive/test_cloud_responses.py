@@ -118,7 +118,7 @@ def test_create_returns_false_only_if_the_object_exists(store: ScriptedStore, ur
     assert open_bucket(url).create("a", b"data")
 
 
-def test_endless_conflicts_are_a_failure(store: ScriptedStore) -> None:
+def test_create_raises_after_too_many_conflict_responses(store: ScriptedStore) -> None:
     store.responses = [error(409, "ConditionalRequestConflict"), (404, "")] * cloud_bucket.CONFLICT_ATTEMPTS
     with pytest.raises(ArchiveUnavailable, match="conflicting request"):
         open_bucket(URLS[0]).create("a", b"data")
@@ -146,7 +146,7 @@ def test_errors_omit_credentials(store: ScriptedStore, url: str, response: tuple
 
 
 @pytest.mark.parametrize(("url", "code"), [*zip(URLS, ["NoSuchBucket"] * 2 + ["ContainerNotFound"] * 2, strict=True)])
-def test_a_missing_bucket_is_not_a_missing_object(store: ScriptedStore, url: str, code: str) -> None:
+def test_missing_bucket_raises_but_missing_object_returns_none(store: ScriptedStore, url: str, code: str) -> None:
     bucket = open_bucket(url)
     store.responses = [error(404, "NoSuchKey")]
     assert bucket.read("a") is None
@@ -163,21 +163,23 @@ def test_delete_continues_after_a_missing_object(store: ScriptedStore) -> None:
     assert {request.path[-2:] for request in store.requests} == {*names}
 
 
-def test_a_listing_omits_the_folder_and_rejects_disorder(store: ScriptedStore) -> None:
+def test_listing_skips_the_folder_marker_and_rejects_unsorted_keys(store: ScriptedStore) -> None:
     store.responses = [listing("jobs/", "jobs/a"), listing("jobs/b", "jobs/a")]
     assert [each.name for each in open_bucket(URLS[0]).list("")] == ["a"]
     with pytest.raises(ArchiveUnavailable, match="does not list objects in order"):
         next(open_bucket(URLS[0]).list(""))
 
 
-def test_a_malformed_credential_is_reported(store: ScriptedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_malformed_session_token_raises_an_error_that_does_not_reveal_the_token(
+    store: ScriptedStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AWS_SESSION_TOKEN", f"{TOKEN}\n")
     with pytest.raises(ArchiveUnavailable) as caught:
         open_bucket(URLS[0]).read("a")
     assert TOKEN not in str(caught.value)
 
 
-def test_a_missing_package_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_obstore_error_names_the_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "obstore", None)
     with pytest.raises(BadConfiguration, match=r"rayraft\[archive\]"):
         open_bucket(URLS[0])
@@ -185,7 +187,7 @@ def test_a_missing_package_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.usefixtures("no_client_retries")
 @pytest.mark.parametrize("url", URLS[:3])
-def test_failures_are_classified(store: ScriptedStore, url: str) -> None:
+def test_http_failures_are_classified_as_transient_or_permanent(store: ScriptedStore, url: str) -> None:
     transient = [HANG_UP, TRUNCATED, error(400, "RequestTimeout"), *((code, "") for code in (408, 429, 500, 503, 504))]
     permanent = [error(400, "ExpiredToken"), error(404, "NoSuchBucket"), *((code, "") for code in (301, 401, 403, 501))]
     for response in transient + permanent:
@@ -201,7 +203,7 @@ def test_failures_are_classified(store: ScriptedStore, url: str) -> None:
 @pytest.mark.parametrize("client_retries", [0, 1])
 @pytest.mark.parametrize("failure", [error(500, "InternalError"), HANG_UP], ids=["500", "no response"])
 @pytest.mark.parametrize("stored", ["ours", "theirs"])
-def test_a_record_that_was_stored_despite_an_error_is_recognized(
+def test_retried_append_recognizes_its_own_record_stored_despite_an_error(
     store: ScriptedStore,
     monkeypatch: pytest.MonkeyPatch,
     url: str,
@@ -216,7 +218,7 @@ def test_a_record_that_was_stored_despite_an_error_is_recognized(
 
 
 @pytest.mark.parametrize("rejection", [error(400, "ExpiredToken"), error(403, "InvalidAccessKeyId")])
-def test_rejected_credentials_are_read_again(
+def test_rejected_credentials_are_reloaded_from_the_environment(
     store: ScriptedStore, monkeypatch: pytest.MonkeyPatch, rejection: tuple[int, str]
 ) -> None:
     bucket = retrying(URLS[0])
@@ -230,7 +232,7 @@ def test_rejected_credentials_are_read_again(
 
 
 @pytest.mark.parametrize("is_revoked", [False, True], ids=["expired", "revoked"])
-def test_a_roles_credentials_are_renewed(
+def test_expired_or_revoked_iam_role_credentials_are_refreshed(
     store: ScriptedStore, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_revoked: bool
 ) -> None:
     def credentials(token: str, lifetime: float) -> tuple[int, str]:
@@ -272,7 +274,7 @@ def test_the_download_of_a_backup_is_retried(store: ScriptedStore) -> None:
 
 
 @pytest.mark.usefixtures("no_client_retries")
-def test_a_nodes_download_is_retried_unless_it_is_denied(store: ScriptedStore) -> None:
+def test_archive_download_is_retried_after_throttling_but_not_after_access_denied(store: ScriptedStore) -> None:
     store.responses = [error(503, "SlowDown"), (200, "record")]
     assert download_bucket(URLS[0]).read("a") == b"record"
     store.responses, store.requests = [error(403, "AccessDenied")], []

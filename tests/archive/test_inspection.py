@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import io
 import json
 import secrets
 import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 from typer.testing import CliRunner, Result
@@ -17,66 +15,14 @@ from typer.testing import CliRunner, Result
 from rayraft.archive.chain import Chain
 from rayraft.archive.directory_bucket import DirectoryBucket
 from rayraft.archive.inspection import WriterState, describe_archive
-from rayraft.archive.ownership import create_archive
-from rayraft.archive.records import ArchivedSnapshot, RecordKind, add_checksum, encode_record, record_name
+from rayraft.archive.records import RecordKind, add_checksum, record_name
 from rayraft.archive.restoring import archived_entries, point_of
-from rayraft.archive.retention import Cleanup
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from rayraft.cli import app
 from rayraft.errors import ArchiveUnavailable, DamagedArchive
-from rayraft.raft.types import Entry, EntryKind, SnapshotMeta
-from rayraft.storage.snapshot_format import write_snapshot
+from tests.archive.support import START, History
 from tests.s3 import S3Server
-
-START = 1_700_000_000.0  # 2023-11-14 22:13:20 UTC
-NOT_A_PICKLE = b"loading this would fail"
-
-
-class History:
-    """Writes an archive with one record per second."""
-
-    def __init__(self, root: Path, group: str = "kv", *, is_new: bool = True) -> None:
-        self.root, self.chain = root, Chain(DirectoryBucket(str(root)))
-        head = create_archive(self.chain, group, "id", START, "KeyValue", NOT_A_PICKLE if is_new else None, 7)
-        assert head is not None
-        self.head = head
-
-    def append(self, kind: RecordKind = RecordKind.NOTE, entries: Any = (), **changes: Any) -> None:
-        self.head = self.head.successor(kind, **{"time": self.head.time + 1, "retention": 86_400.0, **changes})
-        assert self.chain.append(self.head.number, encode_record(self.head, entries))
-
-    def segments(self, count: int, skip: int = 0) -> None:
-        for _ in range(count):
-            first, number = self.head.last_index + 1 + skip, self.head.number + 1
-            entries = [Entry(index, 1, EntryKind.COMMAND, NOT_A_PICKLE) for index in (first, first + 1)]
-            span = {"first_segment": self.head.first_segment or number, "last_segment": number}
-            self.append(RecordKind.SEGMENT, entries, last_index=first + 1, **span)
-
-    def snapshot(self, skip: int = 0, **changes: Any) -> ArchivedSnapshot:
-        file, index = io.BytesIO(), self.head.last_index + skip
-        size = write_snapshot(file, SnapshotMeta(index, 1), lambda content: content.writelines([bytes(200)]))
-        base = ArchivedSnapshot(index, 1, self.head.claim, size, 100)
-        for number, name in enumerate(base.part_names):
-            self.chain.store(name, file.getvalue()[number * 100 : number * 100 + 100])
-        self.chain.store(base.class_name, NOT_A_PICKLE)
-        self.append(base=base, first_segment=0, last_index=index, **changes)
-        return base
-
-    def expire(self, before_record: int) -> None:
-        cleanup = Cleanup(self.chain, self.chain.header(before_record))
-        self.append(**cleanup.changes)
-        while not cleanup.step(self.head):
-            pass
-        self.append(**cleanup.changes)
-
-    def corrupt(self, name: str, offset: int = -6) -> None:
-        data = bytearray((self.root / name).read_bytes())
-        data[offset] ^= 1
-        (self.root / name).write_bytes(data)
-
-    def damage(self) -> dict[str, str]:
-        return {each.name: each.problem for each in verify_archive(self.chain).damage}
 
 
 class ObservedBucket(DirectoryBucket):
@@ -132,25 +78,25 @@ def test_info_describes_the_archive(history: History) -> None:
     assert history.damage() == {}
 
 
-def test_a_writer_is_live_within_its_lease(history: History) -> None:
+def test_writer_is_reported_live_until_its_lease_expires(history: History) -> None:
     written = describe_archive(history.chain, time.time()).last_write
     states = [describe_archive(history.chain, written + age).writer for age in (14, 16)]
     assert states == [WriterState.LIVE, WriterState.EXPIRED]
 
 
-def test_info_reads_two_headers(history: History) -> None:
+def test_info_reads_only_the_newest_and_oldest_record_headers(history: History) -> None:
     reads: list[str] = []
     describe_archive(Chain(ObservedBucket(history.root, reads.append)), 0.0)
     assert reads == [record_name(13), record_name(0)]
 
 
-def test_info_tolerates_retention(history: History) -> None:
+def test_info_tolerates_concurrent_retention_cleanup(history: History) -> None:
     history.expire(3)
     info = describe_archive(interrupted(history, record_name(3), lambda: history.expire(11)), 0.0)
     assert info.restorable_from == START + 11
 
 
-def test_an_intact_archive(history: History) -> None:
+def test_verify_succeeds_on_an_intact_archive(history: History) -> None:
     result = run("verify", history.root)
     assert result.exit_code == 0
     assert "checked 14 records and 3 snapshots" in result.stdout
@@ -159,7 +105,9 @@ def test_an_intact_archive(history: History) -> None:
 
 @pytest.mark.parametrize("expire_before", [0, 8])
 @pytest.mark.parametrize("fault", ["delete", "truncate", "start", "end"])
-def test_damage_to_any_object_is_found(history: History, fault: str, expire_before: int) -> None:
+def test_verify_names_any_archive_object_that_is_corrupted_truncated_or_deleted(
+    history: History, fault: str, expire_before: int
+) -> None:
     history.expire(expire_before)
     assert history.damage() == {}
     for name in [stored.name for stored in history.chain.bucket.list("")]:
@@ -192,7 +140,7 @@ def can_read_latest_state(chain: Chain) -> bool:
     return True
 
 
-def test_all_damage_is_listed(history: History) -> None:
+def test_verify_lists_every_damaged_object(history: History) -> None:
     assert history.head.base is not None
     first, _, last = history.head.base.part_names
     for name in (record_name(2), first, last):
@@ -212,28 +160,30 @@ def test_all_damage_is_listed(history: History) -> None:
     assert (result.exit_code, report["intact"], report["latest_restorable"]) == (1, False, False)
 
 
-def test_a_snapshot_must_pass_its_own_checksum(history: History) -> None:
+def test_verify_detects_a_corrupt_snapshot_whose_parts_have_valid_checksums(history: History) -> None:
     assert history.head.base is not None
     first, second, _ = history.head.base.part_names
     (history.root / second).write_bytes(add_checksum(second, b"x" * 100))
     assert history.damage() == {first: "starts an invalid snapshot: the snapshot at index 12 fails its checksum"}
 
 
-def test_a_hole_in_the_log_is_found(history: History) -> None:
+def test_verify_reports_missing_entries_in_the_archived_log(history: History) -> None:
     history.segments(1, skip=1)
     history.segments(1)
     assert history.damage() == {record_name(14): "does not continue the log at entry 19"}
     assert not verify_archive(history.chain).latest_restorable
 
 
-def test_a_header_must_refer_to_the_whole_log(history: History) -> None:
+def test_verify_detects_a_header_that_references_an_incomplete_log(history: History) -> None:
     history.append(first_segment=12)
     assert history.damage() == {record_name(14): "refers to a log that ends at entry 12 instead of 18"}
 
 
 @pytest.mark.parametrize("at_record", [0, 2, 7, 13])
 @pytest.mark.parametrize("expire_before", [8, 17])
-def test_verify_tolerates_a_writer_and_retention(history: History, at_record: int, expire_before: int) -> None:
+def test_verify_tolerates_concurrent_writes_and_retention_cleanup(
+    history: History, at_record: int, expire_before: int
+) -> None:
     def write_and_expire() -> None:
         history.segments(1)
         history.snapshot()
@@ -245,14 +195,14 @@ def test_verify_tolerates_a_writer_and_retention(history: History, at_record: in
     assert (verdict.damage, verdict.latest_restorable) == ([], True)
 
 
-def test_retention_does_not_excuse_a_missing_claim(history: History) -> None:
+def test_verify_reports_a_missing_record_even_while_retention_cleanup_is_running(history: History) -> None:
     (history.root / record_name(1)).unlink()
     changes = {"oldest": 11, "deleted_below": 11}
     verdict = verify_archive(interrupted(history, record_name(2), lambda: history.append(**changes)))
     assert [each.name for each in verdict.damage] == [record_name(1)]
 
 
-def test_an_outage_is_not_damage(history: History) -> None:
+def test_verify_raises_on_a_store_outage_instead_of_reporting_damage(history: History) -> None:
     def fail() -> None:
         raise ArchiveUnavailable("connection refused")
 
@@ -260,14 +210,14 @@ def test_an_outage_is_not_damage(history: History) -> None:
         verify_archive(interrupted(history, record_name(7), fail))
 
 
-def test_an_archive_without_its_first_snapshot(tmp_path: Path) -> None:
+def test_archive_without_its_first_snapshot_is_reported_as_not_restorable(tmp_path: Path) -> None:
     History(tmp_path, is_new=False)
     assert "nothing: the first snapshot has not been uploaded" in run("info", tmp_path).stdout
     result = run("verify", tmp_path)
     assert (result.exit_code, "Nothing can be restored" in result.stdout) == (1, True)
 
 
-def test_shards_are_listed_and_a_missing_one_is_damage(tmp_path: Path) -> None:
+def test_info_and_verify_list_all_shards_and_report_a_missing_shard(tmp_path: Path) -> None:
     for number in range(3):
         History(tmp_path / f"shard-{number}", f"kv#{number}").segments(1)
     infos = json.loads(run("info", tmp_path, "--json").stdout)["archives"]
@@ -281,7 +231,7 @@ def test_shards_are_listed_and_a_missing_one_is_damage(tmp_path: Path) -> None:
     assert all(text in result.stdout for text in ("kv#0", "kv#2", "no record is readable"))
 
 
-def test_info_shows_what_is_left_of_a_damaged_archive(history: History) -> None:
+def test_info_on_a_damaged_archive_shows_the_time_of_the_newest_readable_record(history: History) -> None:
     history.corrupt(record_name(13), offset=30)
     result = run("info", history.root)
     assert (result.exit_code, record_name(13) in result.stderr) == (1, True)
@@ -291,7 +241,7 @@ def test_info_shows_what_is_left_of_a_damaged_archive(history: History) -> None:
 
 
 @pytest.mark.parametrize("command", ["info", "verify"])
-def test_bad_locations(command: str, tmp_path: Path) -> None:
+def test_missing_archive_or_unsupported_url_exits_with_an_error(command: str, tmp_path: Path) -> None:
     result = run(command, tmp_path / "typo")
     assert (result.exit_code, "contains no archive" in result.stderr) == (1, True)
     assert not (tmp_path / "typo").exists()
@@ -299,13 +249,13 @@ def test_bad_locations(command: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["info", "verify"])
-def test_names_are_not_markup(command: str, tmp_path: Path) -> None:
+def test_paths_that_look_like_rich_markup_are_printed_literally(command: str, tmp_path: Path) -> None:
     history = History(tmp_path / "[bold]:smile:")
     assert str(history.root) in run(command, history.root).stdout
 
 
 @pytest.mark.long
-def test_a_sharded_archive_on_s3(history: History, s3: S3Server) -> None:
+def test_info_and_verify_work_on_a_sharded_archive_in_s3(history: History, s3: S3Server) -> None:
     url = s3.url(secrets.token_hex(4))
     shard = open_bucket(f"{url}/shard-0")
     for stored in history.chain.bucket.list(""):
@@ -324,7 +274,7 @@ def test_verify_notices_that_the_last_shard_is_missing(tmp_path: Path) -> None:
     assert [each["latest_restorable"] for each in json.loads(result.stdout)["archives"]] == [True, True, False]
 
 
-def test_swapped_shards_are_refused(tmp_path: Path) -> None:
+def test_verify_fails_if_the_directories_of_two_shards_are_swapped(tmp_path: Path) -> None:
     for directory, group in (("shard-0", "kv#0"), ("shard-1", "kv#2"), ("shard-2", "kv#1")):
         History(tmp_path / directory, group)
     result = run("verify", tmp_path)

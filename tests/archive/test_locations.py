@@ -15,8 +15,7 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from rayraft.lab.s3_server import S3Server
-from tests.archive.test_buckets import Open, names, open_at  # noqa: F401
-from tests.archive.test_inspection import History
+from tests.archive.support import History, Open, names, open_at  # noqa: F401
 
 
 def write_history(root: Path, group: str, snapshots: int) -> History:
@@ -51,7 +50,7 @@ def test_archives_with_a_common_prefix_do_not_affect_each_other(open_at: Open, t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("markers", ["false", "true"], ids=["plain", "directory markers"])
-def test_a_copy_made_with_rclone_is_intact(s3: S3Server, tmp_path: Path, markers: str) -> None:
+def test_archive_copied_with_rclone_passes_verification(s3: S3Server, tmp_path: Path, markers: str) -> None:
     if shutil.which("rclone") is None:
         pytest.skip("rclone is not installed")
     remote = {

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,19 +13,8 @@ import pytest
 from rayraft.archive import directory_bucket
 from rayraft.archive.urls import open_bucket
 from rayraft.errors import ArchiveUnavailable
-from tests.archive.test_buckets import OPERATIONS, names
+from tests.archive.support import OPERATIONS, bind_mounted, names
 from tests.disks.support import small_disk
-
-
-@contextlib.contextmanager
-def bind_mounted(volume: Path, mount: Path) -> Iterator[None]:
-    result = subprocess.run(["mount", "--bind", volume, mount], capture_output=True, text=True)
-    if result.returncode:
-        pytest.skip(f"cannot bind mount a directory here: {result.stderr.strip()}")
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "-l", mount], check=True)
 
 
 @pytest.fixture(params=["same device", "other device"])
@@ -43,7 +31,9 @@ def mount(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("root", ["mount", "mount/jobs/kv", "link/kv"])
-def test_an_unmounted_volume_is_an_outage(volume: Path, mount: Path, tmp_path: Path, root: str) -> None:
+def test_unmounted_volume_raises_archive_unavailable_until_remounted(
+    volume: Path, mount: Path, tmp_path: Path, root: str
+) -> None:
     (tmp_path / "link").symlink_to(mount)
     bucket = open_bucket(str(tmp_path / root))
     with bind_mounted(volume, mount):
@@ -57,7 +47,7 @@ def test_an_unmounted_volume_is_an_outage(volume: Path, mount: Path, tmp_path: P
         assert names(bucket) == ["log/1", "log/2"]
 
 
-def test_a_late_mount_replaces_the_local_directory_for_good(volume: Path, mount: Path) -> None:
+def test_bucket_never_falls_back_to_the_local_directory_after_a_late_mount(volume: Path, mount: Path) -> None:
     bucket = open_bucket(str(mount / "kv"))
     bucket.create("a", b"local")
     with bind_mounted(volume, mount):
@@ -66,7 +56,9 @@ def test_a_late_mount_replaces_the_local_directory_for_good(volume: Path, mount:
         bucket.read("a")
 
 
-def test_a_deleted_directory_on_a_mounted_volume_is_empty(volume: Path, mount: Path) -> None:
+def test_bucket_directory_deleted_from_a_mounted_volume_is_treated_as_an_empty_bucket(
+    volume: Path, mount: Path
+) -> None:
     bucket = open_bucket(str(mount / "jobs" / "kv"))
     with bind_mounted(volume, mount):
         bucket.create("a", b"old")
@@ -89,7 +81,9 @@ def test_a_write_that_races_with_an_unmount_fails(volume: Path, mount: Path, mon
             bucket.create("a", b"data")
 
 
-def test_the_device_identifies_a_volume_without_mount_ids(mount: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unmount_is_detected_by_device_number_when_mount_ids_are_unavailable(
+    mount: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(os, "O_PATH", raising=False)
     bucket = open_bucket(str(mount / "kv"))
     with small_disk(mount, 1 << 20):

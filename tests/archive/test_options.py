@@ -15,7 +15,7 @@ from rayraft.archive.options import archive_settings, unnamed_settings
     "option",
     [{"retention_days": 0}, {"retention_days": "7"}, {"max_backlog_bytes": -1}, {"interval_s": float("nan")}],
 )
-def test_an_invalid_option_is_named(option: dict[str, Any]) -> None:
+def test_invalid_option_raises_an_error_that_names_it(option: dict[str, Any]) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=next(iter(option))):
         rayraft.Archive("s3://bucket/jobs", **option)
 
@@ -25,7 +25,7 @@ def test_the_default_retention_is_a_week() -> None:
     assert (settings.url, settings.retention) == ("s3://bucket/jobs", 7 * 24 * 3600)
 
 
-def test_only_named_options_change_a_setting() -> None:
+def test_only_explicitly_passed_options_override_archive_settings() -> None:
     url = "s3://bucket/jobs"
     assert rayraft.Archive(url).retention_days == 7.0
     assert unnamed_settings(url) == {"retention", "max_backlog_bytes", "interval"}

@@ -36,7 +36,7 @@ HEAD = RecordHeader(
         ([1, 2], Configuration((1, 2, 3), outgoing=(1, 4, 5)), False),
     ],
 )
-def test_disks_are_given_up_only_without_a_quorum(
+def test_takeover_restores_from_the_archive_only_if_the_local_disks_lack_a_quorum(
     disks: list[int], configuration: Configuration, resumes: bool
 ) -> None:
     cluster_ids = dict.fromkeys(disks, "id")
@@ -59,19 +59,19 @@ def test_disks_are_given_up_only_without_a_quorum(
         ({"is_fenced": True, "commit": 19}, ResumeVerdict.FORKED, ResumeVerdict.RESTORE),
     ],
 )
-def test_the_verdict_on_a_resumed_group(
+def test_whether_a_restarted_group_may_keep_its_archive_depends_on_log_disks_and_takeover(
     facts: dict[str, Any], by_default: ResumeVerdict, with_takeover: ResumeVerdict
 ) -> None:
     group = ResumedGroup(21, [(3, 7), (21, 8)])._replace(**facts)
     assert [judge_resumed(HEAD, group, takeover=each) for each in (False, True)] == [by_default, with_takeover]
 
 
-def test_a_released_archive_has_no_writer_to_wait_for() -> None:
+def test_resuming_on_a_released_archive_does_not_wait_for_another_writer() -> None:
     group = ResumedGroup(21, [], may_have_twin=True)
     assert judge_resumed(replace(HEAD, lease=0), group, takeover=False) is ResumeVerdict.CONTINUE
 
 
-def test_an_older_client_that_changes_a_setting_does_not_stop_the_uploads() -> None:
+def test_archive_settings_update_from_an_older_client_preserves_the_launch_id() -> None:
     state, settings = ArchiveState(), ArchiveSettings("/archive", 1.0, 1 << 20, 1.0)
     state.apply(Attach(Attachment(settings, "id", 1, launch="launch")))
     state.apply(Attach(Attachment(replace(settings, interval=2.0), "id", 1)))
@@ -93,7 +93,9 @@ def test_an_older_client_that_changes_a_setting_does_not_stop_the_uploads() -> N
         ("kv/shard-1", "kv/shard-0", ""),
     ],
 )
-def test_archives_do_not_overlap(existing: str, new: str, problem: str, tmp_path: Path) -> None:
+def test_new_archive_that_overlaps_an_existing_archive_is_rejected(
+    existing: str, new: str, problem: str, tmp_path: Path
+) -> None:
     create_archive(Chain(open_bucket(str(tmp_path / existing))), "g", "id", 0.0, "Class", None, 1)
     try:
         check_layout(open_bucket, str(tmp_path / new), is_shard="shard" in new)
@@ -105,7 +107,7 @@ def test_archives_do_not_overlap(existing: str, new: str, problem: str, tmp_path
 
 
 @pytest.mark.parametrize("existing", ["kv", "kv/shard-0"])
-def test_an_archive_without_its_log_is_not_empty(
+def test_archive_with_a_missing_log_is_reported_as_damaged_not_empty(
     existing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "CREATION_SECONDS", 0.0)

@@ -54,7 +54,7 @@ def damaged_copies(data: bytes) -> Iterator[bytes]:
     yield data + b"\0"
 
 
-def test_every_flipped_byte_and_every_truncation_is_reported_by_name(leader: ScriptedLeader) -> None:
+def test_corrupt_or_truncated_archive_object_raises_an_error_that_names_the_object(leader: ScriptedLeader) -> None:
     head, chain = leader.head, leader.chain
     assert head.base is not None
     for name in (record_name(head.last_segment), head.base.part_names[0], head.base.class_name):
@@ -65,7 +65,7 @@ def test_every_flipped_byte_and_every_truncation_is_reported_by_name(leader: Scr
                 chain.content(name) if number is None else chain.record(number)
 
 
-def test_a_partial_read_of_a_damaged_header_never_returns_another_header(leader: ScriptedLeader) -> None:
+def test_decoding_a_damaged_record_header_raises_or_returns_the_original_header(leader: ScriptedLeader) -> None:
     head, name = leader.head, record_name(leader.head.number)
     for data in damaged_copies(leader.bucket.objects[name]):
         try:
@@ -76,7 +76,7 @@ def test_a_partial_read_of_a_damaged_header_never_returns_another_header(leader:
 
 
 @pytest.mark.parametrize("damage", ["missing", "renamed"])
-def test_a_restore_reports_a_missing_or_renamed_object_by_name(leader: ScriptedLeader, damage: str) -> None:
+def test_restore_error_names_the_archive_object_that_is_missing_or_renamed(leader: ScriptedLeader, damage: str) -> None:
     names, objects = needed_names(leader), leader.bucket.objects
     point = point_of(leader.chain.url, leader.head)
     for position, name in enumerate(names):
@@ -94,7 +94,7 @@ def test_names_sort_with_the_newest_record_first() -> None:
     assert [record_number(name) for name in sorted(map(record_name, numbers))] == numbers[::-1]
 
 
-def test_the_largest_header_fits_a_partial_read() -> None:
+def test_largest_possible_record_header_fits_within_the_header_size_limit() -> None:
     big, time, name = 2**63 - 1, -1.2345678901234567e-100, "\N{GRINNING FACE}" * 255
     numbers = {field: big for field, kind in RecordHeader.__annotations__.items() if kind == "int"}
     times = {field: time for field, kind in RecordHeader.__annotations__.items() if kind == "float"}
@@ -144,12 +144,14 @@ class UnsortedBucket(MemoryBucket):
         (UnsortedBucket, "lexicographic order"),
     ],
 )
-def test_a_store_that_cannot_fence_is_refused(bucket_class: type[MemoryBucket], problem: str) -> None:
+def test_store_without_conditional_writes_or_sorted_listings_is_rejected(
+    bucket_class: type[MemoryBucket], problem: str
+) -> None:
     bucket = bucket_class()
     with pytest.raises(BadConfiguration, match=problem):
         Chain(bucket).probe()
     assert not bucket.objects
 
 
-def test_a_probe_returns_the_time_of_the_store() -> None:
+def test_bucket_probe_returns_the_current_time_of_the_object_store() -> None:
     assert Chain(MemoryBucket(lambda: 7.0)).probe() == 7.0

@@ -52,7 +52,7 @@ def pacific_time() -> Iterator[None]:
         (datetime(2020, 12, 24, 1, tzinfo=PACIFIC), 0),
     ],
 )
-def test_valid_times(at: object, seconds_after_nine: float) -> None:
+def test_supported_time_formats_parse_to_the_expected_timestamp(at: object, seconds_after_nine: float) -> None:
     assert parse_restore_time(at) == NINE + seconds_after_nine
 
 
@@ -83,25 +83,25 @@ def test_an_invalid_time_is_refused_with_examples(at: object) -> None:
     ("at", "unit"),
     [("1608800400000", "milli"), (1608800400000, "milli"), (NINE * 1e6, "micro"), ("1608800400000000000", "nano")],
 )
-def test_a_timestamp_in_a_smaller_unit_is_refused(at: object, unit: str) -> None:
+def test_timestamp_in_milliseconds_or_finer_units_is_rejected(at: object, unit: str) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=rf"in {unit}seconds .* Pass 1608800400\.000"):
         parse_restore_time(at)
 
 
 @pytest.mark.parametrize("at", ["2020-11-01 01:30", datetime(2020, 11, 1, 1, 30)])
-def test_an_ambiguous_time_is_refused_with_both_instants(at: object) -> None:
+def test_ambiguous_dst_time_is_rejected_with_an_error_listing_both_utc_times(at: object) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=r"ambiguous.*2020-11-01 08:30:00 UTC.*2020-11-01 09:30:00 UTC"):
         parse_restore_time(at)
 
 
-def test_a_fold_or_a_zone_resolves_an_ambiguous_time() -> None:
+def test_datetime_fold_or_time_zone_resolves_an_ambiguous_dst_time() -> None:
     first = parse_restore_time("2020-11-01 08:30:00 UTC")
     assert parse_restore_time(datetime(2020, 11, 1, 1, 30, tzinfo=PACIFIC)) == first
     assert parse_restore_time(datetime(2020, 11, 1, 1, 30, fold=1)) == first + HOUR
 
 
 @pytest.mark.parametrize("at", ["2020-03-08 02:30", datetime(2020, 3, 8, 2, 30, tzinfo=PACIFIC)])
-def test_a_skipped_time_is_refused(at: object) -> None:
+def test_time_skipped_by_daylight_saving_is_rejected(at: object) -> None:
     with pytest.raises(rayraft.BadConfiguration, match="does not exist"):
         parse_restore_time(at)
 

@@ -13,7 +13,7 @@ from tests.archive.leader import DAY, HOUR, ScriptedLeader
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_jump_of_the_wall_clock_expires_nothing(restarts: bool) -> None:
+def test_forward_wall_clock_jump_does_not_expire_archived_history_early(restarts: bool) -> None:
     leader = ScriptedLeader(HOUR)
     leader.run(100, leader.commit)
     leader.clock_error = 400 * DAY
@@ -27,7 +27,7 @@ def test_a_jump_of_the_wall_clock_expires_nothing(restarts: bool) -> None:
 
 
 @pytest.mark.parametrize(("url", "expires"), [("s3://simulated/group", True), ("/mnt/archive", False)])
-def test_downtime_counts_only_if_a_second_clock_confirms_it(url: str, expires: bool) -> None:
+def test_downtime_counts_toward_retention_only_if_the_object_store_clock_confirms_it(url: str, expires: bool) -> None:
     leader = ScriptedLeader(HOUR)
     leader.bucket.url = url
     leader.run(100, leader.commit)
@@ -36,7 +36,7 @@ def test_downtime_counts_only_if_a_second_clock_confirms_it(url: str, expires: b
     assert (earliest_time(leader.chain, leader.head) > 1_090.0) == expires
 
 
-def test_a_restore_that_retention_overtakes_reports_no_damage() -> None:
+def test_restore_point_that_expires_mid_restore_is_reported_as_expired() -> None:
     leader = ScriptedLeader(60.0)
     leader.run(100, leader.commit)
     head = leader.head
@@ -62,7 +62,7 @@ def test_a_failed_cleanup_is_retried_and_its_error_clears(monkeypatch: pytest.Mo
     assert (leader.cleanup_error, leader.head.deleted_below > 0) == ("", True)
 
 
-def test_records_are_uploaded_while_a_snapshot_part_hangs() -> None:
+def test_log_uploads_continue_while_a_snapshot_upload_hangs() -> None:
     leader, hanging = ScriptedLeader(tuning=WriterTuning(min_replay_bytes=1)), list[Callable[[], None]]()
     leader.writer.run_in_background = lambda task: hanging.append(task) if is_next_hanging.pop() else task()
     is_next_hanging = [False] * 1_000

@@ -15,7 +15,7 @@ from rayraft.archive.directory_bucket import DirectoryBucket
 from rayraft.archive.retrying import FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS, RetryingBucket
 from rayraft.errors import ArchiveUnavailable
 
-PATIENCE, CONNECT_PATIENCE = 100.0, 10.0
+RETRY_TIMEOUT, CONNECT_TIMEOUT = 100.0, 10.0
 
 
 class FlakyBucket(DirectoryBucket):
@@ -26,7 +26,7 @@ class FlakyBucket(DirectoryBucket):
         self.failure, self.down_until = StoreFailure.TRANSIENT, 0.0
         self.sleeps: list[float] = []
         self.retrying = RetryingBucket(
-            self, PATIENCE, connect_patience=CONNECT_PATIENCE, clock=self.now, sleep=self.sleeps.append
+            self, RETRY_TIMEOUT, connect_patience=CONNECT_TIMEOUT, clock=self.now, sleep=self.sleeps.append
         )
 
     def now(self) -> float:
@@ -59,25 +59,25 @@ def store(tmp_path: Path) -> FlakyBucket:
 
 
 def test_transient_failures_are_retried_with_backoff_and_jitter(store: FlakyBucket) -> None:
-    store.down_until = PATIENCE - 1
+    store.down_until = RETRY_TIMEOUT - 1
     assert store.retrying.read("b", 2) == b"da"
     assert store.sleeps[0] <= FIRST_BACKOFF_SECONDS
     assert MAX_BACKOFF_SECONDS / 2 <= max(store.sleeps) <= MAX_BACKOFF_SECONDS
     assert len(set(store.sleeps)) == len(store.sleeps)
-    store.down_until = store.now() + PATIENCE - 1
+    store.down_until = store.now() + RETRY_TIMEOUT - 1
     assert store.retrying.create("e", b"data")
 
 
 @pytest.mark.parametrize(
     ("failure", "has_responded", "expected_wait"),
     [
-        (StoreFailure.TRANSIENT, False, PATIENCE),
-        (StoreFailure.UNREACHABLE, False, CONNECT_PATIENCE),
-        (StoreFailure.UNREACHABLE, True, PATIENCE),
+        (StoreFailure.TRANSIENT, False, RETRY_TIMEOUT),
+        (StoreFailure.UNREACHABLE, False, CONNECT_TIMEOUT),
+        (StoreFailure.UNREACHABLE, True, RETRY_TIMEOUT),
         (StoreFailure.PERMANENT, True, 0),
     ],
 )
-def test_the_kind_of_failure_sets_the_patience(
+def test_retry_timeout_depends_on_the_kind_of_failure(
     store: FlakyBucket, failure: StoreFailure, has_responded: bool, expected_wait: float
 ) -> None:
     if has_responded:
@@ -93,9 +93,9 @@ def test_an_interrupted_listing_continues_after_its_last_object(store: FlakyBuck
     for stored in store.retrying.list(""):
         listed.append(stored.name)
         store.create("a", b"sorts before the objects that were listed")
-        store.down_until = store.now() + PATIENCE - 1
+        store.down_until = store.now() + RETRY_TIMEOUT - 1
     assert listed == ["b", "c", "d"]
-    assert store.now() > PATIENCE
+    assert store.now() > RETRY_TIMEOUT
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_an_interrupted_listing_continues_after_its_last_object(store: FlakyBuck
         (errno.EACCES, StoreFailure.PERMANENT),
     ],
 )
-def test_file_system_errors_are_classified(
+def test_file_system_errors_raise_archive_unavailable_with_the_matching_failure_kind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, failure: StoreFailure
 ) -> None:
     def fail(path: Path) -> None:

@@ -33,19 +33,19 @@ def call_durably(leader: ScriptedLeader, calls: int, per_second: float) -> None:
     leader.run(2.0)
 
 
-def test_one_gigabyte_with_one_put_per_second_stays_within_its_monthly_budget() -> None:
+def test_archiving_1_gb_at_one_put_per_second_stays_within_the_monthly_budget() -> None:
     bill = monthly_bill(SteadyLoad(GB, 1.0), scale=300)
     assert 30 * GB < bill.uploaded_bytes <= 50 * GB
     assert 7 * GB < bill.stored_bytes <= 15 * GB
     assert MONTH < bill.requests <= 1.3 * MONTH
 
 
-def test_a_planted_snapshot_every_ten_minutes_exceeds_that_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_snapshotting_every_ten_minutes_exceeds_the_upload_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WriterTuning, "max_replay_records", lambda self, size: self.snapshot_records)
     assert monthly_bill(SteadyLoad(GB, 1.0), scale=300).uploaded_bytes > 1_000 * GB
 
 
-def test_the_longest_replay_needs_few_requests(tmp_path: Path) -> None:
+def test_restore_with_the_longest_log_replay_needs_few_requests(tmp_path: Path) -> None:
     leader = archive_until_next_snapshot(tmp_path, state_bytes=3 << 20, value_bytes=10_000, rate=1.0)
     point = newest_point(leader.chain)
     records, bundle_records = point.last_segment - point.first_segment, WriterTuning().bundle_records
@@ -53,7 +53,7 @@ def test_the_longest_replay_needs_few_requests(tmp_path: Path) -> None:
     assert time_restore(leader, point).requests <= 2 * records / bundle_records + bundle_records + 5
 
 
-def test_retention_frees_the_records_and_bundles_of_a_group_that_never_exhausts_its_budget() -> None:
+def test_retention_deletes_old_records_and_bundles_of_a_low_traffic_group() -> None:
     leader = SteadyLeader(SteadyLoad(1 << 20, 0.1, HOUR), WriterTuning(snapshot_records=10**6), 10**6)
     while leader.seconds < 5 * HOUR:
         leader.step()
@@ -63,7 +63,7 @@ def test_retention_frees_the_records_and_bundles_of_a_group_that_never_exhausts_
     assert min(bundle.last for bundle in bundles) >= head.deleted_below
 
 
-def test_durable_calls_do_not_multiply_the_snapshots_of_a_large_state() -> None:
+def test_frequent_durable_calls_do_not_trigger_extra_snapshot_uploads_of_a_large_state() -> None:
     leader = ScriptedLeader(is_new=False, state_bytes=10 << 20)
     leader.run(5.0)
     call_durably(leader, 4_000, per_second=200)
@@ -79,7 +79,7 @@ def test_a_tiny_state_gets_at_most_one_snapshot_per_minute() -> None:
 @pytest.mark.parametrize(
     "tuning", [WriterTuning(snapshot_records=50), WriterTuning(min_replay_bytes=500_000, snapshot_request_delay=1.0)]
 )
-def test_a_new_leader_inherits_the_replay_of_its_predecessors(tuning: WriterTuning) -> None:
+def test_log_growth_under_previous_leaders_counts_toward_the_next_snapshot(tuning: WriterTuning) -> None:
     leader = ScriptedLeader(tuning=tuning)
     for _ in range(8):
         leader.run(10.0, lambda: leader.commit(10_000))
@@ -96,7 +96,7 @@ def test_frequent_elections_do_not_keep_old_segments_from_expiring() -> None:
     assert leader.head.deleted_below > leader.head.number / 3
 
 
-def test_a_snapshot_that_saves_little_is_not_uploaded() -> None:
+def test_stale_snapshot_that_barely_shortens_replay_is_not_uploaded() -> None:
     leader = ScriptedLeader(tuning=WriterTuning(snapshot_records=50))
     leader.run(5.0, leader.commit)
     leader.request_snapshot()
@@ -106,7 +106,7 @@ def test_a_snapshot_that_saves_little_is_not_uploaded() -> None:
     assert newest_point(leader.chain).base.index > stale.index
 
 
-def test_the_puts_of_the_model_are_executed() -> None:
+def test_cost_model_generates_put_commands_that_apply_successfully() -> None:
     machine, leader = ReplicatedMachine(ObjectMachine(KeyValue)), SteadyLeader(SteadyLoad(0, 1.0), WriterTuning(), 1)
     replies = [data for entry in leader.entries(1, 3, 1 << 20) for _, data in machine.apply(entry)]
     assert [data[0] for data in replies] == [Status.OK] * 3

@@ -62,19 +62,19 @@ def check_wrong_clock(error: float, changes_leader: bool, uploads: bool, segment
 @pytest.mark.parametrize("error", [600.0, 400 * DAY, -600.0])
 @pytest.mark.parametrize("changes_leader", [False, True])
 @pytest.mark.parametrize(("uploads", "segment_bytes"), [(True, 1 << 20), (False, 1 << 20), (False, 100)])
-def test_a_clock_that_was_wrong_affects_only_that_interval(
+def test_point_in_time_restore_is_rejected_only_for_the_period_when_the_clock_was_wrong(
     error: float, changes_leader: bool, uploads: bool, segment_bytes: int
 ) -> None:
     check_wrong_clock(error, changes_leader, uploads, segment_bytes)
 
 
-def test_planted_blindness_to_jumps_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_ignoring_clock_jumps_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeline, "TOLERANCE_SECONDS", DAY)
     with pytest.raises(AssertionError):
         check_wrong_clock(600.0, changes_leader=False, uploads=True)
 
 
-def test_a_time_that_the_clock_showed_twice_is_refused() -> None:
+def test_restore_to_a_time_repeated_by_a_backward_clock_jump_is_rejected() -> None:
     leader = ScriptedLeader()
     first = write(leader, 20)
     leader.clock_error = -10.0
@@ -84,7 +84,7 @@ def test_a_time_that_the_clock_showed_twice_is_refused() -> None:
     assert_refused(leader, first[-3:])
 
 
-def test_a_time_that_the_clock_skipped_is_refused() -> None:
+def test_restore_to_a_time_skipped_by_a_forward_clock_jump_is_rejected() -> None:
     leader = ScriptedLeader()
     before = write(leader, 5)
     leader.clock_error = HOUR
@@ -94,7 +94,7 @@ def test_a_time_that_the_clock_skipped_is_refused() -> None:
 
 
 @pytest.mark.parametrize("dates_entries", [True, False], ids=["dated", "written by an older version"])
-def test_a_backlog_that_is_uploaded_after_downtime_keeps_its_times(dates_entries: bool) -> None:
+def test_backlog_uploaded_after_downtime_keeps_its_original_timestamps(dates_entries: bool) -> None:
     leader = ScriptedLeader()
     leader.dates_entries = dates_entries
     moments = write(leader, 3) + write(leader, 10, uploads=False)
@@ -105,7 +105,7 @@ def test_a_backlog_that_is_uploaded_after_downtime_keeps_its_times(dates_entries
 
 
 @pytest.mark.parametrize("segment_bytes", [1 << 20, 100])
-def test_a_time_at_which_the_archive_was_off_is_exact_or_refused(segment_bytes: int) -> None:
+def test_restore_to_a_time_when_archiving_was_off_is_rejected_if_entries_lack_timestamps(segment_bytes: int) -> None:
     leader = ScriptedLeader(tuning=WriterTuning(segment_bytes=segment_bytes))
     before = write(leader, 3)
     leader.restart(downtime=60)
@@ -120,7 +120,7 @@ def test_a_time_at_which_the_archive_was_off_is_exact_or_refused(segment_bytes: 
             point_at(leader.chain, leader.head, time)
 
 
-def test_the_start_of_a_gap_of_unknown_length_restores_the_earlier_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_to_the_last_archived_time_before_a_log_gap_returns_that_state(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = ScriptedLeader()
     write(leader, 2)
     before = leader.head
@@ -134,7 +134,7 @@ def test_the_start_of_a_gap_of_unknown_length_restores_the_earlier_state(monkeyp
     assert point_at(leader.chain, leader.head, before.time).last_index == before.last_index
 
 
-def test_times_before_the_listed_jumps_are_refused() -> None:
+def test_restore_to_a_time_before_the_oldest_tracked_clock_jump_is_rejected() -> None:
     leader = ScriptedLeader()
     [early] = write(leader, 1)
     for _ in range(MAX_CLOCK_STEPS + 1):
@@ -150,7 +150,7 @@ def use_clocks_of(leader: ScriptedLeader, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(restoring, "clocks", clocks)
 
 
-def test_a_restore_waits_for_a_live_writer_to_reach_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_waits_until_a_live_writer_has_archived_the_target_time(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = ScriptedLeader()
     use_clocks_of(leader, monkeypatch)
     leader.run(100)
@@ -160,7 +160,7 @@ def test_a_restore_waits_for_a_live_writer_to_reach_its_time(monkeypatch: pytest
     assert (point.last_index, point.time) == (len(leader.log), time)
 
 
-def test_a_time_after_the_last_record_of_a_silent_writer_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_past_the_last_record_of_an_unresponsive_writer_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = ScriptedLeader()
     use_clocks_of(leader, monkeypatch)
     write(leader, 3)
@@ -169,7 +169,7 @@ def test_a_time_after_the_last_record_of_a_silent_writer_is_refused(monkeypatch:
         chosen_point(leader.chain, leader.now + 1)
 
 
-def test_a_time_after_a_clean_shutdown_restores_the_last_state_and_names_its_time() -> None:
+def test_restore_to_a_time_after_a_clean_shutdown_returns_the_final_state() -> None:
     leader = ScriptedLeader()
     write(leader, 3)
     leader.is_final = True
@@ -178,5 +178,5 @@ def test_a_time_after_a_clean_shutdown_restores_the_last_state_and_names_its_tim
     assert (point.last_index, point.time) == (len(leader.log), head.time)
 
 
-def test_batch_times_mirror_a_command_batch() -> None:
+def test_batch_times_struct_has_the_same_fields_as_command_batch() -> None:
     assert BatchTimes.__struct_fields__ == CommandBatch.__struct_fields__

@@ -24,7 +24,7 @@ from rayraft.errors import BadConfiguration
     ],
     ids=range(8),
 )
-def test_a_location_is_normalized(given: object, expected: str) -> None:
+def test_storage_path_or_url_is_normalized_to_a_canonical_form(given: object, expected: str) -> None:
     assert normalize_url(given) == normalize_url(expected) == expected
     assert is_url(expected) != expected.startswith("/")
 
@@ -47,7 +47,7 @@ def test_a_location_is_normalized(given: object, expected: str) -> None:
         ("file://host/jobs", "absolute path"),
     ],
 )
-def test_an_invalid_location_is_rejected(given: object, reason: str) -> None:
+def test_invalid_storage_url_is_rejected_without_revealing_credentials(given: object, reason: str) -> None:
     with pytest.raises(BadConfiguration, match=reason) as caught:
         normalize_url(given)
     assert "hunter2" not in str(caught.value)

@@ -20,7 +20,7 @@ def requests_during(leader: ScriptedLeader, seconds: float, command_bytes: int =
 
 
 @pytest.mark.parametrize("min_replay_bytes", [1, WriterTuning().min_replay_bytes], ids=["many snapshots", "default"])
-def test_a_busy_group_sends_at_most_two_requests_per_second(min_replay_bytes: int) -> None:
+def test_busy_group_sends_at_most_two_object_store_requests_per_second(min_replay_bytes: int) -> None:
     leader = ScriptedLeader(HOUR / 2, WriterTuning(part_bytes=64, min_replay_bytes=min_replay_bytes), state_bytes=500)
     for _ in range(24):
         assert requests_during(leader, 300.0, command_bytes=100) <= 2 * 300
@@ -31,7 +31,7 @@ def test_a_busy_group_sends_at_most_two_requests_per_second(min_replay_bytes: in
 
 
 @pytest.mark.parametrize("retention", [600.0, HOUR, 7 * DAY])
-def test_an_idle_group_sends_at_most_two_requests_per_minute(retention: float) -> None:
+def test_idle_group_sends_at_most_two_object_store_requests_per_minute(retention: float) -> None:
     leader = ScriptedLeader(retention)
     leader.run(60.0, leader.commit)
     for _ in range(3):
@@ -39,7 +39,7 @@ def test_an_idle_group_sends_at_most_two_requests_per_minute(retention: float) -
     assert (leader.head.deleted_below > 0) == (retention < DAY)
 
 
-def test_the_requests_of_a_restore_do_not_grow_with_the_history() -> None:
+def test_object_store_requests_per_restore_do_not_grow_with_the_archive_length() -> None:
     tuning, counts = WriterTuning(snapshot_records=20), []
     leader = ScriptedLeader(tuning=tuning)
     for seconds in (50.0, 500.0, 5_000.0):
@@ -69,7 +69,7 @@ def test_a_point_in_time_restore_has_exactly_the_commands_up_to_that_time() -> N
         point_at(leader.chain, leader.head, 999.0)
 
 
-def test_a_leader_that_stops_serving_for_a_moment_does_not_fence_its_own_group() -> None:
+def test_leader_that_briefly_stops_serving_resumes_archiving_without_being_fenced() -> None:
     leader = ScriptedLeader()
     for leader.is_serving in (True, False, True):
         leader.run(3.0, leader.commit)
@@ -88,7 +88,7 @@ def test_the_writer_continues_after_an_unexpected_error(monkeypatch: pytest.Monk
     assert (leader.fenced, leader.head.last_index) == ("", len(leader.log))
 
 
-def test_an_existing_group_is_not_restorable_before_its_earlier_commands_are_archived() -> None:
+def test_archive_added_to_an_existing_group_is_restorable_only_once_it_has_caught_up() -> None:
     leader = ScriptedLeader(is_new=False)
     leader.commit()
     leader.run(3.0)
@@ -96,14 +96,14 @@ def test_an_existing_group_is_not_restorable_before_its_earlier_commands_are_arc
     assert {header.last_index for header in headers if header.base is not None} == {len(leader.log)}
 
 
-def test_a_snapshot_that_failed_is_requested_again() -> None:
+def test_archive_writer_requests_another_snapshot_after_one_fails() -> None:
     leader = ScriptedLeader(is_new=False)
     leader.failing_snapshots = 2
     leader.run(60.0)
     assert leader.head.base is not None
 
 
-def test_the_backlog_after_a_gap_is_uploaded_without_pauses() -> None:
+def test_writer_uploads_its_backlog_without_pausing_after_compaction_leaves_a_log_gap() -> None:
     leader = ScriptedLeader(tuning=WriterTuning(segment_bytes=100))
     leader.run(2.0)
     leader.commit()
@@ -116,7 +116,7 @@ def test_the_backlog_after_a_gap_is_uploaded_without_pauses() -> None:
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_a_deleted_archive_starts_again_from_a_snapshot(is_busy: bool) -> None:
+def test_writer_rebuilds_a_deleted_archive_from_a_snapshot(is_busy: bool) -> None:
     leader = ScriptedLeader(HOUR)
     leader.run(20, leader.commit)
     leader.run(10)
@@ -128,7 +128,7 @@ def test_a_deleted_archive_starts_again_from_a_snapshot(is_busy: bool) -> None:
     assert leader.restore().last_index() == len(leader.log) + 1
 
 
-def test_a_time_before_a_damaged_newest_record_can_be_restored() -> None:
+def test_corrupt_newest_record_does_not_prevent_a_restore_to_an_earlier_time() -> None:
     leader = ScriptedLeader()
     leader.run(10, leader.commit)
     earlier = leader.head

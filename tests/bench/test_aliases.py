@@ -20,12 +20,11 @@ from rayraft.lab.bench.report.html_report import render_page
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.suite import check_sections
-from tests.bench.test_report import SURROUNDINGS, everything
-from tests.bench.test_sections import named, text
+from tests.bench.support import SURROUNDINGS, everything, named, text
 
 
 @pytest.mark.parametrize(("alias", "key"), SECTION_ALIASES.items())
-def test_an_alias_runs_the_section_and_saves_it_under_its_key(
+def test_benchmark_section_run_by_its_alias_is_saved_in_json_under_its_original_name(
     alias: str, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     console = Console(file=io.StringIO())
@@ -40,7 +39,7 @@ def test_an_alias_runs_the_section_and_saves_it_under_its_key(
     assert check_sections([alias, key]) == [key]
 
 
-def test_messages_and_reports_show_the_aliases() -> None:
+def test_errors_and_html_reports_use_the_standard_section_names() -> None:
     assert SECTIONS.keys().isdisjoint(SECTION_ALIASES)
     with pytest.raises(BadConfiguration, match="choose from sequential, reads, open-loop, breakdown, pipelined"):
         check_sections(["speed"])
@@ -58,7 +57,7 @@ def test_help_starts_with_the_common_commands_and_groups_the_options() -> None:
     assert {name for names in HELP_PANELS.values() for name in names} <= options
 
 
-def test_peer_labels_do_not_change_metric_names() -> None:
+def test_comparison_table_shows_readable_scenario_labels_but_metric_names_stay_unchanged() -> None:
     peers = everything(1.0)["peers"]
     assert {"1000_singly.etcd.rate", "best_batch.rayraft,_by_commands.rate"} <= named(peers).keys()
     assert "pipelined, 1,000 in flight" in text(peers.table())

@@ -36,7 +36,7 @@ class Bank:
         return sum(self.accounts.values())
 
 
-def test_a_program_that_does_not_measure_does_not_load_the_bench() -> None:
+def test_importing_rayraft_does_not_load_the_benchmark_modules() -> None:
     loaded = "(name for name in sys.modules if name.startswith(('rayraft.lab.bench.', 'rich')))"
     code = f"import sys, rayraft; print(*{loaded})"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -62,12 +62,12 @@ def test_a_program_that_does_not_measure_does_not_load_the_bench() -> None:
         (["workload"], {"workload": "A,Z"}, "unknown workload 'Z'"),
     ],
 )
-def test_what_cannot_be_measured_is_refused_at_once(what: list[Any], options: dict[str, Any], problem: str) -> None:
+def test_benchmark_rejects_invalid_sections_and_options(what: list[Any], options: dict[str, Any], problem: str) -> None:
     with pytest.raises(BadConfiguration, match=problem):
         rayraft.benchmark(*what, **options)
 
 
-def test_options_are_those_of_the_command_line() -> None:
+def test_benchmark_plan_parses_command_line_style_options() -> None:
     plan = Plan.from_options(
         "/data", links=False, commands=50, workload="a,PUT", value_sizes=[16, 32], offered="0.5, 1"
     )
@@ -76,7 +76,7 @@ def test_options_are_those_of_the_command_line() -> None:
 
 
 @pytest.mark.cluster
-def test_an_object_of_a_program_is_measured(ray_cluster: None, tmp_path: Path) -> None:
+def test_benchmark_measures_the_methods_of_a_user_class(ray_cluster: None, tmp_path: Path) -> None:
     bank: Any = rayraft.start(Bank, name="bank", nodes=1, data_dir=tmp_path / "bank")
     arguments = {"deposit": lambda number: (f"account {number % 10}", 1)}
     result = rayraft.benchmark(
@@ -96,7 +96,7 @@ def test_an_object_of_a_program_is_measured(ray_cluster: None, tmp_path: Path) -
     bank.cluster.shutdown()
 
 
-def test_time_counts_from_when_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_loop_latency_is_measured_from_the_scheduled_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """All answers are late. Whoever waited for one before the next call would have seen a single slow call."""
     now = [0.0]
     monkeypatch.setattr("rayraft.lab.bench.load.loops.clock", lambda: now[0])
@@ -120,16 +120,16 @@ def test_time_counts_from_when_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -
     assert 4.0 <= calls.latency.distribution[0][0] < 4.1
 
 
-def test_a_result_with_calls_that_failed_can_be_saved() -> None:
+def test_result_with_failed_calls_serializes_to_json() -> None:
     async def fail(_: int) -> None:
         raise ValueError("less than nothing")
 
-    calls = measure_in_coroutines(fail, 2, 0.05)
+    calls = measure_in_coroutines(fail, 2, 3600.0, more=iter([True] * 3 + [False] * 2).__next__)
     saved = json.dumps(Results("deposit", [], details={"alone": calls}).as_json())
-    assert json.loads(saved)["alone"]["errors"] == {"ValueError": calls.error_count}
+    assert json.loads(saved)["alone"]["errors"] == {"ValueError": 3}
 
 
-def test_a_notebook_shows_progress_in_one_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notebook_progress_updates_a_single_display_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
     display = pytest.importorskip("IPython.display")
     shown: list[str] = []
     place = SimpleNamespace(update=lambda html: shown.append(html.data))

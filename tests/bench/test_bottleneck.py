@@ -40,7 +40,7 @@ class Reply:
 
 
 @pytest.mark.parametrize("argument_seconds", [0.1, 0.0])
-def test_building_arguments_is_never_latency(clock: Clock, argument_seconds: float) -> None:
+def test_time_spent_building_arguments_is_excluded_from_latency(clock: Clock, argument_seconds: float) -> None:
     def remote(number: int) -> Reply:
         clock.sleep(0.001)
         sent.append(number)
@@ -61,7 +61,7 @@ def test_building_arguments_is_never_latency(clock: Clock, argument_seconds: flo
     assert "seconds=5 is divided among the 5 loads: 1.00 s each" in results.notes
 
 
-def test_late_sends_are_not_errors(clock: Clock) -> None:
+def test_late_open_loop_sends_cause_a_warning_but_no_errors(clock: Clock) -> None:
     def slow_send(_: object) -> Any:
         clock.sleep(0.05)
         return lambda: None
@@ -74,7 +74,7 @@ def test_late_sends_are_not_errors(clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("limited", [True, False])
-def test_only_a_limited_generator_gets_a_warning(limited: bool) -> None:
+def test_bottleneck_warning_appears_only_if_the_load_generator_is_saturated(limited: bool) -> None:
     with collect_warnings() as warnings:
         check_cpu(0.95 if limited else 0.5, 1.0, "a load")
         check_late_sends(100 if limited else 10, 1000, 1000)

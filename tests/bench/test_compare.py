@@ -15,7 +15,7 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.compare import SIGNIFICANCE_LEVEL, compare, min_repeats, p_value
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.ray.session import NoRayCluster
-from tests.bench.test_report import kills, plain
+from tests.bench.support import kills, plain
 
 
 def run_of(path: Path, gaps: list[float], **surroundings: str) -> Path:
@@ -37,22 +37,22 @@ def run_of(path: Path, gaps: list[float], **surroundings: str) -> Path:
         ([1, 2, 2], [2, 3, 3], 6 / 20),  # ties: three ways to take two of the twos with the one, three with the threes
     ],
 )
-def test_exact_values(some: list[float], others: list[float], p: float) -> None:
+def test_p_value_matches_hand_computed_values(some: list[float], others: list[float], p: float) -> None:
     assert p_value(some, others) == pytest.approx(p)
 
 
-def test_equal_distributions_seldom_differ() -> None:
+def test_samples_of_one_distribution_rarely_differ_significantly() -> None:
     dice = Random(1)
     p_values = [p_value([dice.gauss(0, 1) for _ in range(5)], [dice.gauss(0, 1) for _ in range(5)]) for _ in range(400)]
     assert sum(p < SIGNIFICANCE_LEVEL for p in p_values) / len(p_values) <= SIGNIFICANCE_LEVEL + 0.02
 
 
-def test_many_repeats_are_drawn_from() -> None:
+def test_p_value_is_low_for_large_disjoint_samples_and_high_for_interleaved_samples() -> None:
     assert p_value(list(range(12)), list(range(100, 112))) < 0.001
     assert p_value(list(range(0, 24, 2)), list(range(1, 25, 2))) > 0.5
 
 
-def test_better_worse_noise_and_too_few(tmp_path: Path) -> None:
+def test_comparison_verdict_is_better_worse_noise_or_too_few_repeats(tmp_path: Path) -> None:
     slow = run_of(tmp_path / "slow.json", [0.20, 0.21, 0.22, 0.23])
     fast = run_of(tmp_path / "fast.json", [0.10, 0.11, 0.12, 0.13])
     few = run_of(tmp_path / "few.json", [0.01, 0.01, 0.01])
@@ -66,7 +66,7 @@ def test_better_worse_noise_and_too_few(tmp_path: Path) -> None:
     assert verdict(few, few) == "too few repeats to tell"
 
 
-def test_the_least_number_of_repeats_is_enough_and_one_fewer_is_not(tmp_path: Path) -> None:
+def test_min_repeats_is_the_smallest_count_that_can_reach_significance(tmp_path: Path) -> None:
     repeats = min_repeats()
     low, high = [float(step) for step in range(repeats)], [100.0 + step for step in range(repeats)]
     assert p_value(low, high) < SIGNIFICANCE_LEVEL <= p_value(low[1:], high[1:])
@@ -77,7 +77,7 @@ def test_the_least_number_of_repeats_is_enough_and_one_fewer_is_not(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("repeats", "told"), [(1, True), (min_repeats(), False)])
-def test_what_a_comparison_needs_is_said_before_anything_runs(
+def test_bench_warns_up_front_if_repeats_are_too_few_for_a_comparison(
     monkeypatch: pytest.MonkeyPatch, repeats: int, told: bool
 ) -> None:
     def refuse(_: str | None) -> None:
@@ -89,19 +89,19 @@ def test_what_a_comparison_needs_is_said_before_anything_runs(
     assert (f"needs {min_repeats()} repeats in each" in result.output) is told
 
 
-def test_other_machines_are_named(tmp_path: Path) -> None:
+def test_comparison_lists_differences_between_the_environments(tmp_path: Path) -> None:
     one, other = run_of(tmp_path / "a.json", [1.0], ray="2.60"), run_of(tmp_path / "b.json", [1.0], ray="2.61")
     assert compare(one, other).differences == ["ray: 2.60 and 2.61"]
     assert compare(one, one).differences == []
 
 
-def test_a_file_of_something_else(tmp_path: Path) -> None:
+def test_comparison_rejects_a_file_that_is_not_a_benchmark_report(tmp_path: Path) -> None:
     (tmp_path / "x.json").write_text("{}")
     with pytest.raises(BadConfiguration, match="was not written by"):
         compare(tmp_path / "x.json", tmp_path / "absent.json")
 
 
-def test_what_no_figure_says_is_told(tmp_path: Path) -> None:
+def test_comparison_warns_of_lost_writes_aborted_runs_and_missing_sections(tmp_path: Path) -> None:
     """A comparison warns of runs that crashed or lost writes, even if no figure has changed."""
     before = run_of(tmp_path / "a.json", [0.1, 0.2])
     report = Report({}, plan_settings_as_json(Plan()), [{"kills": kills(0.1, lost=1), "memory": plain("growth", 5.0)}])
@@ -114,7 +114,7 @@ def test_what_no_figure_says_is_told(tmp_path: Path) -> None:
     assert f"only in {tmp_path / 'b.json'}: memory" in told
 
 
-def test_only_what_changed_is_shown_and_all_that_was_tested_is_counted(tmp_path: Path) -> None:
+def test_comparison_can_hide_unchanged_metrics_but_counts_them_all(tmp_path: Path) -> None:
     found = compare(run_of(tmp_path / "a.json", [1, 2, 3, 4, 5.0]), run_of(tmp_path / "b.json", [6, 7, 8, 9, 10.0]))
     assert [change.verdict for change in found.changes] == ["worse", "worse", "within the noise"]
     assert found.table(only_changed=True).row_count == 2

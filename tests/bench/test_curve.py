@@ -33,18 +33,18 @@ def system(capacity: float, latency: float = 0.001) -> OpenLoop:
     return run
 
 
-def test_systems_get_the_same_rates_until_each_is_saturated() -> None:
+def test_compared_systems_are_offered_the_same_request_rates_until_each_saturates() -> None:
     curves = measure_curves(Plan(seconds=1), STAGE, {"fast": system(2500), "slow": system(600)}, 3)
     assert [point.offered for point in curves["fast"]] == [200, 500, 1000, 1500, 2000, 3000]
     assert [(one.offered, one.saturated) for one in curves["slow"]] == [(200, False), (500, False), (1000, True)]
 
 
-def test_a_fixed_rate_is_one_point() -> None:
+def test_fixed_rate_produces_a_curve_with_one_point() -> None:
     [point] = measure_curves(Plan(rate=300), STAGE, {"one": system(2500)}, 3)["one"]
     assert point.offered == 300
 
 
-def test_a_slow_network_is_not_saturation_but_errors_are() -> None:
+def test_offered_load_counts_as_saturating_if_calls_fail_but_not_if_they_are_only_slow() -> None:
     assert not OfferedLoadResult.of(200, 0.5, system(1000, latency=0.2)(200, 0.5, None)).saturated
     assert OfferedLoadResult.of(200, 1, CallStats.from_latencies([0.001] * 100, 1, {"Overloaded": 100})).saturated
     assert OfferedLoadResult.of(200, 1, CallStats.from_latencies([], 1, {"Overloaded": 200})).saturated
@@ -55,21 +55,21 @@ def step(achieved: float, latency: float, saturated: bool = False) -> dict[str, 
     return asdict(OfferedLoadResult(0, achieved, measured, 0, {}, saturated))
 
 
-def test_the_plot_never_bends_back() -> None:
+def test_latency_curve_stops_at_saturation_and_omits_falling_throughput() -> None:
     collapse = [step(100, 1), step(500, 2), step(300, 9, saturated=True), step(900, 5)]
     assert [point.achieved for point in points_until_saturation([collapse])] == [100, 500]
     plateau = [step(100, 1), step(500, 9, saturated=True), step(600, 20, saturated=True)]
     assert [point.latency["p99"] for point in points_until_saturation([plateau])] == [1, 9]
 
 
-def test_the_plot_ends_where_most_repeats_do() -> None:
+def test_latency_curve_ends_where_most_repeats_saturate() -> None:
     short, long = [step(100, 1), step(150, 9, True)], [step(100, 3), step(200, 4), step(250, 9, True)]
     points = points_until_saturation([short, short, long])
     assert [(point.achieved, point.samples) for point in points] == [(100, 300), (150, 300)]
 
 
 @pytest.mark.parametrize("nodes", ["3, 5", [3, 5], (3, 5, 3)])
-def test_a_list_of_sizes_applies_to_every_section(nodes: Any) -> None:
+def test_several_group_sizes_repeat_each_benchmark_section_except_curve_and_peers(nodes: Any) -> None:
     plan = Plan.from_options(nodes=nodes)
     assert (default_sections(plan, ["nodes"]), plan.group_sizes) == (["curve"], (3, 5))
     keys = expand_sizes(plan, {name: SECTIONS[name] for name in ("anatomy", "curve", "peers")})
@@ -96,7 +96,7 @@ def test_invalid_options_are_rejected_before_ray_starts(options: dict[str, Any],
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_a_curve_on_a_real_group(ray_cluster: None, tmp_path: Path) -> None:
+def test_curve_benchmark_runs_on_a_real_group_and_writes_json_and_csv(ray_cluster: None, tmp_path: Path) -> None:
     files = {"json": tmp_path / "a.json", "csv": tmp_path / "a.csv"}
     report = rayraft.benchmark(
         "curve", "workload", nodes=1, rate=200, seconds=1, warmup=0.1, records=200, workload="F", **files

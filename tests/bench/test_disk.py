@@ -2,50 +2,33 @@
 
 from __future__ import annotations
 
-import io
 import os
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.report.targets import QUICK_SECTIONS
 from rayraft.lab.bench.sections.disk.group import FILL_BATCH_KEYS, batch_items
 from rayraft.lab.bench.sections.disk.section import GB, check_disk_space, disk, run_steps
 from rayraft.lab.bench.sections.disk.table import DISK_ROWS, DiskColumn, allocated_bytes, disk_results
+from tests.bench.support import column_of, example_disk_results, quiet_stage
 
 
-def quiet_stage() -> ProgressDisplay:
-    return ProgressDisplay(Console(file=io.StringIO(), width=120))
-
-
-def column_of(name: str, *, has_targets: bool = True, is_filled: bool = True, **values: float) -> DiskColumn:
-    return DiskColumn(name, name, quiet_stage(), has_targets, values=values, is_filled=is_filled)
-
-
-def example_disk_results(speed: float = 1.0) -> Results:
-    ours = column_of("2gb", fill=30_000 * speed, fill_of_memory=1.2, snapshot=1.0, equal=1.0, replace_put=0.1)
-    larger = column_of("10gb", fill=25_000 * speed, fill_of_memory=0.9, snapshot=1.5, equal=2.5)
-    return disk_results([ours, larger, column_of("memory", has_targets=False, snapshot=100.0)])
-
-
-def test_a_target_is_met_only_at_every_size() -> None:
+def test_performance_target_is_met_only_if_met_at_every_data_size() -> None:
     targets = example_disk_results().details["targets"]
     verdicts = [targets[key]["met"] for key in ("snapshot", "equal", "fill_of_memory", "replace_put")]
     assert verdicts == ["yes", "no", "no", "unknown"]
     assert "disk" not in QUICK_SECTIONS
 
 
-def test_an_unfinished_fill_meets_no_target() -> None:
+def test_target_verdict_is_unknown_if_the_data_load_did_not_finish() -> None:
     results = disk_results([column_of("2gb", is_filled=False, snapshot=1.0)])
     assert results.details["targets"]["snapshot"]["met"] == "unknown"
 
 
-def test_a_failed_step_loses_only_its_own_row() -> None:
+def test_failed_benchmark_step_becomes_a_warning_and_later_steps_still_run() -> None:
     column = column_of("2gb")
     steps = {"first": lambda each: each.record("snapshot", 1 / 0), "second": lambda each: each.record("equal", 1)}
     run_steps(column, steps)
@@ -53,28 +36,28 @@ def test_a_failed_step_loses_only_its_own_row() -> None:
     assert disk_results([column]).warnings == ["2gb: first failed: ZeroDivisionError: division by zero"]
 
 
-def test_no_step_starts_after_the_deadline() -> None:
+def test_no_benchmark_step_starts_after_the_deadline() -> None:
     column = DiskColumn("etcd", "etcd", quiet_stage(), deadline=float("-inf"))
     run_steps(column, {"fill": lambda each: each.record("fill", 1)})
     assert not column.values
     assert "--disk-minutes" in column.problems[0]
 
 
-def test_batches_are_reproducible_and_disjoint() -> None:
+def test_preload_batches_are_reproducible_and_share_no_keys() -> None:
     assert batch_items(7) == batch_items(7)
     items = batch_items(0) | batch_items(1)
     assert len(items) == len({*items.values()}) == 2 * FILL_BATCH_KEYS
     assert [*items] != sorted(items)
 
 
-def test_hard_links_count_once(tmp_path: Path) -> None:
+def test_disk_usage_counts_hard_linked_files_once(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(os.urandom(1 << 16))
     before = allocated_bytes(tmp_path)
     os.link(tmp_path / "file", tmp_path / "link")
     assert allocated_bytes(tmp_path) == before > 0
 
 
-def test_bad_options_are_rejected() -> None:
+def test_disk_benchmark_rejects_too_little_free_space_or_an_unknown_comparison_system() -> None:
     check_disk_space(10, 3, 50 * GB)
     with pytest.raises(BadConfiguration, match=r"needs 48\.0 GB"):
         check_disk_space(10, 3, 40 * GB)
@@ -86,7 +69,7 @@ def test_bad_options_are_rejected() -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
-def test_a_small_run_measures_every_row(ray_cluster: None, tmp_path: Path) -> None:
+def test_small_disk_benchmark_measures_every_metric_and_cleans_up(ray_cluster: None, tmp_path: Path) -> None:
     results = disk(Plan.from_options(tmp_path, disk_gb="0.002", disk_references="memory", commands=20), quiet_stage())
     assert not results.warnings
     assert results.intact

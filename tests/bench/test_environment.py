@@ -24,8 +24,7 @@ from rayraft.lab.bench.report.targets import targets_table
 from rayraft.lab.bench.sections.curve import Curve, curve_results
 from rayraft.lab.bench.suite import run_sections
 from rayraft.lab.cpu import CpuTicks
-from tests.bench.test_report import everything
-from tests.bench.test_sections import FAILOVER, text
+from tests.bench.support import FAILOVER, everything, text
 
 
 def program(path: Path, output: str) -> Path:
@@ -53,7 +52,7 @@ def test_every_report_names_the_version_of_etcd(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("name", ["missing", ".", "etcdctl", "data"])
-def test_a_path_that_is_not_etcd_is_refused(tmp_path: Path, name: str) -> None:
+def test_etcd_option_rejects_a_path_that_is_not_an_etcd_binary(tmp_path: Path, name: str) -> None:
     program(tmp_path / "etcdctl", "etcdctl version: 3.5.99")
     (tmp_path / "data").write_text("not executable")
     with pytest.raises(BadConfiguration, match="must be the path of an etcd server binary"):
@@ -61,7 +60,7 @@ def test_a_path_that_is_not_etcd_is_refused(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(("machines", "warnings"), [(7, []), (5, ["kills: The 7 nodes shared 5 machines."])])
-def test_nodes_that_share_machines_are_reported(
+def test_report_warns_if_nodes_share_machines(
     monkeypatch: pytest.MonkeyPatch, machines: int, warnings: list[str]
 ) -> None:
     found = SimpleNamespace(places={node: node % machines for node in range(7)})
@@ -76,14 +75,14 @@ def test_nodes_that_share_machines_are_reported(
     assert [f"kills: {each}" for each in report.sections["kills"].warnings] == warnings
 
 
-def test_a_curve_names_its_machines_if_they_are_shared() -> None:
+def test_curve_label_shows_the_machine_count_if_nodes_share_machines() -> None:
     points = everything(1.0)["curve"].details["curves"][0].points
     rows = curve_results(256, 1.0, [Curve("rayraft", nodes, points, min(nodes, 5)) for nodes in (5, 7)], {}).rows
     assert [row.name for row in rows if not row.cells] == ["rayraft, 5 nodes", "rayraft, 7 nodes on 5 machines"]
 
 
 @pytest.mark.parametrize(("busy_samples", "warns"), [(0, False), (4, False), (100, True)])
-def test_a_high_load_average_is_only_reported_if_the_cpus_stay_busy(
+def test_report_warns_of_a_high_load_average_only_if_the_cpus_stay_busy(
     monkeypatch: pytest.MonkeyPatch, busy_samples: int, warns: bool
 ) -> None:
     def ticks() -> Iterator[CpuTicks]:

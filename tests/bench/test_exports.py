@@ -15,8 +15,7 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.metrics import Latency
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.report.results import TOO_FEW_SAMPLES_FOOTNOTE, Results, Row
-from tests.bench.test_report import SURROUNDINGS, everything
-from tests.bench.test_sections import text
+from tests.bench.support import SURROUNDINGS, everything, text
 
 
 def milliseconds(count: int) -> Latency:
@@ -30,12 +29,12 @@ def report_of(*latencies: Latency) -> Report:
 
 
 @pytest.mark.parametrize(("name", "needed"), [("p50", 2), ("p95", 20), ("p99", 100)])
-def test_a_percentile_needs_enough_samples(name: str, needed: int) -> None:
+def test_percentile_is_nan_with_too_few_samples(name: str, needed: int) -> None:
     assert math.isnan(getattr(milliseconds(needed - 1), name))
     assert getattr(milliseconds(needed), name) < milliseconds(needed).max
 
 
-def test_every_output_has_the_count_and_omits_the_percentile(tmp_path: Path) -> None:
+def test_exports_show_the_sample_count_and_omit_undersampled_percentiles(tmp_path: Path) -> None:
     report = report_of(milliseconds(57))
     shown = " ".join(text(report.results("test").table()).split())
     assert "- 57.0 ms 57" in shown
@@ -50,7 +49,7 @@ def test_every_output_has_the_count_and_omits_the_percentile(tmp_path: Path) -> 
     assert (cells["p50"], cells["p99"]) == (("0.029", "57"), ("", "57"))
 
 
-def test_every_section_counts_the_samples_of_its_percentiles() -> None:
+def test_every_latency_percentile_row_has_a_sample_count() -> None:
     for section in ("sequential", "packed", "offered", "curve", "processes", "reads", "kills", "peers", "coordination"):
         for row in everything(1.0)[section].rows:
             for column, cell in row.cells.items():
@@ -58,12 +57,12 @@ def test_every_section_counts_the_samples_of_its_percentiles() -> None:
                     assert row.percentiles, (section, row.name)
 
 
-def test_short_rounds_are_pooled() -> None:
+def test_rounds_with_few_samples_are_pooled_to_compute_percentiles() -> None:
     combined = Latency.median([milliseconds(60), milliseconds(60)])
     assert (combined.count, combined.p99) == (120, pytest.approx(0.060, rel=1e-3))
 
 
-def test_the_library_reads_the_histogram_log(tmp_path: Path) -> None:
+def test_hdrhistogram_library_reads_the_exported_log(tmp_path: Path) -> None:
     histograms, log = pytest.importorskip("hdrh.histogram"), pytest.importorskip("hdrh.log")
     report_of(milliseconds(1000), milliseconds(200)).save_histograms(tmp_path)
     reader = log.HistogramLogReader(str(tmp_path / "test.put.hlog"), histograms.HdrHistogram(1, 10**12, 3))
@@ -76,7 +75,7 @@ def test_the_library_reads_the_histogram_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-def test_a_comparison_breaks_names_only_after_a_dot(width: int) -> None:
+def test_comparison_table_wraps_metric_names_only_after_a_dot(width: int) -> None:
     report = Report(SURROUNDINGS, plan_settings_as_json(Plan()), [{"peers": everything(1.0)["peers"]}] * 2)
     console = Console(width=width)
     with console.capture() as captured:

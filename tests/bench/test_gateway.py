@@ -3,58 +3,40 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Collection
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.peers import outside
 from rayraft.lab.bench.peers.clients.outside_load import run_puts
-from rayraft.lab.bench.peers.systems import LoadShape
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.report.targets import TARGETS
-from rayraft.lab.bench.sections.gateway import gateway, gateway_results
-from rayraft.lab.bench.sections.peer_comparison import SystemResult
+from rayraft.lab.bench.sections.gateway import gateway
 from rayraft.lab.bench.session import DataDirSettings
 from rayraft.lab.bench.suite import run_sections
-from tests.bench.test_sections import named, text
+from tests.bench.support import example_gateway_results, named, text
 
 RAY_CLIENT_TARGET, ETCD_TARGET = (target for target in TARGETS if target.metric.startswith("gateway."))
-
-
-def example_results(speed: float = 1.0, missing: Collection[str] = ()) -> Results:
-    p50s = {
-        "sequential": {"in the cluster": 0.001, "gateway": 0.002 / speed, "Ray Client": 0.02, "etcd": 0.0016},
-        "batched": {"in the cluster": 0.04, "gateway": 0.05 / speed},
-    }
-    measured = [
-        SystemResult.from_rounds(scenario, system, LoadShape(1), [CallStats.from_latencies([p50] * 100, 100 * p50, {})])
-        for scenario, systems in p50s.items()
-        for system, p50 in systems.items()
-        if system not in missing
-    ]
-    return gateway_results(256, measured, dict.fromkeys(missing, "install it"))
 
 
 def report_of(results: Results) -> Report:
     return Report({}, plan_settings_as_json(Plan()), [{"gateway": results}])
 
 
-def test_targets_divide_the_gateway_by_its_peers() -> None:
-    report = report_of(example_results())
+def test_gateway_performance_targets_are_measured_as_ratios_to_ray_client_and_etcd() -> None:
+    report = report_of(example_gateway_results())
     assert RAY_CLIENT_TARGET.measured_value(report) == pytest.approx(0.1)
     assert ETCD_TARGET.measured_value(report) == pytest.approx(1.25)
-    assert named(example_results())["batched.of_inside"] == pytest.approx(0.8)
+    assert named(example_gateway_results())["batched.of_inside"] == pytest.approx(0.8)
 
 
-def test_a_missing_peer_is_skipped_with_its_reason() -> None:
-    results = example_results(missing=["etcd"])
+def test_missing_comparison_system_is_skipped_with_its_reason() -> None:
+    results = example_gateway_results(missing=["etcd"])
     assert "etcd was not measured: install it" in text(results.table())
     assert ETCD_TARGET.measured_value(report_of(results)) is None
     assert ETCD_TARGET.why_not_measured(report_of(results)) == "etcd is not installed"
@@ -62,7 +44,7 @@ def test_a_missing_peer_is_skipped_with_its_reason() -> None:
 
 
 @pytest.mark.parametrize("records", [1, 7, 1000])
-def test_every_batch_is_full_and_counted_after_its_reply(records: int) -> None:
+def test_put_load_generator_sends_full_batches_and_records_one_latency_per_reply(records: int) -> None:
     sent, replied = list[int](), list[None]()
 
     def remote(batch: dict[str, bytes]) -> SimpleNamespace:
@@ -76,7 +58,9 @@ def test_every_batch_is_full_and_counted_after_its_reply(records: int) -> None:
     assert len(sent) >= 3
 
 
-def test_missing_openssl_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gateway_benchmark_is_skipped_with_a_hint_if_openssl_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     results = gateway(Plan(), ProgressDisplay(Console(file=io.StringIO())))
     assert (results.rows, len(results.notes)) == ([], 1)
@@ -94,7 +78,9 @@ def run_section(tmp_path: Path) -> tuple[dict[str, float], dict[str, str]]:
 @pytest.mark.long
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
-def test_the_section_runs_without_peers(ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gateway_benchmark_runs_without_etcd_or_ray_client(
+    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.lab.bench.peers.etcd_binary.shutil", SimpleNamespace(which=lambda _: None))
     monkeypatch.setattr(outside, "find_spec", lambda module: None)
     figures, left_out = run_section(tmp_path)
@@ -106,7 +92,7 @@ def test_the_section_runs_without_peers(ray_cluster: None, tmp_path: Path, monke
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(1200)  # etcd's client may have to be built
-def test_the_section_runs_with_peers(ray_cluster: None, tmp_path: Path) -> None:
+def test_gateway_benchmark_measures_etcd_and_ray_client_if_installed(ray_cluster: None, tmp_path: Path) -> None:
     figures, left_out = run_section(tmp_path)
     assert all("Debian: " in why or "pip install" in why for why in left_out.values()), left_out
     assert ("sequential.ray_client.rate" in figures) is ("Ray Client" not in left_out)

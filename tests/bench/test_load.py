@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,87 +17,10 @@ from rayraft.lab.bench.load.verifier import ABSENT_KEY_VERSION, VERSION_STRUCT, 
 from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Operation, key_name
 from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.history import Verdict
+from tests.bench.support import Store
 
 RECORDS = 50
 SIZE = 64
-
-
-@dataclass
-class Answer:
-    future: Future[Any]
-
-    def result(self) -> Any:
-        return self.future.result()
-
-    def done(self) -> bool:
-        return self.future.done()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return asyncio.wrap_future(self.future).__await__()
-
-
-@dataclass
-class Call:
-    """A method of the handle. Calling it waits for the result; ``remote`` returns one to wait for."""
-
-    function: Callable[..., Any]
-    pool: ThreadPoolExecutor
-
-    def remote(self, *args: Any) -> Answer:
-        return Answer(self.pool.submit(self.function, *args))
-
-    def __call__(self, *args: Any) -> Any:
-        return self.remote(*args).result()
-
-
-@dataclass
-class Batch:
-    store: Store
-    puts: list[tuple[str, bytes]] = field(default_factory=list)
-
-    def __enter__(self) -> Batch:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for key, value in self.puts:
-            self.store.write(key, value)
-
-    def put(self, key: str, value: bytes) -> None:
-        self.puts.append((key, value))
-
-    @property
-    def results(self) -> list[None]:
-        return [None for _ in self.puts]
-
-
-class Store:
-    """A handle on a dictionary, with the methods of `rayraft.KeyValue` that the load uses."""
-
-    def __init__(self) -> None:
-        self.data: dict[str, bytes] = {}
-        self.pool = ThreadPoolExecutor(1)  # a single thread: calls take effect in the order in which they were made
-        self.get = Call(self.read, self.pool)
-        self.put = Call(self.write, self.pool)
-        self.scan_range = Call(
-            lambda start, end, limit: sorted(item for item in self.data.items() if item[0] >= start)[:limit], self.pool
-        )
-        self.get_many = Call(lambda keys: {key: self.data[key] for key in keys if key in self.data}, self.pool)
-        self.commands: list[list[str]] = []  # of many puts: their keys
-        self.put_many = Call(self.write_all, self.pool)
-
-    def read(self, key: str) -> bytes | None:
-        return self.data.get(key)
-
-    def write(self, key: str, value: bytes) -> None:
-        self.data[key] = value
-
-    def write_all(self, items: dict[str, bytes]) -> None:
-        self.commands.append(list(items))
-        for key, value in items.items():
-            self.write(key, value)
-
-    def batch(self) -> Batch:
-        return Batch(self)
 
 
 @pytest.fixture
@@ -128,7 +49,9 @@ def run(
 
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 @pytest.mark.parametrize("workload", ALL_WORKLOADS)
-def test_every_workload_in_every_style(store: Store, witness: WriteVerifier, workload: str, style: ClientStyle) -> None:
+def test_every_workload_completes_without_errors_in_every_client_style(
+    store: Store, witness: WriteVerifier, workload: str, style: ClientStyle
+) -> None:
     result = run(store, witness, workload, style)
     found = result.recorder
     assert result.operations == len(result.latencies()) == 400
@@ -143,7 +66,7 @@ def test_every_workload_in_every_style(store: Store, witness: WriteVerifier, wor
 
 
 @pytest.mark.parametrize("batch", [10, RECORDS])
-def test_batches(store: Store, witness: WriteVerifier, batch: int) -> None:
+def test_batched_load_completes_every_put_without_loss(store: Store, witness: WriteVerifier, batch: int) -> None:
     """A batch may have more puts than a writer has keys. Then it puts some keys twice."""
     result = run(store, witness, "put", ClientStyle.PACKED, operations=403, batch=batch)
     assert result.operations == result.command_count == 403
@@ -151,7 +74,9 @@ def test_batches(store: Store, witness: WriteVerifier, batch: int) -> None:
 
 
 @pytest.mark.parametrize(("width", "batch"), [(4, 10), (1, RECORDS), (7, 7)])
-def test_many_puts_in_one_command(store: Store, witness: WriteVerifier, width: int, batch: int) -> None:
+def test_put_many_load_sends_batches_of_distinct_keys_from_one_writer(
+    store: Store, witness: WriteVerifier, width: int, batch: int
+) -> None:
     """Each command puts as many keys as asked for, all different and of one writer, even if that needs all its keys."""
     witness.preload_records(store, RECORDS)
     store.commands.clear()
@@ -171,7 +96,7 @@ def test_many_puts_in_one_command(store: Store, witness: WriteVerifier, width: i
 
 
 @pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.PACKED, ClientStyle.MANY])
-def test_plain_puts_are_made_before_the_clock_runs(
+def test_put_values_are_generated_before_timing_starts(
     store: Store, witness: WriteVerifier, style: ClientStyle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events: list[str] = []
@@ -184,7 +109,7 @@ def test_plain_puts_are_made_before_the_clock_runs(
 
 
 @pytest.mark.parametrize("workload", ["A", "F", "put"])
-def test_a_pipeline_keeps_its_calls_under_way(witness: WriteVerifier, workload: str) -> None:
+def test_pipelined_load_keeps_the_configured_number_of_calls_in_flight(witness: WriteVerifier, workload: str) -> None:
     under_way = [0]
 
     def remote(*_: Any) -> Any:
@@ -197,7 +122,7 @@ def test_a_pipeline_keeps_its_calls_under_way(witness: WriteVerifier, workload: 
     assert under_way[-1] == 0
 
 
-def test_every_key_has_one_writer(store: Store, witness: WriteVerifier) -> None:
+def test_each_key_is_written_by_only_one_thread(store: Store, witness: WriteVerifier) -> None:
     """Only then are the versions of a key applied in order, whatever the threads do."""
     writers: dict[int, set[int]] = {}
     real = witness.next_value
@@ -215,7 +140,7 @@ def test_every_key_has_one_writer(store: Store, witness: WriteVerifier) -> None:
     assert all(len(threads) == 1 for threads in writers.values())
 
 
-def test_a_load_ends_with_its_time(store: Store, witness: WriteVerifier) -> None:
+def test_timed_load_runs_for_its_duration_and_reports_progress(store: Store, witness: WriteVerifier) -> None:
     ticks: list[tuple[float, int]] = []
     load = Load(WORKLOADS["A"], RECORDS, ClientStyle.CLOSED, 2, seconds=0.3)
     witness.preload_records(store, RECORDS)
@@ -226,7 +151,9 @@ def test_a_load_ends_with_its_time(store: Store, witness: WriteVerifier) -> None
     assert ticks[-1][1] == result.operations
 
 
-def test_what_is_done_beside_a_load_begins_once_it_runs_and_ends_it(store: Store, witness: WriteVerifier) -> None:
+def test_run_with_action_calls_the_action_under_load_and_then_stops_the_load(
+    store: Store, witness: WriteVerifier
+) -> None:
     """To prepare the puts of a million keys takes seconds, in which there is no load."""
     witness.preload_records(store, RECORDS)
     load, begun = Load(PUT_ONLY_WORKLOAD, RECORDS, ClientStyle.CLOSED, 2, seconds=60), list[int]()
@@ -248,7 +175,7 @@ def test_what_is_done_beside_a_load_begins_once_it_runs_and_ends_it(store: Store
 # --- planted faults ---------------------------------------------------------------------------------------------------
 
 
-def test_a_write_that_vanished_is_found(store: Store, witness: WriteVerifier) -> None:
+def test_verifier_reports_a_rolled_back_key_as_lost_writes(store: Store, witness: WriteVerifier) -> None:
     run(store, witness)
     key, acknowledged = next(
         (key, witness.last_acknowledged_version(key))
@@ -264,7 +191,7 @@ def test_a_write_that_vanished_is_found(store: Store, witness: WriteVerifier) ->
     ]
 
 
-def test_a_key_that_vanished_is_found(store: Store, witness: WriteVerifier) -> None:
+def test_verifier_reports_a_missing_key_as_lost(store: Store, witness: WriteVerifier) -> None:
     run(store, witness, "C")
     del store.data[key_name(7)]
     assert witness.verify(store).lost == 1
@@ -273,7 +200,7 @@ def test_a_key_that_vanished_is_found(store: Store, witness: WriteVerifier) -> N
 @pytest.mark.parametrize(
     ("workload", "style"), [*(("put", style) for style in ClientStyle), ("W", ClientStyle.PIPELINED)]
 )
-def test_an_acknowledged_write_that_was_not_applied_is_found(
+def test_verifier_detects_acknowledged_writes_that_were_never_applied(
     store: Store, witness: WriteVerifier, workload: str, style: ClientStyle
 ) -> None:
     hot: set[str] = set()
@@ -291,7 +218,7 @@ def test_an_acknowledged_write_that_was_not_applied_is_found(
     assert verification.lost == sum(witness.last_acknowledged_version(int(key.removeprefix("user"))) - 1 for key in hot)
 
 
-def test_damage_is_no_loss_but_is_found(store: Store, witness: WriteVerifier) -> None:
+def test_verifier_reports_corrupt_values_as_damaged_not_lost(store: Store, witness: WriteVerifier) -> None:
     run(store, witness)
     value = store.data[key_name(3)]
     store.data[key_name(3)] = value[:-1] + bytes([value[-1] ^ 1])
@@ -304,7 +231,7 @@ def test_damage_is_no_loss_but_is_found(store: Store, witness: WriteVerifier) ->
 
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 @pytest.mark.parametrize("workload", ALL_WORKLOADS)
-def test_the_history_of_a_load_is_whole_and_linearizable(
+def test_recorded_history_of_a_load_is_complete_and_linearizable(
     store: Store, witness: WriteVerifier, workload: str, style: ClientStyle
 ) -> None:
     result = run(store, witness, workload, style)
@@ -316,7 +243,7 @@ def test_the_history_of_a_load_is_whole_and_linearizable(
 
 
 @pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.PACKED, ClientStyle.MANY])
-def test_puts_whose_turn_did_not_come_are_not_looked_for(
+def test_verifier_ignores_puts_that_were_prepared_but_never_sent(
     store: Store, witness: WriteVerifier, style: ClientStyle
 ) -> None:
     """The keys have values of an earlier load, which must not be taken for damage."""
@@ -328,7 +255,7 @@ def test_puts_whose_turn_did_not_come_are_not_looked_for(
 
 
 @pytest.mark.parametrize(("style", "batch"), [(ClientStyle.PACKED, 100), (ClientStyle.MANY, 12)])
-def test_the_history_of_batches_is_linearizable(
+def test_recorded_history_of_batched_puts_is_linearizable(
     store: Store, witness: WriteVerifier, style: ClientStyle, batch: int
 ) -> None:
     run(store, witness, "put", style, batch=batch)  # of a packed one, more than one write of a key at the same time
@@ -336,7 +263,7 @@ def test_the_history_of_batches_is_linearizable(
     assert (history.verdict, history.operations) == (Verdict.LINEARIZABLE, RECORDS + 400 + RECORDS)
 
 
-def test_a_journal_of_some_keys_has_all_of_their_operations(store: Store, witness: WriteVerifier) -> None:
+def test_sampled_history_has_every_operation_of_the_sampled_keys(store: Store, witness: WriteVerifier) -> None:
     some = WriteVerifier(SIZE, every=10)
     run(store, some, "A")
     whole = Counter(one.key for one in some.operations)
@@ -348,7 +275,9 @@ def test_a_journal_of_some_keys_has_all_of_their_operations(store: Store, witnes
 
 
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
-def test_reads_of_the_past_break_the_history(store: Store, witness: WriteVerifier, style: ClientStyle) -> None:
+def test_stale_read_makes_the_history_non_linearizable(
+    store: Store, witness: WriteVerifier, style: ClientStyle
+) -> None:
     """A read must not be older than what was acknowledged, nor than what an earlier read has seen."""
     run(store, witness, "W", style)
     key = next(key for key in range(RECORDS) if witness.last_acknowledged_version(key) >= 1)
@@ -359,7 +288,9 @@ def test_reads_of_the_past_break_the_history(store: Store, witness: WriteVerifie
     assert f"key '{key_name(key)}': client load: read => " in verification.history.explain()
 
 
-def test_an_error_that_leaves_the_outcome_open_does_not_break_the_history(store: Store, witness: WriteVerifier) -> None:
+def test_history_check_allows_reading_a_timed_out_write_but_not_a_rejected_write(
+    store: Store, witness: WriteVerifier
+) -> None:
     """A write that timed out may be seen later. One that was refused must never be seen."""
 
     def verdict() -> Verdict:
@@ -379,7 +310,7 @@ def test_an_error_that_leaves_the_outcome_open_does_not_break_the_history(store:
 
 
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
-def test_reads_of_the_past_are_counted(store: Store, witness: WriteVerifier, style: ClientStyle) -> None:
+def test_load_counts_stale_reads(store: Store, witness: WriteVerifier, style: ClientStyle) -> None:
     run(store, witness, "W", style)
     store.get.function = lambda key: witness.make_value(int(key.removeprefix("user")), 0)
     load = Load(WORKLOADS["C"], RECORDS, style, 4, operations=200)
@@ -389,7 +320,7 @@ def test_reads_of_the_past_are_counted(store: Store, witness: WriteVerifier, sty
 
 @pytest.mark.parametrize("workload", ["W", "put"])
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
-def test_a_write_without_an_answer_is_neither_acknowledged_nor_lost(
+def test_timed_out_write_counts_as_neither_acknowledged_nor_lost(
     store: Store, witness: WriteVerifier, style: ClientStyle, workload: str
 ) -> None:
     count = 0
@@ -427,7 +358,9 @@ def test_a_closed_client_ends_the_load(store: Store, witness: WriteVerifier, sty
 
 
 @pytest.mark.parametrize("end", ["over", "deadline"])
-def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witness: WriteVerifier, end: str) -> None:
+def test_load_generator_stops_at_once_without_sending_its_remaining_prepared_puts(
+    store: Store, witness: WriteVerifier, end: str
+) -> None:
     witness.preload_records(store, RECORDS)
     run = LoadRun(store, Load(PUT_ONLY_WORKLOAD, RECORDS, ClientStyle.CLOSED, 1, seconds=60), witness)
     writer, count = Writer(run, 0), 0
@@ -449,7 +382,7 @@ def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witn
 # --- values and settings ----------------------------------------------------------------------------------------------
 
 
-def test_a_value_tells_what_it_is(witness: WriteVerifier) -> None:
+def test_generated_value_encodes_its_version(witness: WriteVerifier) -> None:
     assert [witness.next_value(5)[0] for _ in range(3)] == [0, 1, 2]
     version, value = witness.next_value(5)
     assert version_in_value(value) == version == 3
@@ -482,11 +415,11 @@ def test_a_value_tells_what_it_is(witness: WriteVerifier) -> None:
         ),
     ],
 )
-def test_impossible_loads_are_refused(options: dict[str, Any], problem: str) -> None:
+def test_invalid_load_options_are_rejected(options: dict[str, Any], problem: str) -> None:
     with pytest.raises(BadConfiguration, match=problem):
         Load(**{"workload": WORKLOADS["A"], "records": RECORDS, **options})
 
 
-def test_a_value_has_room_for_its_header() -> None:
+def test_verifier_rejects_a_value_size_smaller_than_its_header() -> None:
     with pytest.raises(BadConfiguration, match="16 bytes"):
         WriteVerifier(15)

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from rayraft.lab.bench.sections.locality import locality_results
-from tests.bench.test_network import metrics, rounds_of
+from tests.bench.support import metrics, rounds_of
 from tests.machines.support import need_machines
 
 BEFORE = rounds_of(0.011)[0].latency
 
 
-def test_rayraft_is_compared_with_both_placements_of_etcd() -> None:
+def test_rayraft_is_compared_with_etcd_before_and_after_its_leader_moves() -> None:
     latencies = {"rayraft": 0.006, "etcd": 0.012, "etcd_moved": 0.008}
     rounds = {(load, system): rounds_of(each) for load in ("puts", "reads") for system, each in latencies.items()}
     results = locality_results(256, 0.005, BEFORE, 8.0, rounds, {})
@@ -27,7 +27,7 @@ def test_rayraft_is_compared_with_both_placements_of_etcd() -> None:
     json.dumps(results.as_json())
 
 
-def test_a_leader_that_stays_and_a_missing_etcd_are_reported() -> None:
+def test_report_notes_that_the_leader_did_not_move_and_that_etcd_was_not_measured() -> None:
     results = locality_results(256, 0.0, BEFORE, None, {("puts", "rayraft"): rounds_of(0.001)}, {"etcd": "missing"})
     assert "did not move" in results.notes[0]
     assert "etcd was not measured: missing" in results.notes
@@ -38,7 +38,9 @@ def test_a_leader_that_stays_and_a_missing_etcd_are_reported() -> None:
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("delay_ms", "moves"), [(5, True), (0, False)])
-def test_the_leader_moves_only_if_the_network_has_a_delay(tmp_path: Path, delay_ms: int, moves: bool) -> None:
+def test_leadership_moves_to_the_callers_machine_only_if_the_network_has_latency(
+    tmp_path: Path, delay_ms: int, moves: bool
+) -> None:
     need_machines()
     options = f"--only locality --machines 3 --delay-ms {delay_ms} --seconds 0.6 --records 1000".split()
     command = [sys.executable, "-m", "rayraft.cli", "bench", *options, "--json", str(tmp_path / "report.json")]

@@ -11,18 +11,18 @@ from rayraft.lab.bench.report.report import without_options
 
 
 @pytest.mark.parametrize("option", [["--machines", "3"], ["--machines=3"]])
-def test_the_run_on_the_machines_makes_none(option: list[str]) -> None:
+def test_machines_option_is_stripped_from_the_relaunched_command(option: list[str]) -> None:
     assert without_options(["bench", *option, "--seconds", "2"], "--machines") == ["bench", "--seconds", "2"]
 
 
-def test_where_none_can_be_made_it_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machines_option_fails_with_the_reason_if_emulation_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(emulated, "why_not", lambda: "namespaces need Linux")
     result = CliRunner().invoke(app, ["bench", "--machines", "3"])
     assert result.exit_code == 2
     assert "namespaces need Linux" in " ".join(result.output.split())
 
 
-def test_machines_and_an_address_are_one_too_many() -> None:
+def test_machines_and_address_options_are_mutually_exclusive() -> None:
     result = CliRunner().invoke(app, ["bench", "--machines", "3", "--address", "10.0.0.1:6379"])
     assert result.exit_code == 2
     assert "remove --address" in " ".join(result.output.split())

@@ -17,7 +17,6 @@ from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.verifier import WriteVerifier
 from rayraft.lab.bench.peers.systems import LoadShape
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.network import (
     Layout,
     batch_scenarios,
@@ -26,32 +25,25 @@ from rayraft.lab.bench.sections.network import (
     network_results,
     run_on_rayraft,
 )
+from tests.bench.support import metrics, rounds_of
 from tests.machines.support import need_machines
 
 LAYOUT = Layout({"m2": 0.005, "m3": 0.005, "m4": 0.02}, "m2", client_is_separate=True)
 
 
-def rounds_of(*latencies: float, samples: int = 2000, errors: int = 0) -> list[CallStats]:
-    return [CallStats.from_latencies([each] * samples, each, {"failed": errors}) for each in latencies]
-
-
-def metrics(results: Results) -> dict[str, float]:
-    return {metric.name: metric.value for metric in results.figures()}
-
-
-def test_both_systems_get_the_same_callers_and_pauses() -> None:
+def test_rayraft_and_etcd_are_measured_with_the_same_concurrency_and_think_time() -> None:
     scenarios = caller_scenarios(0.01)
     assert [each.key for each in scenarios] == [f"{kind}.{n}" for kind in ("puts", "reads") for n in (1, 4, 16, 64)]
     assert all(each.shapes["rayraft"] == each.shapes["etcd"] for each in scenarios)
     assert scenarios[-1].shapes["etcd"] == LoadShape(64, reads=True, pause_seconds=0.01)
 
 
-def test_more_batches_are_in_flight_at_longer_delays() -> None:
+def test_benchmark_keeps_more_batches_in_flight_when_the_network_delay_is_longer() -> None:
     widths = [batch_scenarios(Plan(), each)[1].shapes["rayraft"].clients for each in (0.0, 0.005, 0.05, 1.0)]
     assert widths == [8, 8, 40, 64]
 
 
-def test_ratios_are_taken_round_by_round() -> None:
+def test_latency_ratios_to_etcd_are_computed_per_round() -> None:
     rounds = {
         ("puts.1", "rayraft"): rounds_of(0.010, 0.020, 0.030),
         ("puts.1", "etcd"): rounds_of(0.020, 0.010, 0.060),
@@ -69,14 +61,14 @@ def test_ratios_are_taken_round_by_round() -> None:
     json.dumps(results.as_json())
 
 
-def test_a_ratio_needs_enough_samples() -> None:
+def test_percentile_ratio_is_omitted_with_too_few_samples() -> None:
     rounds = {("puts.1", "rayraft"): rounds_of(0.01, samples=30), ("puts.1", "etcd"): rounds_of(0.02, samples=30)}
     values = metrics(network_results(256, LAYOUT, caller_scenarios(0.01)[:1], rounds, {}))
     assert values["puts.1.over_etcd.p50"] == pytest.approx(0.5)
     assert "puts.1.over_etcd.p99" not in values
 
 
-def test_without_etcd_or_a_separate_client_machine() -> None:
+def test_report_notes_that_etcd_is_not_installed_and_the_client_has_no_separate_machine() -> None:
     layout, rounds = Layout({"a": 1e-5}, "a", client_is_separate=False), {("puts.1", "rayraft"): rounds_of(0.01)}
     results = network_results(256, layout, caller_scenarios(0.01)[:1], rounds, {"etcd": "not installed"})
     assert [row.name for row in results.rows] == ["puts, 1 caller", "  rayraft"]
@@ -84,12 +76,12 @@ def test_without_etcd_or_a_separate_client_machine() -> None:
     assert "--machines 4" in results.notes[-1]
 
 
-def test_etcd_endpoints() -> None:
+def test_etcd_endpoints_are_parsed_from_the_server_command_lines() -> None:
     lines = ["nice -n 0 etcd --name m0 --advertise-client-urls http://127.0.0.1:5", "etcd_load -endpoints=x"]
     assert etcd_endpoints(lines) == ["http://127.0.0.1:5"]
 
 
-def test_callers_record_their_calls_and_count_errors() -> None:
+def test_load_clients_record_each_call_in_the_history_and_count_errors_by_type() -> None:
     store: dict[str, bytes] = {}
     handle, verifier = SimpleNamespace(put=store.__setitem__, get=store.get), WriteVerifier(16)
     target: Any = SimpleNamespace(handle=handle, verifier=verifier, records=4, seed=0)
@@ -112,7 +104,7 @@ def test_callers_record_their_calls_and_count_errors() -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_a_run_on_four_machines(tmp_path: Path) -> None:
+def test_network_benchmark_runs_on_four_machines_with_emulated_delays(tmp_path: Path) -> None:
     need_machines()
     options = [
         "--only",

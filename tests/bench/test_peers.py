@@ -24,7 +24,7 @@ from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.report.targets import TARGETS, quick_plan
 from rayraft.lab.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
 from rayraft.ray.settings import Settings
-from tests.bench.test_sections import text
+from tests.bench.support import text
 
 
 @pytest.fixture
@@ -37,14 +37,16 @@ def client() -> Path:
 
 @pytest.mark.slow  # the client may have to be built
 @pytest.mark.timeout(900)
-def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_etcd_load_rejects_a_transaction_with_more_puts_than_keys(
+    client: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A transaction puts each key only once, so looking for enough keys would never end."""
     monkeypatch.setattr("rayraft.lab.bench.peers.systems.etcd_leader", lambda endpoints, _: endpoints[0])
     with pytest.raises(RayraftError, match="120 puts in a transaction need as many keys, not 64"):
         run_etcd_load(["http://127.0.0.1:9"], [], LoadShape(8, 120), 256, 64, 0.01)
 
 
-def test_the_quick_bench_has_all_contests() -> None:
+def test_quick_benchmark_includes_every_comparison_scenario() -> None:
     many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers", "threads"]
     assert [*scenarios(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
 
@@ -67,7 +69,7 @@ class Status(BaseHTTPRequestHandler):
         pass
 
 
-def test_etcd_is_asked_where_its_leader_is() -> None:
+def test_etcd_leader_is_found_from_the_status_of_the_members() -> None:
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Status)) for _ in range(3)]
         for server in servers:
@@ -82,7 +84,7 @@ def test_etcd_is_asked_where_its_leader_is() -> None:
             etcd_leader(endpoints)
 
 
-def test_as_many_callers_as_calls_under_way_are_not_taken_for_each_other() -> None:
+def test_only_the_concurrent_callers_scenario_uses_coroutines_even_at_equal_concurrency() -> None:
     shapes = {name: shapes["rayraft"] for name, shapes in scenarios(Plan(callers=1000, outstanding=1000)).items()}
     assert shapes["callers"].use_coroutines
     assert not shapes["1000 singly"].use_coroutines
@@ -90,7 +92,7 @@ def test_as_many_callers_as_calls_under_way_are_not_taken_for_each_other() -> No
     assert str(shapes["callers"]) == str(shapes["1000 singly"])
 
 
-def test_a_peer_that_answers_nothing_is_shown_with_its_errors() -> None:
+def test_system_with_zero_throughput_is_shown_with_errors_and_no_ratio() -> None:
     """etcd refuses requests above 1.5 MiB, so its rate is 0, and the report must not divide by it."""
     never = Latency(0, 0.0, *[float("nan")] * 4)
     entrants = [
@@ -104,12 +106,12 @@ def test_a_peer_that_answers_nothing_is_shown_with_its_errors() -> None:
     assert all(aim.measured_value(Report({}, {}, [{"peers": found}])) is None for aim in TARGETS)
 
 
-def test_what_is_missing_is_named_with_how_to_install_it() -> None:
+def test_missing_comparison_system_is_reported_with_an_install_hint() -> None:
     why = "PySyncObj is not installed (pip install rayraft[peers])"
     assert "rayraft[peers]" in text(results_by_system(256, [], {"rayraft": "this"}, {"PySyncObj": why}).table())
 
 
-def test_the_peers_have_three_members_and_so_has_rayraft(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_comparison_always_runs_rayraft_with_three_nodes_and_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     class Seen(Exception):
         pass
 
@@ -123,7 +125,7 @@ def test_the_peers_have_three_members_and_so_has_rayraft(monkeypatch: pytest.Mon
 
 
 @pytest.mark.cluster
-def test_members_run_here_where_there_are_no_other_machines(ray_cluster: None, tmp_path: Path) -> None:
+def test_peer_cluster_runs_locally_if_there_are_no_other_machines(ray_cluster: None, tmp_path: Path) -> None:
     echo = "import sys; [print(line, end='', flush=True) for line in sys.stdin]"
     with contextlib.closing(PeerCluster([], tmp_path / "members")) as found:
         assert len({address for two in found.addresses(2) for address in two}) == 6

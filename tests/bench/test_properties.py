@@ -22,12 +22,12 @@ from rayraft.lab.bench.load.properties import parse_properties, read_properties
         ("a=1\na=2\x853", {"a": "2\x853"}),
     ],
 )
-def test_syntax(text: str, expected: dict[str, str]) -> None:
+def test_parser_follows_java_properties_syntax(text: str, expected: dict[str, str]) -> None:
     assert {key: one.value for key, one in parse_properties(text, "f").items()} == expected
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "iso-8859-1"])
-def test_encodings(tmp_path: Path, encoding: str) -> None:
+def test_properties_file_is_read_in_utf8_utf16_and_latin1(tmp_path: Path, encoding: str) -> None:
     (path := tmp_path / "f").write_bytes("a=é\\\r\n!\r\nb=2".encode(encoding))
     assert read_properties(path) == {"a": ("é!", f"{path}, line 1"), "b": ("2", f"{path}, line 3")}
 
@@ -40,7 +40,7 @@ def test_encodings(tmp_path: Path, encoding: str) -> None:
         (None, "cannot read"),
     ],
 )
-def test_unreadable_files(tmp_path: Path, data: bytes | None, message: str) -> None:
+def test_malformed_or_missing_properties_file_is_rejected(tmp_path: Path, data: bytes | None, message: str) -> None:
     if data is not None:
         (tmp_path / "f").write_bytes(data)
     with pytest.raises(BadConfiguration, match=message):

@@ -13,7 +13,7 @@ from rich.console import Console
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.report.targets import QUICK_SECTIONS, TARGETS, quick_plan, targets_table
-from rayraft.lab.bench.sections.index import SECTIONS
+from rayraft.lab.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
 from rayraft.lab.bench.session import DataDirSettings
 from rayraft.lab.bench.suite import run_sections
 
@@ -36,7 +36,9 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
 
 
 @pytest.mark.cluster
-def test_quick_can_be_run(ray_cluster: None, tmp_path: Path) -> None:
+def test_quick_benchmark_of_one_section_leaves_targets_of_other_sections_unmeasured(
+    ray_cluster: None, tmp_path: Path
+) -> None:
     report = measure(tmp_path, "single")
     measured = {aim.label: aim.measured_value(report) for aim in TARGETS}
     assert measured["pipelined puts from one thread / pipe"] is not None
@@ -45,7 +47,7 @@ def test_quick_can_be_run(ray_cluster: None, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_sections_that_need_the_same_group_share_it(ray_cluster: None, tmp_path: Path) -> None:
+def test_benchmark_sections_with_the_same_setup_share_a_raft_group(ray_cluster: None, tmp_path: Path) -> None:
     started: list[str] = []
 
     class Heard(io.StringIO):
@@ -61,9 +63,13 @@ def test_sections_that_need_the_same_group_share_it(ray_cluster: None, tmp_path:
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_every_section_can_be_run(ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("topic", SECTIONS_BY_TOPIC)
+def test_every_benchmark_section_runs_at_tiny_sizes(
+    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topic: str
+) -> None:
     root = str(Path(__file__).parents[2])  # for PySyncObj's processes
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")])))
-    report = measure(tmp_path, *SECTIONS)
-    assert set(QUICK_SECTIONS) <= set(report.sections)
-    assert all(list(section.figures()) for section in report.sections.values())
+    report = measure(tmp_path, *(section.__name__ for section in SECTIONS_BY_TOPIC[topic]))
+    assert set(QUICK_SECTIONS) <= set(SECTIONS)
+    unmeasured = [name for name, section in report.sections.items() if not list(section.figures())]
+    assert unmeasured == ["locality"] * ("locality" in report.sections)  # it needs three machines: test_locality.py

@@ -31,9 +31,7 @@ from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_result
 from rayraft.lab.bench.sections.processes import ClientProcessResult, CombinedResult
 from rayraft.lab.bench.suite import run_sections
 from rayraft.lab.cpu import CpuTicks
-
-GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
-FAILOVER = GAPS.results(Verification(keys=10))
+from tests.bench.support import FAILOVER, GAPS, named, text
 
 
 def memory_of(*sizes: int) -> Results:
@@ -43,24 +41,12 @@ def memory_of(*sizes: int) -> Results:
     )
 
 
-def named(results: Results) -> dict[str, float]:
-    return {figure.name: figure.value for figure in results.figures()}
-
-
-def text(shown: object) -> str:
-    console = Console(file=io.StringIO(), width=120)
-    console.print(shown)
-    printed = console.file
-    assert isinstance(printed, io.StringIO)
-    return printed.getvalue()
-
-
-def test_growth_is_that_of_the_second_half() -> None:
+def test_memory_growth_is_measured_over_the_second_half_of_the_run() -> None:
     assert named(memory_of(10, 90, 100, 105, 110))["growth"] == 10
     assert named(memory_of(10, 90, 100, 80, 70))["growth"] == 0  # that of node 2
 
 
-def test_failover_figures() -> None:
+def test_failover_results_show_downtime_and_lost_writes() -> None:
     assert named(FAILOVER)["without_service.p50"] == pytest.approx(0.2)
     shown = text(FAILOVER.table())
     assert "200 ms" in shown
@@ -68,13 +54,13 @@ def test_failover_figures() -> None:
     assert "0 of 500" in shown
 
 
-def test_a_report_is_intact_only_without_losses() -> None:
+def test_report_marks_sections_with_lost_writes_as_broken() -> None:
     lost = GAPS.results(Verification(keys=10, lost=1))
     assert not Report({}, {}, [{"kills": FAILOVER, "memory": memory_of(1, 2)}]).broken
     assert Report({}, {}, [{"kills": FAILOVER}, {"kills": lost, "memory": memory_of(1, 2)}]).broken == ["kills"]
 
 
-def test_a_report_as_json(tmp_path: Path) -> None:
+def test_json_report_contains_settings_repeats_and_metric_summaries(tmp_path: Path) -> None:
     report = Report(
         {"cores": 2},
         plan_settings_as_json(Plan(workloads=(WORKLOADS["B"], PUT_ONLY_WORKLOAD))),
@@ -108,7 +94,7 @@ def test_progress_on_a_terminal_is_a_bar(monkeypatch: pytest.MonkeyPatch) -> Non
     assert "/s" in output.getvalue()
 
 
-def test_snapshots_without_a_load_before_them_are_reported_all_the_same() -> None:
+def test_snapshot_results_omit_the_pause_ratio_without_a_baseline_pause() -> None:
     """One figure cannot be computed then. This must not spoil the whole report."""
     found, quiet = (snapshot_results(1000, 256, [1.0], [(0.03, before)], 5e4, True) for before in (0.0, 0.02))
     assert named(found).keys() == {"pause", "quiet_pause", "took", "rate"}
@@ -116,7 +102,7 @@ def test_snapshots_without_a_load_before_them_are_reported_all_the_same() -> Non
     assert named(quiet)["pause_of_quiet"] == pytest.approx(1.5)
 
 
-def test_the_end_of_the_load_is_no_pause() -> None:
+def test_longest_pause_ignores_gaps_after_the_measured_window() -> None:
     times = [1.0, 1.5, 1.9, 2.1, 2.4, 2.9, 3.4, 3.6, 9.0]
     assert longest_pauses(times, 2.0, 3.5) == (pytest.approx(0.5), pytest.approx(0.5))
     assert longest_pauses(times, 1.8, 9.0)[0] == pytest.approx(5.4)
@@ -124,7 +110,9 @@ def test_the_end_of_the_load_is_no_pause() -> None:
 
 
 @pytest.mark.parametrize("error", [OSError("no room"), KeyboardInterrupt()])
-def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
+def test_report_keeps_finished_sections_after_an_error_or_interrupt(
+    monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
     def fails(plan: Plan, stage: ProgressDisplay) -> Results:
         raise error
 
@@ -138,20 +126,18 @@ def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.Monke
     assert report.as_json()["figures"]["kills.without_service.p50"]["median"] == pytest.approx(0.2)
 
 
-def test_a_killed_node_is_compared_with_a_bare_actor_kill_by_kill() -> None:
+def test_restart_ratio_is_the_median_of_per_kill_ratios_of_node_to_plain_actor_restart() -> None:
     times = FailoverTimes([0.1] * 3, [1.0, 3.0, 6.0], actor_back=[1.0, 2.0, 1.0])
     assert named(times.results(Verification()))["node_back.of_actor"] == pytest.approx(1.5)
 
 
-def test_downtime_includes_a_gap_that_outlasts_the_window_but_no_later_gap() -> None:
+def test_downtime_counts_an_outage_to_its_end_but_ignores_later_unrelated_pauses() -> None:
     assert failures._downtime([9.9, 15.0, 15.1, 30.0], 10.0, 31.0) == pytest.approx(5.0)
     assert failures._downtime([9.9], 10.0, 31.0) == pytest.approx(21.0)
 
 
 @pytest.mark.parametrize(("stolen", "warns"), [(10, False), (300, True)])
-def test_a_run_says_if_its_processors_were_taken_away(
-    monkeypatch: pytest.MonkeyPatch, stolen: int, warns: bool
-) -> None:
+def test_report_warns_of_high_cpu_steal(monkeypatch: pytest.MonkeyPatch, stolen: int, warns: bool) -> None:
     assert 0 <= suite.cpu_ticks().steal < suite.cpu_ticks().total
     monkeypatch.setattr(
         suite, "cpu_ticks", iter([CpuTicks(0, 7_000, 9_000), CpuTicks(0, 7_000 + stolen, 10_000)]).__next__
@@ -163,7 +149,7 @@ def test_a_run_says_if_its_processors_were_taken_away(
     assert any("machine was 30%" in warning for warning in report.warnings()) == warns
 
 
-def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_benchmark_runs_without_kernel_cpu_statistics(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     report = Report.of(Plan())
     monkeypatch.setattr("rayraft.lab.bench.report.metrics.Path", lambda _: tmp_path / "hidden")
     run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
@@ -171,7 +157,7 @@ def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, t
     assert not report.steal_warning
 
 
-def test_a_plan_names_the_section_that_has_too_few_records() -> None:
+def test_plan_validation_names_the_section_that_has_too_few_records() -> None:
     Plan(records=64).validate(SECTIONS)
     with pytest.raises(BadConfiguration, match="section threads: 64 writers need at least 64 records, not 50"):
         Plan(records=50).validate(["packed", "callers"])
@@ -181,7 +167,7 @@ def test_a_plan_names_the_section_that_has_too_few_records() -> None:
     assert Plan(records=5).put_many_size == 1
 
 
-def test_client_processes_that_begin_apart_are_not_added_up() -> None:
+def test_combined_rate_of_staggered_clients_uses_the_total_elapsed_time() -> None:
     took = array("d", [0.002] * 1000)
     parts = [ClientProcessResult(10.0 + late, 12.0 + late, took, Verification()) for late in (0.0, 0.5, 2.0)]
     crowd = CombinedResult.from_process_results(parts, machines=1, outstanding=10)
@@ -189,7 +175,7 @@ def test_client_processes_that_begin_apart_are_not_added_up() -> None:
     assert crowd.slowest == pytest.approx(500)
 
 
-def test_the_slope_of_replay_is_of_points_that_lie_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_rate_does_not_count_preloaded_records_as_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     """The records that are loaded first must not count as commands, or the points would lie too close together."""
     made: list[int | None] = []
 
@@ -209,7 +195,7 @@ def test_the_slope_of_replay_is_of_points_that_lie_apart(monkeypatch: pytest.Mon
     assert not found.intact
 
 
-def test_offered_loads_are_taken_in_order_and_what_is_in_no_latency_is_shown() -> None:
+def test_open_loop_table_shows_errors_late_sends_and_sample_counts() -> None:
     one = Latency(10, 0.01, 0.01, 0.02, 0.03, 0.04)
     steps = [
         OfferedLoadResult(1e3, 1e3, one, 0, {}),

@@ -16,13 +16,13 @@ from rayraft.lab.bench.report.stats import longest_gap, percentile, rates_per_bu
 times = st.lists(st.floats(0, 100), max_size=50)
 
 
-def test_percentiles_are_of_the_nearest_rank() -> None:
+def test_percentile_uses_the_nearest_rank_method() -> None:
     values = [float(value) for value in range(1, 201)]
     assert [percentile(values, p) for p in (0, 0.5, 50, 99, 99.9, 100)] == [1, 1, 100, 198, 200, 200]
     assert math.isnan(percentile([], 50))
 
 
-def test_latencies_may_come_in_any_order() -> None:
+def test_latency_summary_accepts_unsorted_or_empty_samples() -> None:
     found = Latency.from_samples([0.3, 0.1, 0.2])
     assert (found.count, found.p50, found.max) == (3, 0.2, 0.3)
     assert found.mean == pytest.approx(0.2)
@@ -32,7 +32,7 @@ def test_latencies_may_come_in_any_order() -> None:
     assert math.isnan(never.p99)
 
 
-def test_rates_have_the_empty_steps_between() -> None:
+def test_rates_per_bucket_includes_empty_buckets() -> None:
     assert rates_per_bucket([101.6, 100.0, 100.2, 101.7], 100.0, 0.5) == [
         (0.0, 4.0),
         (0.5, 0.0),
@@ -43,7 +43,7 @@ def test_rates_have_the_empty_steps_between() -> None:
     assert rates_per_bucket([], 0.0, 1.0) == []
 
 
-def test_the_ends_bound_a_gap() -> None:
+def test_longest_gap_is_bounded_by_the_start_and_end_of_the_window() -> None:
     assert longest_gap([], 2.0, 9.0) == (7.0, 2.0)
     assert longest_gap([4.0, 5.0], 0.0, 8.0) == (4.0, 0.0)
     assert longest_gap([5.0, 4.0], 3.5, 20.0) == (15.0, 5.0)
@@ -51,9 +51,7 @@ def test_the_ends_bound_a_gap() -> None:
 
 
 @given(times, st.floats(0, 50), st.floats(50, 100))
-def test_nothing_succeeds_within_the_longest_gap_and_no_other_is_longer(
-    values: list[float], start: float, end: float
-) -> None:
+def test_longest_gap_is_the_longest_interval_without_an_event(values: list[float], start: float, end: float) -> None:
     length, begin = longest_gap(values, start, end)
     assert start <= begin <= end
     assert sum(begin < time < end and time - begin < length for time in values) == 0
@@ -67,7 +65,7 @@ def test_nothing_succeeds_within_the_longest_gap_and_no_other_is_longer(
 @pytest.mark.parametrize(
     ("rate", "text"), [(0, "0.0/s"), (9.87, "9.9/s"), (99.94, "99.9/s"), (100, "100/s"), (74_000.4, "74,000/s")]
 )
-def test_rates(rate: float, text: str) -> None:
+def test_format_rate_rounds_and_adds_thousands_separators(rate: float, text: str) -> None:
     assert format_rate(rate) == text
 
 
@@ -85,7 +83,7 @@ def test_rates(rate: float, text: str) -> None:
         (125, "2 min 05 s"),
     ],
 )
-def test_durations(seconds: float, text: str) -> None:
+def test_format_duration_rounds_and_picks_a_readable_unit(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
 
 
@@ -93,9 +91,9 @@ def test_durations(seconds: float, text: str) -> None:
     ("size", "text"),
     [(0, "0 B"), (1000, "1000 B"), (1536, "1.50 KiB"), (64 << 20, "64.0 MiB"), ((1 << 30) - 1, "1.00 GiB")],
 )
-def test_sizes(size: int, text: str) -> None:
+def test_format_size_uses_binary_units(size: int, text: str) -> None:
     assert format_size(size) == text
 
 
-def test_what_was_not_measured_is_a_dash() -> None:
+def test_nan_is_formatted_as_a_dash() -> None:
     assert format_rate(math.nan) == format_duration(math.nan) == "-"

@@ -26,7 +26,7 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.workflows import throughput, workflow_results, workflows
 from rayraft.lab.bench.session import DataDirSettings
-from tests.bench.test_sections import named, text
+from tests.bench.support import named, text
 
 KEYS = "step_p50", "rate", "bulk_rate"
 SCALING = {"agent.growth", "agent.replay", "cancel.growth", "cancel.elections"}
@@ -55,7 +55,7 @@ def measure(directory: Path) -> Results:
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_both_systems_are_measured(directory: Path, ray_cluster: None) -> None:
+def test_workflow_benchmark_measures_both_rayraft_and_dbos(directory: Path, ray_cluster: None) -> None:
     results = measure(directory)
     systems = ("rayraft", "DBOS", "of_dbos")
     assert named(results).keys() == {f"{system}.{key}" for system in systems for key in KEYS} | SCALING
@@ -74,7 +74,7 @@ def test_without_dbos_rayraft_is_measured_alone(
 
 
 @pytest.mark.long
-def test_postgres_is_durable_and_local_and_is_stopped(directory: Path) -> None:
+def test_benchmark_postgres_uses_fsync_listens_on_loopback_and_stops_on_exit(directory: Path) -> None:
     import psycopg
 
     wanted = {"fsync": "on", "synchronous_commit": "on", "listen_addresses": "127.0.0.1", "unix_socket_directories": ""}
@@ -88,7 +88,9 @@ def test_postgres_is_durable_and_local_and_is_stopped(directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_dbos_ignores_the_users_configuration(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dbos_benchmark_ignores_the_users_environment_variables(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Either variable would make it fail."""
     monkeypatch.setenv("DBOS__CLOUD", "true")
     monkeypatch.setenv("PGOPTIONS", "-c no_such_setting=1")
@@ -96,7 +98,9 @@ def test_dbos_ignores_the_users_configuration(directory: Path, monkeypatch: pyte
         assert engine.time_runs(3)[1] == [0, 1, 2]
 
 
-def test_the_newest_complete_postgres_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_postgres_lookup_picks_the_newest_complete_installation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(dbos_peer, "DEBIAN_POSTGRES_DIR", tmp_path)
     with pytest.raises(NotInstalled, match="Debian: postgresql"):
@@ -108,13 +112,13 @@ def test_the_newest_complete_postgres_is_found(tmp_path: Path, monkeypatch: pyte
     assert postgres_binaries() == tmp_path / "15" / "bin"
 
 
-def test_a_ratio_is_the_median_of_the_per_round_ratios() -> None:
+def test_ratio_to_dbos_is_the_median_of_the_per_round_ratios() -> None:
     rounds = {"rayraft": [1.0, 2.0, 9.0], "DBOS": [4.0, 1.0, 3.0]}
     found = named(workflow_results(500, rounds, rounds, "DBOS 3"))
     assert (found["rayraft.rate"], found["DBOS.rate"], found["of_dbos.rate"]) == (2.0, 3.0, 2.0)
 
 
-def test_a_wrong_result_ends_the_measurement() -> None:
+def test_throughput_measurement_raises_on_wrong_workflow_results() -> None:
     def time_runs(count: int) -> tuple[float, list[int]]:
         return 0.5, [0, 1]
 

@@ -48,7 +48,7 @@ def sigmas(observed: int, share: float, draws: int = DRAWS) -> float:
 
 
 @pytest.mark.parametrize("name", sorted(PUBLISHED))
-def test_mix_is_the_published_one(name: str) -> None:
+def test_operation_mix_matches_the_published_ycsb_proportions(name: str) -> None:
     counts = Counter(kind for kind, _ in take(DRAWS, name, 1000, seed=1))
     assert set(counts) == set(PUBLISHED[name])
     for kind, share in PUBLISHED[name].items():
@@ -57,12 +57,12 @@ def test_mix_is_the_published_one(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
-def test_a_seed_gives_the_same_operations_again(name: str) -> None:
+def test_same_seed_generates_the_same_operations(name: str) -> None:
     first, again, other = (take(500, name, 1000, seed) for seed in (7, 7, 8))
     assert first == again != other
 
 
-def test_clients_draw_differently_and_never_insert_the_same_key() -> None:
+def test_clients_never_insert_the_same_key() -> None:
     streams = [take(2000, "D", 100, client=client, clients=3) for client in range(3)]
     inserted = [[key for kind, key in stream if kind is Operation.INSERT] for stream in streams]
     together = [key for keys in inserted for key in keys]
@@ -71,7 +71,7 @@ def test_clients_draw_differently_and_never_insert_the_same_key() -> None:
     assert all(len(keys) > 50 for keys in inserted)
 
 
-def test_the_hottest_records_have_their_share_of_all_items_and_lie_apart() -> None:
+def test_zipfian_hot_keys_have_the_expected_frequency_and_are_scattered() -> None:
     """YCSB draws among ten billion items, so the share of the hottest does not depend on the number of records."""
     for records in (200, 1000):
         counts = Counter(key for _, key in take(DRAWS, "C", records, seed=5))
@@ -83,13 +83,13 @@ def test_the_hottest_records_have_their_share_of_all_items_and_lie_apart() -> No
         assert 0.4 < sum(count for key, count in counts.items() if key < records // 2) / DRAWS < 0.6
 
 
-def test_uniform_is_flat() -> None:
+def test_uniform_distribution_picks_all_keys_equally_often() -> None:
     counts = Counter(key for _, key in take(DRAWS, replace(WORKLOADS["W"], distribution=Distribution.UNIFORM), 50, 2))
     assert set(counts) == set(range(50))
     assert all(sigmas(count, 1 / 50) < 4.5 for count in counts.values())
 
 
-def test_latest_prefers_recent_inserts() -> None:
+def test_latest_distribution_prefers_recently_inserted_keys() -> None:
     newest, ages = 999, Counter[int]()
     for kind, key in take(DRAWS, "D", 1000, seed=4):
         if kind is Operation.INSERT:

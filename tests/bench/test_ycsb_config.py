@@ -28,7 +28,7 @@ def keys(text: str, count: int = 10_000) -> list[int]:
     return [key for _, key in islice(generate_operations(configure(text).workload, 100), count)]
 
 
-def test_a_file_has_core_workload_defaults() -> None:
+def test_workload_file_defaults_match_ycsb_core_workload() -> None:
     config = configure("recordcount=7 ")
     assert config.workload.description == "95% read, 5% update; uniform"
     assert (config.records, config.operations, config.seconds, config.threads, config.target) == (
@@ -43,7 +43,7 @@ def test_a_file_has_core_workload_defaults() -> None:
     assert not config.warnings
 
 
-def test_overrides_win_and_proportions_are_weights() -> None:
+def test_overrides_take_precedence_and_proportions_are_normalized() -> None:
     config = configure("readproportion=1;updateproportion=0;target=5", "scanproportion=3f", "target=6", " target = 7")
     assert (config.workload.description, config.target) == ("25% read, 75% scan; uniform", 7)
 
@@ -54,7 +54,7 @@ def test_overrides_keep_the_defaults_of_a_built_in_workload() -> None:
     assert {*islice(generate_scan_lengths(config.workload), 100)} == {99, 100}
 
 
-def test_each_ignored_property_is_named() -> None:
+def test_each_unsupported_property_causes_a_warning() -> None:
     typo, unknown, fixed = configure("recordCount=1;table=t;hdr=1;readallfields=TRUE", "writeallfields=false").warnings
     assert typo == "mine, line 1: property 'recordCount' is not supported and is ignored; did you mean recordcount?"
     assert unknown.endswith("'hdr' is not supported and is ignored")
@@ -82,12 +82,12 @@ def test_each_ignored_property_is_named() -> None:
         ("Dear reader", "sets no YCSB property"),
     ],
 )
-def test_invalid_files(text: str, message: str) -> None:
+def test_invalid_workload_file_is_rejected_with_the_reason(text: str, message: str) -> None:
     with pytest.raises(BadConfiguration, match=message):
         configure(text)
 
 
-def test_files_with_the_same_name_get_different_names() -> None:
+def test_workload_files_with_the_same_basename_get_distinct_names() -> None:
     Path("other").mkdir()
     for path in (paths := [Path("A"), Path("other/A")]):
         path.write_text("recordcount=1")
@@ -95,7 +95,7 @@ def test_files_with_the_same_name_get_different_names() -> None:
     assert names == ["A", "./A", "other/A"]
 
 
-def test_request_distributions() -> None:
+def test_sequential_hotspot_and_exponential_distributions_pick_expected_keys() -> None:
     assert keys("requestdistribution=sequential", 102) == [*range(100), 0, 1]
     hot = keys("requestdistribution=hotspot;hotspotdatafraction=.1;hotspotopnfraction=.7")
     assert 6800 < sum(key < 10 for key in hot) < 7200
@@ -103,7 +103,7 @@ def test_request_distributions() -> None:
     assert 8800 < sum(key >= 90 for key in recent) < 9200
 
 
-def test_length_distributions() -> None:
+def test_scan_and_field_lengths_follow_their_configured_distributions() -> None:
     zipfian = configure("scanlengthdistribution=zipfian;maxscanlength=10").workload
     counts = Counter(islice(generate_scan_lengths(zipfian), 5000))
     assert counts[1] > counts[2] > counts[10] > 0
@@ -113,7 +113,7 @@ def test_length_distributions() -> None:
     assert {*lengths.sample(random.Random(0), 100)} == {8, 24}
 
 
-def test_key_names_are_those_of_ycsb() -> None:
+def test_hashed_and_zero_padded_key_names_match_ycsb() -> None:
     hashed = key_namer(hashed=True, zero_padding=1)
     assert [hashed(0), hashed(1)] == ["user6284781860667377211", "user8517097267634966620"]
     assert key_namer(hashed=False, zero_padding=4)(42) == "user0042"

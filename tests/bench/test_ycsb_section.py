@@ -16,7 +16,7 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.workloads import check_workloads, prepare_runs, workload
-from tests.bench.test_load import Call, Store
+from tests.bench.support import Call, Store
 
 MIXED = """recordcount=60
 operationcount=300
@@ -49,7 +49,7 @@ def run(file: Path) -> Results:
     return workload(Plan.from_options(workload=[file]), ProgressDisplay(Console(quiet=True)))
 
 
-def test_a_file_runs_every_operation_type(file: Path, store: Store) -> None:
+def test_workload_file_runs_every_operation_type(file: Path, store: Store) -> None:
     results = run(file)
     measured = results.details["rows"]["mixed"]
     assert results.intact
@@ -65,20 +65,20 @@ def test_a_scan_that_misses_its_first_record_is_detected(file: Path, store: Stor
     assert not run(file).intact
 
 
-def test_options_override_properties(file: Path) -> None:
+def test_benchmark_options_override_workload_file_properties(file: Path) -> None:
     (prepared,) = prepare_runs(Plan.from_options(workload=[file], clients=5, value_size=64))
     assert (prepared.load.style, prepared.load.width, prepared.record_sizes) == (ClientStyle.CLOSED, 5, [64])
     assert (prepared.load.operations, prepared.load.seconds) == (300, None)
 
 
-def test_target_is_the_rate_unless_one_is_given(file: Path) -> None:
+def test_ycsb_target_property_sets_the_request_rate_unless_the_rate_option_is_given(file: Path) -> None:
     for rate, expected in ((None, 50), (70, 70)):
         (prepared,) = prepare_runs(Plan.from_options(workload=[file], properties="target=50", rate=rate))
         assert prepared.plan.rate == expected
         assert "threadcount is ignored" in prepared.warnings[-1]
 
 
-def test_warnings_come_before_the_run(file: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_ignored_properties_and_options_are_logged_before_the_run(file: Path, caplog: pytest.LogCaptureFixture) -> None:
     check_workloads(Plan.from_options(workload=[file], records=9, seconds=1))
     for warning in ("'exporter' is not supported", "--records is ignored", "--seconds is ignored"):
         assert warning in caplog.text
@@ -88,6 +88,8 @@ def test_warnings_come_before_the_run(file: Path, caplog: pytest.LogCaptureFixtu
     ("properties", "message"),
     [({"threadcount": 61}, "at least 61 records"), ({"fieldlength": 9_000_000}, "at most 16")],
 )
-def test_impossible_runs_are_rejected(file: Path, properties: dict[str, Any], message: str) -> None:
+def test_workload_with_too_many_threads_or_oversized_records_is_rejected(
+    file: Path, properties: dict[str, Any], message: str
+) -> None:
     with pytest.raises(BadConfiguration, match=message):
         check_workloads(Plan.from_options(workload=[file], properties=properties))

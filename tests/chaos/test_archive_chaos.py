@@ -30,7 +30,7 @@ def restored(lines: list[LedgerLine], first_token: int = 200) -> RestoredState:
     return RestoredState(lines, first_token, 0.0)
 
 
-def test_a_short_lost_suffix_is_allowed() -> None:
+def test_restore_check_allows_losing_recent_writes_within_the_loss_window() -> None:
     verdict = check_restore(OLD, restored(LINES[:4]))
     assert (verdict.violations, verdict.lost, verdict.window) == ([], 2, 1.5)
     assert not check_restore(replace(OLD, outage_at=4.0), restored(LINES[:3])).violations
@@ -53,17 +53,17 @@ def test_a_short_lost_suffix_is_allowed() -> None:
         (replace(OLD, was_taken_over=True), restored(LINES), "did not raise ArchiveFenced"),
     ],
 )
-def test_each_violation_is_found(old: Destruction, new: RestoredState, expected: str) -> None:
+def test_restore_check_detects_each_kind_of_violation(old: Destruction, new: RestoredState, expected: str) -> None:
     (violation,) = check_restore(old, new).violations
     assert expected in violation
 
 
-def test_a_torn_journal_line_is_ignored(tmp_path: Path) -> None:
+def test_journal_reader_ignores_a_partially_written_last_line(tmp_path: Path) -> None:
     (tmp_path / "w.journal").write_text('{"writer":"w","sequence":0,"durable":false,"time":1}\n{"writer":')
     assert [reply.sequence for reply in read_replies(tmp_path)] == [0]
 
 
-def test_each_cycle_has_every_disaster() -> None:
+def test_disaster_schedule_is_reproducible_and_starts_with_one_disaster_of_each_kind() -> None:
     planned = list(islice(rounds(3, [*Disaster]), 60))
     assert planned == list(islice(rounds(3, [*Disaster]), 60))
     assert {each.disaster for each in planned[:6]} == {*Disaster}
@@ -80,7 +80,7 @@ def test_each_cycle_has_every_disaster() -> None:
         ["--archive", "--disk", "--upload-seconds", "2"],
     ],
 )
-def test_options_of_the_other_mode_are_rejected(arguments: list[str]) -> None:
+def test_incompatible_archive_chaos_options_are_rejected(arguments: list[str]) -> None:
     assert CliRunner().invoke(app, ["chaos", "--plan", *arguments]).exit_code == 2
     assert CliRunner().invoke(app, ["chaos", "--plan", "--archive"]).exit_code == 0
 
@@ -88,7 +88,7 @@ def test_options_of_the_other_mode_are_rejected(arguments: list[str]) -> None:
 @needs_linux
 @pytest.mark.long
 @pytest.mark.cluster
-def test_a_short_run_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_archive_chaos_run_passes_with_a_store_outage_and_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "can_run_s3_server", lambda: False)  # it takes 17 s to start
     planned = [Round(disaster, 1.0, 0.0, True) for disaster in (Disaster.STORE_OUTAGE, Disaster.TAKEOVER)]
     outcome = run.run_archive_chaos(planned, upload_seconds=60.0)

@@ -25,14 +25,14 @@ def store() -> DiskStore:
     return store
 
 
-def test_a_block_reads_as_its_token(store: DiskStore) -> None:
+def test_intact_bulk_data_block_reads_back_as_written_and_is_not_reported_as_damaged(store: DiskStore) -> None:
     assert [read_block(store, block) for block in range(3)] == [None, "token", None]
     assert damaged_blocks(store, 3) == []
     assert store.scan_range(end=BULK_PREFIX) == [(block_register(1), "token")]
 
 
 @pytest.mark.parametrize("damage", ["stale value", "missing value", "missing token"])
-def test_a_partial_block_is_damaged(store: DiskStore, damage: str) -> None:
+def test_partially_written_block_is_reported_as_damaged(store: DiskStore, damage: str) -> None:
     key, old = next(iter(block_items(1, None).items()))
     if damage == "stale value":
         store.put(key, old)
@@ -41,7 +41,7 @@ def test_a_partial_block_is_damaged(store: DiskStore, damage: str) -> None:
     assert damaged_blocks(store, 3) == [block_register(1)]
 
 
-def test_upgrades_keep_the_data_on_disk() -> None:
+def test_class_upgrades_of_the_disk_backed_store_preserve_its_data() -> None:
     machine = ObjectMachine(DISK_STORE_CLASS_VERSIONS[0])
     for version in range(1, 4):
         run(machine, "append", "list", version)
@@ -49,7 +49,7 @@ def test_upgrades_keep_the_data_on_disk() -> None:
         assert ask(machine, "scan") == [("list", tuple(range(1, version + 1)))]
 
 
-def test_checkpoints_are_counted_across_restarts() -> None:
+def test_checkpoint_counts_are_summed_across_node_restarts() -> None:
     counters = [(7, 2, 0), (7, 5, 1), (7, 1, 0), (8, 3, 1)]  # a rebooted machine may reuse a process ID
     seen = [
         NodeObservation(at, 2, 2, pid, "running", "follower", snapshots=taken, snapshots_installed=installed)
@@ -61,7 +61,7 @@ def test_checkpoints_are_counted_across_restarts() -> None:
     assert count_disk_activity(seen + another_shard, 0)["checkpoints taken"] == 18
 
 
-def test_a_blackout_requires_the_disk_option() -> None:
+def test_blackout_fault_is_scheduled_only_with_the_disk_option() -> None:
     def schedule(*options: str) -> tuple[int, bool]:
         result = CliRunner().invoke(app, ["chaos", "--plan", *options])
         return result.exit_code, "blackout (" in result.output
@@ -70,7 +70,7 @@ def test_a_blackout_requires_the_disk_option() -> None:
     assert schedule() == schedule("--shards", "2") == (0, False)
 
 
-def test_a_block_lies_in_one_shard() -> None:
+def test_all_keys_of_a_block_map_to_one_shard_slot() -> None:
     slots = [{slot_for_key(key) for key in block_items(block, "token")} for block in range(3)]
     assert [len(each) for each in slots] == [1, 1, 1]
     assert len(set.union(*slots)) == 3

@@ -11,7 +11,7 @@ from rayraft.lab.chaos.damage import Part, flip
 from rayraft.lab.chaos.machines import BedError
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.snapshots import FileSnapshotStore
-from tests.storage.helpers import killed, opened
+from tests.storage.support import killed, opened
 
 WRITE = """
 for index in range(1, 50):
@@ -34,7 +34,7 @@ def test_a_log_with_a_flipped_bit_does_not_open(tmp_path: Path, part: Part) -> N
         pass
 
 
-def test_every_snapshot_is_damaged(tmp_path: Path) -> None:
+def test_snapshot_bit_flip_fault_corrupts_every_snapshot(tmp_path: Path) -> None:
     store = FileSnapshotStore(tmp_path / "snapshots")
     metas = [SnapshotMeta(7, 1), SnapshotMeta(9, 1)]
     for meta in metas:
@@ -46,6 +46,6 @@ def test_every_snapshot_is_damaged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("part", Part)
-def test_where_there_is_nothing_to_damage_it_says_so(tmp_path: Path, part: Part) -> None:
+def test_bit_flip_fault_raises_if_there_is_no_file_to_corrupt(tmp_path: Path, part: Part) -> None:
     with pytest.raises(BedError):
         flip(tmp_path, part)

@@ -17,7 +17,7 @@ from rayraft.lab.chaos.delay import Delay, netem_command
 from rayraft.lab.chaos.delay_line import Port, Switch
 
 
-def test_one_value_is_the_round_trip_between_any_two_machines() -> None:
+def test_single_delay_value_is_the_round_trip_between_any_two_machines() -> None:
     delay = Delay.parse("5")
     assert delay == Delay.parse(5)
     assert (delay.round_trip_ms(1, 2), delay.round_trip_ms(7, 3), delay.round_trip_ms(2, 2)) == (5, 5, 0)
@@ -25,7 +25,7 @@ def test_one_value_is_the_round_trip_between_any_two_machines() -> None:
     assert not Delay.parse("0,0")
 
 
-def test_a_pair_has_the_mean_of_its_values() -> None:
+def test_round_trip_between_two_machines_is_the_mean_of_their_delays() -> None:
     delay = Delay.parse("1, 1,0,40", 2)
     assert [delay.round_trip_ms(1, other) for other in (2, 3, 4)] == [1, 0.5, 20.5]
     assert [delay.outgoing_ms(i) for i in (1, 3, 4, 5)] == [(0.5, 0.5), (0, 0), (20, 1), (0.5, 0.5)]
@@ -45,12 +45,12 @@ def test_a_pair_has_the_mean_of_its_values() -> None:
         (0, 1, "exceeds --delay-ms 0"),
     ],
 )
-def test_invalid_values(delay_ms: str | float, jitter_ms: float, message: str) -> None:
+def test_invalid_delay_or_jitter_is_rejected(delay_ms: str | float, jitter_ms: float, message: str) -> None:
     with pytest.raises(BadConfiguration, match=message):
         Delay.parse(delay_ms, jitter_ms)
 
 
-def test_the_netem_command() -> None:
+def test_netem_command_applies_half_the_round_trip_in_each_direction() -> None:
     command = " ".join(netem_command("eth0", *Delay.parse(5, 0.5).outgoing_ms(1)))
     assert command == "tc qdisc add dev eth0 root netem limit 1000000 delay 2500us 250us rate 100gbit"
 
@@ -65,7 +65,7 @@ def test_jitter_varies_the_delay_within_its_bounds() -> None:
     assert port.next_due == math.inf
 
 
-def test_a_full_queue_drops_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_network_delay_emulator_drops_frames_when_its_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delay_line, "MAX_QUEUED_BYTES", 2)
     port = Port(-1, 1.0, 0.0)
     for frame in (b"a", b"b", b"c"):
@@ -98,7 +98,7 @@ def mac(i: int) -> bytes:
     return bytes([2, 0, 0, 0, 0, i])
 
 
-def test_the_switch_delivers_in_order_and_only_to_the_destination() -> None:
+def test_emulated_switch_delivers_frames_in_order_and_only_to_their_destination() -> None:
     frames = [bytes(10) + mac(1) + bytes([number]) for number in range(8)]
     unknown, broadcast = bytes(10) + mac(9), bytes(10) + b"\xff" * 6
     with switch_with_cards(3) as cards:

@@ -28,8 +28,7 @@ from rayraft.lab.chaos.schedule import Fault, FaultKind
 from rayraft.lab.history import Kind, Operation
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.settings import Settings
-from tests.chaos.test_outcome import text_of
-from tests.chaos.test_recovery import ScriptedGroup
+from tests.chaos.support import ScriptedGroup, text_of
 
 GOOD_REPLIES: dict[str, Any] = {
     "read_final_state": {"list": ("a",)},
@@ -86,7 +85,7 @@ def summary_row(outcome: Outcome, name: str) -> str:
     return next(line for line in text_of(summary_table(outcome)).splitlines() if name in line).split()[-1]
 
 
-def test_complete_check_passes_and_reports_each_step(run: ScriptedRun) -> None:
+def test_final_check_of_a_healthy_run_passes_and_reports_each_step(run: ScriptedRun) -> None:
     assert run.outcome().result == "passed"
     checked = {line.partition(": checked in ")[0] for line in run.progress}
     assert checked >= {"final state", "history", "replicas", "archive", "blocks", "work"}
@@ -103,7 +102,7 @@ def test_complete_check_passes_and_reports_each_step(run: ScriptedRun) -> None:
         ("finish_work", "work", "result"),
     ],
 )
-def test_interrupted_check_is_unfinished_and_not_a_violation(
+def test_interrupted_final_check_marks_the_run_as_unfinished_instead_of_failed(
     run: ScriptedRun, function: str, check: str, row: str, error: Exception
 ) -> None:
     run.group.worked += [WorkRecord(0.1, "worker", "put", "job"), WorkRecord(0.1, "worker", "started", "run")] * (
@@ -115,7 +114,7 @@ def test_interrupted_check_is_unfinished_and_not_a_violation(
     assert summary_row(outcome, row) == "unfinished"
 
 
-def test_unfinished_check_keeps_the_violations_that_it_found(run: ScriptedRun) -> None:
+def test_unfinished_check_keeps_the_violations_found_so_far(run: ScriptedRun) -> None:
     run.group.worked += [WorkRecord(0.1, "worker", "done", "job 1")] * 2
     outcome = run.outcome(
         find_damaged_blocks=lambda replica: BedError("timed out") if replica else ["block 7 is damaged"],
@@ -137,7 +136,7 @@ def test_unfinished_check_keeps_the_violations_that_it_found(run: ScriptedRun) -
     ],
     ids=lambda replies: next(iter(replies)),
 )
-def test_violation_fails_the_run(run: ScriptedRun, replies: dict[str, Any]) -> None:
+def test_violation_found_by_the_final_check_fails_the_chaos_run(run: ScriptedRun, replies: dict[str, Any]) -> None:
     assert run.outcome(**replies).result == "failed"
 
 
@@ -157,7 +156,7 @@ def test_history_check_stops_at_the_deadline(run: ScriptedRun, monkeypatch: pyte
     assert (outcome.result, list(outcome.unfinished)) == ("unfinished", ["history"])
 
 
-def test_restored_copy_may_differ_only_where_the_original_changed() -> None:
+def test_restore_comparison_ignores_keys_that_changed_in_the_original_during_the_restore() -> None:
     before, after = (
         {"same": 1, "late": 1, "stale": 2, "lost": 1},
         {"same": 1, "late": 3, "stale": 2, "lost": 1, "new": 1},
@@ -166,7 +165,7 @@ def test_restored_copy_may_differ_only_where_the_original_changed() -> None:
     assert differing_keys(before, copy, after) == ["extra", "lost", "stale"]
 
 
-def test_recovery_at_the_deadline_is_cut_short_and_not_incorrect(
+def test_recovery_cut_short_by_the_deadline_is_not_reported_as_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nemesis, "FRESH_SECONDS", 0.0)
@@ -181,7 +180,9 @@ def test_recovery_at_the_deadline_is_cut_short_and_not_incorrect(
 @pytest.mark.parametrize(
     ("seconds_per_fault", "until", "last_start"), [(10, 600, 590), (70, 600, 490), (500, 600, 500), (10, 0, 0)]
 )
-def test_slow_faults_stop_early_enough_for_the_final_check(seconds_per_fault: int, until: int, last_start: int) -> None:
+def test_fault_injection_stops_early_enough_for_the_final_check(
+    seconds_per_fault: int, until: int, last_start: int
+) -> None:
     faults, starts = (Fault(number, FaultKind.LEADER_KILLED, 0.0, 0.0, 0) for number in count()), list[int]()
     for _ in faults_until(faults, until, lambda: len(starts) * seconds_per_fault):
         starts.append(len(starts) * seconds_per_fault)
@@ -190,7 +191,7 @@ def test_slow_faults_stop_early_enough_for_the_final_check(seconds_per_fault: in
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_checks_find_planted_damage_in_a_sharded_archived_object_on_disk(
+def test_final_checks_detect_a_deleted_key_and_a_corrupt_archive_of_a_sharded_object(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admin, "selector", lambda _: None)

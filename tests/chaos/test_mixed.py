@@ -16,7 +16,7 @@ from rayraft.lab.chaos import certificates
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import FaultKind
 from rayraft.lab.chaos.station import GatewayAccess, gateway_for
-from tests.chaos.test_run import EachKindOnce
+from tests.chaos.support import EachKindOnce
 from tests.machines.support import need_machines
 
 OPTIONS = "--shards", "--disk", "--archive", "--tls", "--gateway"
@@ -33,7 +33,7 @@ def test_seeds_choose_every_combination_of_two_or_more_features() -> None:
     assert chosen == {each for size in range(2, 6) for each in combinations(OPTIONS, size)}
 
 
-def test_given_features_are_kept() -> None:
+def test_mixed_plan_keeps_explicitly_requested_features() -> None:
     plans = [ChaosPlan(seed=seed, shards=3, tls=True).mixed() for seed in range(30)]
     assert {(plan.shards, plan.tls) for plan in plans} == {(3, True)}
 
@@ -47,12 +47,12 @@ def test_printed_options_reproduce_a_mixed_run(seed: str) -> None:
 @pytest.mark.parametrize(
     ("options", "fault"), [("--archive --tls", "archive unreachable"), ("--gateway", "gateway killed")]
 )
-def test_feature_adds_its_fault(options: str, fault: str) -> None:
+def test_archive_and_gateway_options_add_their_faults_to_the_schedule(options: str, fault: str) -> None:
     assert any(re.search(f": {fault} for", line) for line in schedule(*options.split()))
     assert not any(fault in line for line in schedule("--tls"))
 
 
-def test_readers_and_writers_connect_both_ways() -> None:
+def test_readers_and_writers_connect_both_directly_and_through_the_gateway() -> None:
     gateway = GatewayAccess("host:1", "token", ChaosPlan().out)
     for client in (0, 1):
         assert {gateway_for(gateway, machine, client) for machine in (1, 2, 3)} == {gateway, None}
@@ -61,7 +61,7 @@ def test_readers_and_writers_connect_both_ways() -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(1500)
-def test_all_features_work_together() -> None:
+def test_chaos_run_passes_with_all_features_enabled() -> None:
     need_machines()
     kinds = FaultKind.ARCHIVE_OUTAGE, FaultKind.GATEWAY_KILLED, FaultKind.RESHARDED
     plan = EachKindOnce(

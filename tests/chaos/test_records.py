@@ -49,7 +49,7 @@ def books(*records: Record) -> OperationLog:
     return found
 
 
-def test_a_journal_is_read_while_it_grows(tmp_path: Path) -> None:
+def test_journal_reader_returns_only_new_records_on_each_poll(tmp_path: Path) -> None:
     journal, tail = Journal(tmp_path / "a.jsonl"), JournalReader(tmp_path)
     written = [*append(1, "x", 1, 2), failed(2.5, 3, Kind.APPEND, "y", certain=False), SEEN]
     for record in written[:2]:
@@ -61,7 +61,7 @@ def test_a_journal_is_read_while_it_grows(tmp_path: Path) -> None:
     assert list(tail.poll()) == written[2:]
 
 
-def test_what_came_while_journals_were_read_waits_for_the_next_look(
+def test_journal_records_newer_than_the_poll_are_deferred_to_a_later_poll(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else an answer may be there without the command of another client that it is due to."""
@@ -76,14 +76,14 @@ def test_what_came_while_journals_were_read_waits_for_the_next_look(
     assert list(tail.poll()) == [ended]
 
 
-def test_a_line_that_was_cut_off_is_no_record(tmp_path: Path) -> None:
+def test_truncated_journal_line_is_ignored(tmp_path: Path) -> None:
     Journal(tmp_path / "a.jsonl").write(SEEN)
     with (tmp_path / "a.jsonl").open("ab") as file:
         file.write(b'{"type":"ended","at":1')
     assert list(JournalReader(tmp_path).poll()) == [SEEN]
 
 
-def test_histories_of_answers_and_of_silence() -> None:
+def test_history_treats_timed_out_writes_as_indeterminate_and_omits_failed_reads() -> None:
     found = books(
         *append(1, "x", 1, 2),
         *append(2, "y", 3, None),
@@ -100,7 +100,7 @@ def test_histories_of_answers_and_of_silence() -> None:
     assert [at for at, _ in found.acknowledged] == [2, 10]
 
 
-def test_what_was_acknowledged_and_is_missing_is_lost() -> None:
+def test_acknowledged_append_missing_from_the_final_state_is_reported_as_lost() -> None:
     history = books(*append(1, "x", 1, 2), *append(2, "y", 3, 4), *append(3, "z", 5, None)).history()
     assert lost_commands(history, {"list": ("x", "y")}, read_at=9) == []
     assert [operation.input for operation in lost_commands(history, {"list": ("x",)}, read_at=9)] == ["y"]
@@ -108,7 +108,7 @@ def test_what_was_acknowledged_and_is_missing_is_lost() -> None:
     assert lost_commands(history, {"list": ("x",)}, read_at=3.5) == [], "it was acknowledged after the reading"
 
 
-def test_an_increment_that_is_missing_is_lost() -> None:
+def test_missing_increment_is_reported_as_lost() -> None:
     records: list[Record] = []
     for number in (1, 2):
         records += call(number, Kind.INCREMENT, "n", 1, number, ended=number + 0.5)
@@ -117,12 +117,12 @@ def test_an_increment_that_is_missing_is_lost() -> None:
     assert len(lost_commands(history, {"n": 1}, read_at=9)) == 1
 
 
-def test_an_item_that_is_there_twice_was_applied_twice() -> None:
+def test_duplicate_list_item_is_reported_as_a_command_applied_twice() -> None:
     assert duplicated_commands({"list": ("x", "y"), "n": 2}) == []
     assert duplicated_commands({"list": ("x", "y", "x")}) == ["list: x"]
 
 
-def test_longest_gap() -> None:
+def test_longest_gap_includes_a_gap_that_extends_beyond_the_window() -> None:
     times = [1.0, 2.0, 5.0, 6.0]
     assert longest_gap(times, 1.0, 6.0) == (3.0, 2.0)
     assert longest_gap(times, 3.0, 4.0) == (3.0, 2.0), "it began before, and ended after"

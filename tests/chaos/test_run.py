@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from itertools import islice
 
 import pytest
@@ -11,26 +10,27 @@ from rich.console import Console
 from rayraft.lab.chaos import disks, sync_errors
 from rayraft.lab.chaos.machines import BedError
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
-from rayraft.lab.chaos.schedule import UNSHARDED_FAULTS, Fault, FaultKind
+from rayraft.lab.chaos.schedule import UNSHARDED_FAULTS, FaultKind
 from rayraft.ray.settings import Settings
+from tests.chaos.support import EachKindOnce
 from tests.machines.support import need_machines
 
 
-def test_a_tormented_group_has_clients_everywhere_and_saves_its_state_all_the_time() -> None:
+def test_default_plan_has_clients_on_every_machine_and_frequent_snapshots() -> None:
     plan = ChaosPlan()
     assert [plan.client_plan.clients_on(machine) for machine in range(1, 6)] == [2] * 5
     assert plan.settings.snapshot_entries == 1_000
     assert plan.settings.digest_entries == 500
 
 
-def test_a_measured_group_has_two_writers_and_the_settings_that_others_have() -> None:
+def test_plan_with_the_repeats_option_uses_two_clients_and_default_snapshot_settings() -> None:
     plan = ChaosPlan(repeats=20, election_timeout=2.0, pause_s=0.01)
     assert [plan.client_plan.clients_on(machine) for machine in range(1, 6)] == [1, 1, 0, 0, 0]
     assert plan.client_plan.pause_s == 0.01
     assert plan.settings == Settings(election_timeout=2.0, rebuild_after=2.0)
 
 
-def test_what_cannot_be_done_here_is_left_out_of_the_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faults_unavailable_on_this_host_are_omitted_from_the_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_errors, "why_not", lambda: "strace is not installed")
     monkeypatch.setattr(disks, "why_not", lambda: None)
     plan = ChaosPlan(seed=7)
@@ -42,17 +42,10 @@ def test_what_cannot_be_done_here_is_left_out_of_the_schedule(monkeypatch: pytes
         ChaosPlan(kinds=(FaultKind.SYNC_FAILED,)).injectable_faults()
 
 
-class EachKindOnce(ChaosPlan):
-    """Ends after the first round of its schedule, however slow the computer is."""
-
-    def faults(self) -> Iterable[Fault]:
-        return islice(super().faults(), len(self.kinds))
-
-
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
-def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
+def test_sharded_object_loses_nothing_during_resharding_and_kills() -> None:
     need_machines()
     kinds = (
         FaultKind.RESHARDED,
@@ -76,7 +69,7 @@ def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
     [FaultKind.MACHINE_REPLACED, FaultKind.ALL_MACHINES_REPLACED, FaultKind.MACHINE_WITHOUT_RAYRAFT],
     ids=lambda kind: kind.name.lower(),
 )
-def test_a_group_recovers_when_its_machines_change(kind: FaultKind) -> None:
+def test_group_recovers_when_its_machines_are_replaced(kind: FaultKind) -> None:
     need_machines()
     kinds = kind, FaultKind.MEMBER_REPLACED  # an operator can still address the machines afterwards
     outcome = run_chaos(ChaosPlan(seed=1, machines=3, kinds=kinds, repeats=1, pause_s=0.05), Console())
@@ -88,7 +81,7 @@ def test_a_group_recovers_when_its_machines_change(kind: FaultKind) -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
-def test_a_short_run_is_clean() -> None:
+def test_short_chaos_run_with_leader_and_follower_faults_passes() -> None:
     need_machines()
     kinds = (
         FaultKind.LEADER_KILLED,

@@ -21,12 +21,12 @@ from rayraft.lab.chaos.schedule import (
 )
 
 
-def test_the_same_seed_is_the_same_schedule() -> None:
+def test_same_seed_gives_the_same_fault_schedule() -> None:
     assert list(islice(random_schedule(5), 100)) == list(islice(random_schedule(5), 100))
     assert list(islice(random_schedule(5), 20)) != list(islice(random_schedule(6), 20))
 
 
-def test_every_kind_has_its_turn() -> None:
+def test_schedule_includes_every_fault_kind_equally_often() -> None:
     faults = list(islice(random_schedule(1), 10 * len(UNSHARDED_FAULTS)))
     assert set(Counter(fault.kind for fault in faults).values()) == {10}
     assert any(fault.overlapping_fault for fault in faults)
@@ -36,18 +36,18 @@ def test_every_kind_has_its_turn() -> None:
         assert fault.overlapping_fault is None or fault.kind not in NON_OVERLAPPING_FAULTS
 
 
-def test_keys_never_move_in_peace() -> None:
+def test_resharding_always_overlaps_with_another_fault() -> None:
     moves = [fault for fault in islice(random_schedule(1, tuple(FaultKind)), 2000) if fault.kind is FaultKind.RESHARDED]
     assert {fault.overlapping_fault for fault in moves} == set(FAULTS_DURING_RESHARDING)
 
 
-def test_only_the_kinds_asked_for() -> None:
+def test_schedule_contains_only_the_requested_fault_kinds() -> None:
     kinds = [FaultKind.PARTIAL_PARTITION, FaultKind.LEADER_ISOLATED]
     assert {fault.kind for fault in islice(random_schedule(3, kinds), 10)} == set(kinds)
     assert [fault.kind for fault in repeated_schedule(3, kinds, 2)] == kinds * 2
 
 
-def test_the_plan_is_printed_without_machines() -> None:
+def test_plan_option_prints_a_reproducible_schedule_without_running_it() -> None:
     arguments = ["chaos", "--plan", "--seed", "7", "--faults", "leader cut,bridge"]
     first, second = (CliRunner().invoke(app, arguments, env={"COLUMNS": "200"}) for _ in range(2))
     assert first.exit_code == 0
@@ -56,7 +56,7 @@ def test_the_plan_is_printed_without_machines() -> None:
     assert "bridge (partial partition) for" in first.output
 
 
-def test_an_unknown_kind_is_refused() -> None:
+def test_unknown_fault_kind_is_rejected() -> None:
     result = CliRunner().invoke(app, ["chaos", "--plan", "--faults", "gremlins"], env={"COLUMNS": "200"})
     assert result.exit_code == 2
     assert "choose from: leader process killed" in result.output
@@ -77,7 +77,7 @@ def test_an_unusable_output_directory_is_refused_before_the_run(
     assert "it is a file" in " ".join(result.output.split())
 
 
-def test_an_interrupted_run_leaves_no_verdict_of_an_earlier_one(
+def test_interrupted_run_leaves_no_stale_report_from_an_earlier_run(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def interrupt(*_: object) -> None:
@@ -91,7 +91,7 @@ def test_an_interrupted_run_leaves_no_verdict_of_an_earlier_one(
     assert [file.name for file in tmp_path.iterdir()] == ["notes.txt"]
 
 
-def test_an_even_number_of_nodes_is_refused_before_machines_are_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_even_node_count_is_rejected_before_machines_are_created(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rayraft.cli.lab.chaos.why_not", lambda: "it has come too far")
     result = CliRunner().invoke(app, ["chaos", "--machines", "4"], env={"COLUMNS": "200"})
     assert result.exit_code == 2

@@ -118,7 +118,7 @@ def run(data_dir: Path, seconds: float, seed: int) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.long
-def test_killed_nodes_and_moving_keys(ray_cluster: None, tmp_path: Path) -> None:
+def test_history_stays_linearizable_under_node_kills_and_resharding(ray_cluster: None, tmp_path: Path) -> None:
     run(tmp_path / "data", 20.0, 1)
 
 
@@ -126,5 +126,7 @@ def test_killed_nodes_and_moving_keys(ray_cluster: None, tmp_path: Path) -> None
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(2, 6))
-def test_two_minutes_of_kills_and_resharding(ray_cluster: None, tmp_path: Path, seed: int) -> None:
+def test_history_stays_linearizable_over_two_minutes_of_kills_and_resharding(
+    ray_cluster: None, tmp_path: Path, seed: int
+) -> None:
     run(tmp_path / "data", 120.0, seed)

@@ -9,7 +9,7 @@ from tests.machine.shards import Shards
 from tests.machine.support import ask, restored, run, saved
 
 
-def test_upgrades_to_and_fro_keep_the_data() -> None:
+def test_alternating_upgrades_between_class_versions_keep_the_data() -> None:
     machine = ObjectMachine(Store)
     for version in range(1, 5):
         run(machine, "append", "list", version)
@@ -20,7 +20,7 @@ def test_upgrades_to_and_fro_keep_the_data() -> None:
         assert restored(Store, saved(machine)).digest() == machine.digest()
 
 
-def test_keys_go_to_another_group_with_their_lists_and_counts() -> None:
+def test_resharding_moves_each_key_with_its_value_and_change_count() -> None:
     shards = Shards(CountingStore)
     for key in ("a", "d"):
         shards.call("append", key, 1)
@@ -30,7 +30,7 @@ def test_keys_go_to_another_group_with_their_lists_and_counts() -> None:
     assert states == [{"data": {key: (1, 2)}, "changes": {key: 2}} for key in ("d", "a")]
 
 
-def test_the_states_differ_in_shape() -> None:
+def test_migration_converts_state_between_the_two_store_versions() -> None:
     old = Store()
     old.put("a", 1)
     new = CountingStore.__rayraft_migrate__(old)

@@ -19,7 +19,9 @@ exec sleep 600
 """
 
 
-def test_a_strace_that_does_not_let_go_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_strace_that_ignores_sigterm_is_killed_after_injecting_a_sync_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """So it is if the process ends in the same moment: strace waits for it then, and keeps it from ending."""
     threads, pid = tmp_path / "threads", tmp_path / "pid"
     threads.write_text("\n" * len(os.listdir("/proc/self/task")))

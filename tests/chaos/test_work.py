@@ -27,7 +27,7 @@ def problems(*more: WorkRecord, left: list[str] = LEFT) -> list[str]:
     return find_worker_violations([*GOOD, *more], left)
 
 
-def test_good_work_has_no_problem() -> None:
+def test_worker_check_finds_no_violations_in_a_correct_journal() -> None:
     assert problems() == []
 
 
@@ -43,5 +43,5 @@ def test_good_work_has_no_problem() -> None:
         (WorkRecord(9.0, "c", "locked", "one", token=8, began=8.0), LEFT, "held the lock at the same time"),
     ],
 )
-def test_bad_work_has_one(more: WorkRecord, left: list[str], problem: str) -> None:
+def test_worker_check_detects_job_lock_and_workflow_violations(more: WorkRecord, left: list[str], problem: str) -> None:
     assert any(problem in found for found in problems(more, left=left))

@@ -18,7 +18,7 @@ from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import DISK_LOSS_FAULTS, UNSHARDED_FAULTS, Fault, FaultKind, random_schedule
 from rayraft.storage.identity import check_identity, create_identity, read_identity
-from tests.chaos.test_recovery import ScriptedGroup
+from tests.chaos.support import ScriptedGroup
 from tests.machines.support import need_machines
 
 WRONG_DISKS = (FaultKind.FOREIGN_DISK, FaultKind.ROLLED_BACK_DISK, FaultKind.CLONED_DISK)
@@ -46,24 +46,24 @@ def test_disk_fault_is_skipped_while_a_node_is_down(
     assert "the group is not healthy" in Nemesis(group).run_fault(Fault(1, kind, 0.0, 0.0, 0)).failed
 
 
-def test_probation_followed_by_the_named_error_is_a_refusal() -> None:
+def test_wrong_disk_check_passes_if_the_node_fails_with_the_expected_error_before_joining() -> None:
     reports = [report("running", role="follower"), report("failed", error_type="LostDisk", error="an old copy")]
     assert check_refusal(reports, LostDisk) == "LostDisk: an old copy"
 
 
-def test_taking_part_fails_even_if_the_disk_is_refused_later() -> None:
+def test_wrong_disk_check_fails_if_the_node_joined_the_group_before_rejecting_its_disk() -> None:
     reports = [report("running", role="follower", leader=1), report("failed", error_type="LostDisk")]
     with pytest.raises(RecoveryError, match="took part from a wrong disk"):
         check_refusal(reports, LostDisk)
 
 
-def test_a_crash_is_not_a_refusal() -> None:
+def test_wrong_disk_check_fails_if_the_node_reports_an_unrelated_error() -> None:
     with pytest.raises(RecoveryError, match="reported StorageError, not LostDisk"):
         check_refusal([report("failed", error_type="StorageError")], LostDisk)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs GNU cp")
-def test_restore_in_place_keeps_inodes(tmp_path: Path) -> None:
+def test_restoring_a_disk_image_in_place_overwrites_files_without_changing_their_inodes(tmp_path: Path) -> None:
     disk, image = tmp_path / "disk", tmp_path / "image"
     (disk / "log").mkdir(parents=True)
     (disk / "log/wal").write_text("old")
@@ -79,7 +79,7 @@ def test_restore_in_place_keeps_inodes(tmp_path: Path) -> None:
     assert sorted(str(path.relative_to(disk)) for path in disk.rglob("*")) == ["compacted", "log", "log/wal"]
 
 
-def test_foreign_image_differs_only_in_its_ids(tmp_path: Path) -> None:
+def test_foreign_disk_fault_changes_the_cluster_id_but_not_the_group_name_or_node_id(tmp_path: Path) -> None:
     create_identity(tmp_path, group="chaos", cluster_id="ours", node_id=2, voters=(1, 2, 3))
     images.assign_to_another_group(tmp_path)
     identity = read_identity(tmp_path)
@@ -101,7 +101,7 @@ class EveryVariant(ChaosPlan):
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", WRONG_DISKS, ids=lambda kind: kind.name.lower())
-def test_wrong_disk_is_refused_and_nothing_is_lost(kind: FaultKind) -> None:
+def test_node_rejects_a_foreign_rolled_back_or_cloned_disk_and_no_write_is_lost(kind: FaultKind) -> None:
     need_machines()
     outcome = run_chaos(EveryVariant(machines=3, kinds=(kind,), repeats=1, pause_s=0.05), Console())
     assert outcome.passed, outcome.recovery_errors or outcome.violation or outcome.lost or outcome.repeated

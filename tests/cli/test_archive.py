@@ -22,10 +22,10 @@ from rayraft.ray.process.metrics import ARCHIVE_GAUGES
 from rayraft.ray.process.observer import describe_archive_changes, vitals_of
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica.divergence import Divergence
-from tests.ray.process.test_metrics import Heard, heard, reporter
+from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
+from tests.ray.process.support import Heard, heard, reporter
 from tests.ray.support import wait_until
 from tests.replica.support import Group
-from tests.test_cli import FakeCluster, invoke, ledger, no_ray, replica, report
 
 __all__ = ["heard", "ledger", "no_ray"]  # fixtures
 Reports = dict[int, NodeReport | Exception]
@@ -54,12 +54,12 @@ def status(ledger: None, monkeypatch: pytest.MonkeyPatch) -> Callable[[Reports],
     return show
 
 
-def test_status_without_an_archive(status: Any) -> None:
+def test_status_omits_the_archive_if_the_group_has_none(status: Any) -> None:
     lines, data = status(reports(None, None, None))
     assert (lines, data["archive"]) == ([], None)
 
 
-def test_status_shows_the_lag_and_retained_gaps(status: Any) -> None:
+def test_status_shows_the_archive_lag_and_only_gaps_within_the_retention_period(status: Any) -> None:
     recent = (time.time() - 60, time.time() - 30)
     lines, data = status(reports(replace(IDLE, lag=1.5, backlog_bytes=2048, gaps=((1.0, 2.0), recent)), IDLE, IDLE))
     summary, gap = lines
@@ -68,14 +68,14 @@ def test_status_shows_the_lag_and_retained_gaps(status: Any) -> None:
     assert data["archive"] | {"state": "ok", "lag_s": 1.5, "gaps": [[*recent]]} == data["archive"]
 
 
-def test_a_follower_that_cannot_reach_the_store_is_unhealthy(status: Any) -> None:
+def test_status_reports_an_archive_error_on_a_follower(status: Any) -> None:
     lines, data = status(reports(IDLE, IDLE, replace(IDLE, error="[/denied]")))
     assert lines == [f"archive {URL}: failing on node 3, up to date", "node 3: archive error: [/denied]"]
     assert (data["archive"]["state"], data["archive"]["errors"]) == ("failing", {"3": "[/denied]"})
     assert [node["error"] for node in data["nodes"]] == [None, None, "archive error: [/denied]"]
 
 
-def test_a_fenced_group_is_unhealthy(status: Any) -> None:
+def test_status_reports_a_group_as_fenced_after_another_cluster_takes_over_its_archive(status: Any) -> None:
     lines, data = status(reports(FENCED, FENCED, FENCED))
     assert lines == [f"archive {URL}: fenced", "nodes 1, 2, 3: fenced: another cluster has taken over"]
     assert (data["archive"]["state"], data["archive"]["lag_s"]) == ("fenced", None)
@@ -86,14 +86,14 @@ def test_the_lag_is_unknown_without_a_leader(status: Any) -> None:
     assert (lines[0], data["archive"]["lag_s"]) == (f"archive {URL}: no leader", None)
 
 
-def test_an_old_divergence_does_not_hide_an_archive_error() -> None:
+def test_node_status_shows_an_archive_error_rather_than_a_past_replica_divergence() -> None:
     failing = replace(
         replica("leader", 9, 9), archive=replace(IDLE, error="denied"), divergence=Divergence(5, (2,), True)
     )
     assert GroupStatus({1: report(1, NodeState.RUNNING, None, failing)}).error(1) == "archive error: denied"
 
 
-def test_top_shows_the_archive() -> None:
+def test_top_shows_the_archive_state() -> None:
     before, now = GroupStatus({}), GroupStatus(reports(FENCED, FENCED, FENCED), 1.0)
     console = make_console()
     with console.capture() as captured:
@@ -106,7 +106,7 @@ def test_top_shows_the_archive() -> None:
     ("archive", "values"),
     [(replace(IDLE, lag=2.5, backlog_bytes=9, error="denied"), [2.5, 9, 1, 0]), (FENCED, [0, 0, 0, 1])],
 )
-def test_metrics(
+def test_metrics_report_archive_lag_backlog_errors_and_fencing(
     heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, archive: ArchiveStatus, values: list[float]
 ) -> None:
     leader = Group().elect()
@@ -118,7 +118,7 @@ def test_metrics(
     assert [heard.key_set(name) for name in (*ARCHIVE_GAUGES, "rayraft_archive_requests")] == [*values, 4]
 
 
-def test_events() -> None:
+def test_archive_status_changes_are_described_as_events() -> None:
     failing, with_gap = replace(IDLE, error="timed out"), replace(IDLE, gaps=((0.0, 59.5),))
     states = [None, IDLE, IDLE, failing, replace(IDLE, error="refused"), with_gap, with_gap, FENCED, FENCED, None]
     assert [event for old, new in pairwise(states) for event in describe_archive_changes(old, new)] == [
@@ -132,7 +132,7 @@ def test_events() -> None:
 
 
 @pytest.mark.parametrize("archive", [FENCED, replace(IDLE, error="denied", lag=1e6)])
-def test_the_archive_does_not_alarm_the_supervisor(archive: ArchiveStatus) -> None:
+def test_supervisor_treats_a_node_with_archive_errors_as_healthy(archive: ArchiveStatus) -> None:
     assert vitals_of(replace(replica("follower", 9, 9), archive=archive), well=True).well
 
 
@@ -146,7 +146,7 @@ def test_the_archive_does_not_alarm_the_supervisor(archive: ArchiveStatus) -> No
         (["--archive", "new", "--retention-days", "0"], "must be above 0"),
     ],
 )
-def test_restore_checks_its_options_first(options: list[str], problem: str) -> None:
+def test_restore_rejects_invalid_options_before_connecting_to_ray(options: list[str], problem: str) -> None:
     result = invoke("restore", "old", "--name", "kv", "--data-dir", "data", *options)
     assert (result.exit_code, problem in result.output) == (2, True)
 
@@ -159,7 +159,7 @@ def succeed(*arguments: object) -> str:
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_flush_verify_and_restore(start_group: Any, tmp_path: Path) -> None:
+def test_cli_restores_a_flushed_archive_to_a_point_in_time(start_group: Any, tmp_path: Path) -> None:
     url, new_url = tmp_path / "archive", tmp_path / "new-archive"
     kv = start_group(rayraft.KeyValue, "source", nodes=1, archive=url)
     kv.put("key", "kept")
@@ -181,7 +181,9 @@ def test_flush_verify_and_restore(start_group: Any, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_an_outage_of_a_sharded_archive(start_group: Any, tmp_path: Path) -> None:
+def test_archive_outage_of_a_sharded_store_is_reported_without_restarting_nodes(
+    start_group: Any, tmp_path: Path
+) -> None:
     url = tmp_path / "archive"
     kv = start_group(rayraft.KeyValue, "parts", nodes=1, shards=2, archive=url, supervise=True)
 

@@ -49,7 +49,7 @@ def output(line: str, stdin: bytes | None = None) -> str:
     return result.stdout
 
 
-def test_a_key_is_put_read_and_deleted(kv: Any) -> None:
+def test_put_get_and_delete_commands_round_trip_a_key(kv: Any) -> None:
     assert output("put kv a 007") == "OK\n"
     assert kv.get("a") == "007"
     assert output("get kv a") == "007\n"
@@ -61,7 +61,7 @@ def test_a_key_is_put_read_and_deleted(kv: Any) -> None:
     assert "has no key 'a'" in missing.stderr
 
 
-def test_values_keep_their_type_and_bytes(kv: Any) -> None:
+def test_put_and_get_commands_preserve_json_text_and_binary_values(kv: Any) -> None:
     output("put kv none null --type json")
     assert output("get kv none") == "None\n"
     output("put kv list --type json", b'[1, {"a": 2}]\n')
@@ -73,7 +73,7 @@ def test_values_keep_their_type_and_bytes(kv: Any) -> None:
     assert kv.get("negative") == "-1"
 
 
-def test_a_key_expires(use: Use) -> None:
+def test_key_put_with_a_ttl_expires(use: Use) -> None:
     with solo(rayraft.KeyValue, "kv") as group:
         kv = use(group.connect())
         output("put kv a b --ttl 1000")
@@ -82,7 +82,7 @@ def test_a_key_expires(use: Use) -> None:
         until(lambda: not kv.contains("a"))
 
 
-def test_a_stale_fence_changes_nothing(kv: Any) -> None:
+def test_write_with_a_stale_fencing_token_is_rejected(kv: Any) -> None:
     output("put kv a new --fence lock:2")
     for line in ("put kv a old", "delete kv a", "delete kv a --prefix", "call kv put a old"):
         assert run(f"{line} --fence lock:1").exit_code == 1
@@ -104,11 +104,11 @@ def check_paging(kv: Any) -> None:
     assert output("put kv a b") + output("get kv a") + output("call kv count") == "OK\nb\n2\n"
 
 
-def test_scan_pages_and_says_when_it_stops_early(kv: Any) -> None:
+def test_scan_paginates_and_reports_truncated_output(kv: Any) -> None:
     check_paging(kv)
 
 
-def test_the_commands_work_on_shards(use: Use) -> None:
+def test_data_commands_work_on_a_sharded_store(use: Use) -> None:
     with spread(1, 3, rayraft.KeyValue) as shards:
         check_paging(use(shards.handle()))
         assert "--chunked" in run("""call kv put_many '{"a": 1, "b": 2, "c": 3, "d": 4}'""").stderr
@@ -116,7 +116,7 @@ def test_the_commands_work_on_shards(use: Use) -> None:
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_the_commands_find_a_sharded_object(start_group: Callable[..., Any]) -> None:
+def test_data_commands_find_a_sharded_store_by_name(start_group: Callable[..., Any]) -> None:
     kv = start_group(rayraft.KeyValue, "kv", nodes=1, shards=2)
     try:
         check_paging(kv)
@@ -135,7 +135,7 @@ def test_scan_prints_one_line_per_key(kv: Any) -> None:
     assert output("scan kv nothing") == ""
 
 
-def test_call_passes_json_or_strings(use: Use) -> None:
+def test_call_parses_arguments_as_json_or_falls_back_to_strings(use: Use) -> None:
     with solo(Diary, "diary") as group:
         diary = use(group.connect())
         for argument in ("7", "'\"7\"'", "NaN", "{ann}/x", "a=b", "'[null]'", "-- -1"):
@@ -163,7 +163,7 @@ def test_call_passes_json_or_strings(use: Use) -> None:
         ("call kv get", 1, "key"),
     ],
 )
-def test_a_mistake_is_explained_in_one_line(kv: Any, line: str, code: int, message: str) -> None:
+def test_invalid_command_prints_a_one_line_error(kv: Any, line: str, code: int, message: str) -> None:
     result = run(line, b"\xff")
     assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (code, "", 1)
     assert message in result.stderr
@@ -175,7 +175,7 @@ class Point:
     at: Any
 
 
-def test_every_value_has_valid_json() -> None:
+def test_non_json_python_values_are_formatted_as_valid_json() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)
     value = [{(1, 2): {3}}, float("nan"), Point(datetime.date(2030, 1, 2)), numpy.arange(2), cycle, range(2), "\udc80"]

@@ -97,7 +97,9 @@ def test_the_lock_is_held_until_background_processes_have_exited(start: Start, l
 @pytest.mark.long
 @pytest.mark.parametrize("linux", [True, False])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_stops_all_descendants_before_the_release(start: Start, number: int, linux: bool) -> None:
+def test_signal_stops_all_processes_of_the_job_before_its_lock_is_released(
+    start: Start, number: int, linux: bool
+) -> None:
     locked = start("until wait; do :; done", first="trap : TERM INT", linux=linux)
     os.killpg(locked.front.pid, number)
     assert locked.line() == "terminated"
@@ -107,7 +109,9 @@ def test_a_signal_stops_all_descendants_before_the_release(start: Start, number:
 
 
 @pytest.mark.parametrize("kill", [pytest.param(os.kill, marks=pytest.mark.long), os.killpg])
-def test_the_holder_outlives_the_job_when_rayraft_lock_is_killed(start: Start, kill: Callable[..., None]) -> None:
+def test_lock_holding_process_waits_for_the_job_to_exit_after_the_cli_is_killed(
+    start: Start, kill: Callable[..., None]
+) -> None:
     locked = start()
     kill(locked.front.pid, signal.SIGKILL)
     assert locked.line() == "terminated"
@@ -138,7 +142,7 @@ def test_a_process_that_ignores_sigterm_is_killed_when_the_lock_cannot_be_kept(s
         (["no-such-program"], 127, "rayraft lock: no-such-program: No such file or directory\n"),
     ],
 )
-def test_the_guard_passes_on_the_exit_code(command: list[str], code: int, output: str) -> None:
+def test_guard_process_propagates_the_exit_code_of_the_job(command: list[str], code: int, output: str) -> None:
     near, far = socket.socketpair()
     with near, far:
         near.sendall(b"a lock:7".hex().encode() + b"\n")
@@ -149,7 +153,7 @@ def test_the_guard_passes_on_the_exit_code(command: list[str], code: int, output
         assert (done.returncode, done.stdout, near.recv(1)) == (code, output, job_guard.JOB_FINISHED_REPLY)
 
 
-def test_the_guard_stops_the_job_when_the_last_lease_expires() -> None:
+def test_guard_process_terminates_the_job_when_the_lock_lease_expires() -> None:
     def lease(expiry: float) -> bytes:
         return job_guard.LEASE_REQUEST + job_guard.LEASE_EXPIRY.pack(expiry)
 
@@ -168,7 +172,7 @@ def test_the_guard_stops_the_job_when_the_last_lease_expires() -> None:
         assert guard.wait() == 128 + signal.SIGTERM
 
 
-def test_no_job_starts_without_the_lock(tmp_path: Path) -> None:
+def test_guarded_job_does_not_start_if_the_lock_is_never_acquired(tmp_path: Path) -> None:
     before = rayraft.this_process()
     with guarded_job(["touch", str(tmp_path / "ran")]):
         holder = rayraft.this_process()
@@ -177,6 +181,6 @@ def test_no_job_starts_without_the_lock(tmp_path: Path) -> None:
     assert not (tmp_path / "ran").exists()
 
 
-def test_the_job_inherits_the_descriptors_of_the_shell() -> None:
+def test_job_run_under_a_lock_inherits_the_file_descriptors_of_the_shell() -> None:
     script = '"$0" -c "$1" sh -c "cat <&5" 5<<END\nfrom five\nEND'
     assert "from five" in subprocess.check_output(["sh", "-c", script, sys.executable, LOCK], text=True)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import importlib
 import pkgutil
+import re
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 from rayraft import cli
 from rayraft.cli.index import COMMANDS_BY_PANEL, MODULE_BY_COMMAND
-from tests.test_lazy_imports import ASSERT_NO_RAY, run
+from tests.support import ASSERT_NO_RAY, run
 
 
-def test_the_index_matches_the_registered_commands() -> None:
+def test_static_command_index_for_help_matches_the_registered_cli_commands() -> None:
     for module in pkgutil.walk_packages(cli.__path__, "rayraft.cli."):
         if not module.name.endswith("__main__"):
             importlib.import_module(module.name)
@@ -28,9 +30,16 @@ def test_the_index_matches_the_registered_commands() -> None:
 
 
 @pytest.mark.parametrize("option", ["--help", "--version"])
-def test_top_level_options_import_no_command(option: str) -> None:
+def test_top_level_cli_options_do_not_import_subcommand_modules_or_ray(option: str) -> None:
     run(
         f"from rayraft.cli import MODULE_BY_COMMAND, app; app([{option!r}], standalone_mode=False)",
         "assert not {*MODULE_BY_COMMAND.values(), 'rayraft.client'} & sys.modules.keys()",
         ASSERT_NO_RAY,
     )
+
+
+def test_help_lists_the_essential_commands_first_and_then_all_others() -> None:
+    output = CliRunner().invoke(cli.app, ["--help"], env={"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"}).output
+    listed = re.findall(r"^│ ([a-z][\w-]*) ", output.partition("Essentials")[2], re.MULTILINE)
+    assert listed[:6] == ["demo", "bench", "list", "status", "scale", "shutdown"]
+    assert listed == [*MODULE_BY_COMMAND]

@@ -15,11 +15,10 @@ from rayraft.ray.process import oom
 from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.storage.event_log import EventLog
-from tests.ray.process.test_memory import container, events
-from tests.ray.process.test_metrics import Heard, heard, reporter
+from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
+from tests.ray.process.support import Heard, container, events, heard, reporter
 from tests.replica.containers import GB, Container
 from tests.replica.support import Group
-from tests.test_cli import FakeCluster, invoke, ledger, no_ray, replica, report
 
 __all__ = ["container", "heard", "ledger", "no_ray"]  # fixtures
 
@@ -34,7 +33,7 @@ def reports(*sizes: int) -> dict[int, NodeReport]:
 
 
 @pytest.mark.usefixtures("container")
-def test_a_large_object_is_recorded_once_until_it_has_shrunk(tmp_path: Path) -> None:
+def test_large_object_warning_is_logged_once_until_the_object_shrinks(tmp_path: Path) -> None:
     size = 0
     monitor = MemoryPressureMonitor(EventLog(tmp_path), lambda: size)
     for percent, warns, recorded in ((39, False, 0), (41, True, 1), (36, True, 1), (34, False, 1), (50, True, 2)):
@@ -46,7 +45,9 @@ def test_a_large_object_is_recorded_once_until_it_has_shrunk(tmp_path: Path) -> 
     assert "rayraft.DiskDict or rayraft.DiskKeyValue" in monitor.object_warning
 
 
-def test_a_small_object_is_not_blamed_for_a_full_machine(container: Container, tmp_path: Path) -> None:
+def test_low_memory_event_has_no_object_size_warning_if_the_object_is_small(
+    container: Container, tmp_path: Path
+) -> None:
     container.leave(0)
     monitor = MemoryPressureMonitor(EventLog(tmp_path), lambda: GB)
     monitor.check()
@@ -58,7 +59,7 @@ def test_a_small_object_is_not_blamed_for_a_full_machine(container: Container, t
 @pytest.mark.parametrize(
     ("heap", "has_disk_state", "expected"), [(20, False, 0), (400, False, 1200), (400, True, 0), (900, True, 1200)]
 )
-def test_replicas_add_up_and_caches_do_not_count(
+def test_object_size_sums_local_replicas_and_excludes_disk_caches(
     monkeypatch: pytest.MonkeyPatch, heap: int, has_disk_state: bool, expected: int
 ) -> None:
     monkeypatch.setattr(oom, "state_bytes", lambda: heap * 10**6)
@@ -66,7 +67,7 @@ def test_replicas_add_up_and_caches_do_not_count(
 
 
 @pytest.mark.usefixtures("ledger")
-def test_status_warns_but_reports_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_shows_a_large_object_as_a_warning_not_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "state on disk" not in invoke("status", "ledger").output
     monkeypatch.setattr(FakeCluster, "status", lambda self: reports(GB, 2 * GB, GB))
     output = invoke("status", "ledger").output
@@ -77,7 +78,7 @@ def test_status_warns_but_reports_no_error(monkeypatch: pytest.MonkeyPatch) -> N
     assert [(node["disk_state"], node["error"]) for node in found["nodes"]] == [(GB, None), (2 * GB, None), (GB, None)]
 
 
-def test_top() -> None:
+def test_top_shows_disk_state_size_and_size_warnings() -> None:
     now, console = GroupStatus(reports(GB, GB, GB), 1.0), make_console()
     with console.capture() as captured:
         console.print(render_group("kv", GroupStatus({}), now), render_shards("kv", {}, {"kv#0": now}))
@@ -86,7 +87,7 @@ def test_top() -> None:
         assert {f"{prefix}state on disk: 1.00 GiB per node", f"{prefix}node 1: too large"} <= lines
 
 
-def test_the_metric(heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_state_size_is_exported_as_a_metric(heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Group().elect()
     status = replace(leader.status(), disk_state_bytes=GB)
     monkeypatch.setattr(type(leader), "status", lambda self: status)

@@ -21,8 +21,8 @@ from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TOKEN_VARIABLE, TokenSet
 from rayraft.gateway.url import GatewayAddress
 from rayraft.ray.gateway import RayDirectory
-from tests.test_cli import invoke
-from tests.test_lazy_imports import ASSERT_NO_RAY, run
+from tests.cli.support import invoke
+from tests.support import ASSERT_NO_RAY, run
 
 URL = "rayraft://127.0.0.1:1/kv"  # never contacted
 TOKEN = "0123456789abcdef-secret"
@@ -50,7 +50,7 @@ app()
     ],
     ids=lambda arguments: arguments[0],
 )
-def test_administration_rejects_a_url(arguments: list[str]) -> None:
+def test_admin_commands_reject_a_gateway_url(arguments: list[str]) -> None:
     result = invoke(*arguments)
     assert result.exit_code == 2
     assert "administration needs Ray" in result.stderr
@@ -119,7 +119,7 @@ def outside(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iter
 @pytest.mark.long
 @pytest.mark.cluster
 @pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.slow)])
-def test_data_commands_and_status(
+def test_data_commands_and_status_work_through_a_gateway_url(
     start_group: Callable[..., Any], outside: Outside, shards: int | None, request: pytest.FixtureRequest
 ) -> None:
     name = "by-url"
@@ -155,7 +155,7 @@ def test_lock_is_held_while_the_command_runs(start_group: Callable[..., Any], ou
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("fault", ["gateway stopped", "client suspended", "client killed"])
-def test_the_command_stops_before_the_lock_is_granted_again(
+def test_job_of_a_disconnected_lock_holder_exits_before_another_client_gets_the_lock(
     start_group: Callable[..., Any], outside: Outside, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     default = rayraft.Settings.replica_config

@@ -12,7 +12,7 @@ from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration, 
 from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.calls import decode_call, encode_node_error
 from rayraft.machine.requests import Status, reply, request_commands, request_header
-from tests.client.support import PATIENCE
+from tests.client.support import WAIT_TIMEOUT
 
 
 class FakeArchive:
@@ -73,7 +73,7 @@ class FakeArchive:
 
     def wait_until_holding(self, kind: ArchivedCall) -> None:
         with self._changed:
-            assert self._changed.wait_for(lambda: any(each is kind for each, _ in self._held or ()), PATIENCE)
+            assert self._changed.wait_for(lambda: any(each is kind for each, _ in self._held or ()), WAIT_TIMEOUT)
 
     def resume(self) -> None:
         with self._changed:

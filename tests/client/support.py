@@ -2,22 +2,35 @@
 
 from __future__ import annotations
 
+import _thread
+import linecache
 import random
+import re
+import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from queue import Empty, SimpleQueue
 from typing import Any
+
+import pytest
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import ReplyCallback
+from rayraft.client.handle import ClientProvider
 from rayraft.client.leader import View
 from rayraft.client.results import Result
 from rayraft.errors import RayraftError
 from rayraft.machine.calls import decode_call, encode_call, encode_results, freeze_result
+from rayraft.machine.keyvalue import KeyValue
+from rayraft.machine.marks import marked_methods
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
+    NEW_SESSION,
     RequestHeader,
     Status,
     not_leader_reply,
@@ -33,7 +46,7 @@ from rayraft.raft.types import NodeId
 from rayraft.replica.admission import Admission
 from tests.machine.support import Journal, Log, ask, replicated
 
-PATIENCE = 30.0  # the limit, in seconds, for what must happen; a test that passes never waits so long
+WAIT_TIMEOUT = 30.0  # the limit, in seconds, for what must happen; a test that passes never waits so long
 SESSION = 77
 NODES = (1, 2, 3)
 
@@ -77,9 +90,9 @@ class Deferred:
     There may be several answers.
     """
 
-    def __init__(self, done: ReplyCallback, patience: float = PATIENCE) -> None:
+    def __init__(self, done: ReplyCallback, wait_timeout: float = WAIT_TIMEOUT) -> None:
         self._done = done
-        self._patience = patience
+        self._wait_timeout = wait_timeout
         self._answers: SimpleQueue[bytes | BaseException] = SimpleQueue()
         self._lock = threading.Lock()
         self.left = False
@@ -105,7 +118,7 @@ class Deferred:
 
     def wait(self, timeout_s: float) -> None:
         with suppress(Empty):
-            self._take(self._answers.get(timeout=min(timeout_s, self._patience)))
+            self._take(self._answers.get(timeout=min(timeout_s, self._wait_timeout)))
         self.detach()
 
 
@@ -156,27 +169,31 @@ class Scripted:
         return pending
 
 
-class Story:
+class Scenario:
     """A client with scripted nodes. ``note(x)`` is a command that returns ``x`` when it is served."""
 
     def __init__(self, endpoints: Scripted | None = None, **config: Any) -> None:
         self.endpoints = endpoints or Scripted()
         self.clock = 100.0  # moved by the test
-        settings = {"backoff": 0.001, "max_backoff": 0.002, "attempt_timeout": PATIENCE, **config}
-        self.client = Client(self.endpoints, ClientConfig(**settings), lambda: self.clock)
+        usual = ClientConfig(backoff=0.001, max_backoff=0.002, attempt_timeout=WAIT_TIMEOUT, hedge_after=WAIT_TIMEOUT)
+        self.client = Client(self.endpoints, replace(usual, **config), lambda: self.clock)
+
+    def shorten_attempts(self) -> None:
+        """Make later attempts time out quickly. From the start, that would duplicate the requests of the setup."""
+        self.client.config = replace(self.client.config, attempt_timeout=0.02)
 
     def note(self, what: Any, timeout_s: float | None = None) -> Result:
-        return self.client.command(encode_call("note", (what,), {}), PATIENCE if timeout_s is None else timeout_s)
+        return self.client.command(encode_call("note", (what,), {}), WAIT_TIMEOUT if timeout_s is None else timeout_s)
 
-    def note_and_wait(self, what: Any, timeout_s: float = PATIENCE) -> Any:
+    def note_and_wait(self, what: Any, timeout_s: float = WAIT_TIMEOUT) -> Any:
         return self.client.command(encode_call("note", (what,), {}), timeout_s, waits=True).result()
 
     def look(self, what: Any, timeout_s: float | None = None) -> Result:
-        return self.client.query(encode_call("look", (what,), {}), PATIENCE if timeout_s is None else timeout_s)
+        return self.client.query(encode_call("look", (what,), {}), WAIT_TIMEOUT if timeout_s is None else timeout_s)
 
     def next(self) -> Call:
         """Return the next call that reaches a node."""
-        return self.endpoints.calls.get(timeout=PATIENCE)
+        return self.endpoints.calls.get(timeout=WAIT_TIMEOUT)
 
     def open_session(self, session: int = SESSION) -> None:
         """Serve the request that opens the session, which comes before the first command."""
@@ -186,12 +203,12 @@ class Story:
 
     def tell_of_leader(self, leader: NodeId, term: int) -> None:
         """Let a watch report who leads now."""
-        self.endpoints.watches[NODES[0]].get(timeout=PATIENCE)(View(term, leader).encode())
+        self.endpoints.watches[NODES[0]].get(timeout=WAIT_TIMEOUT)(View(term, leader).encode())
 
 
 @contextmanager
-def story(endpoints: Scripted | None = None, **config: Any) -> Iterator[Story]:
-    made = Story(endpoints, **config)
+def scenario(endpoints: Scripted | None = None, **config: Any) -> Iterator[Scenario]:
+    made = Scenario(endpoints, **config)
     try:
         yield made
     finally:
@@ -199,9 +216,9 @@ def story(endpoints: Scripted | None = None, **config: Any) -> Iterator[Story]:
 
 
 @contextmanager
-def story_in_session(**config: Any) -> Iterator[Story]:
-    """Return a story with an open session, one served command, and therefore a known leader."""
-    with story(**config) as made:
+def scenario_in_session(**config: Any) -> Iterator[Scenario]:
+    """Return a scenario with an open session, one served command, and therefore a known leader."""
+    with scenario(**config) as made:
         first = made.note("first")
         made.open_session()
         made.next().ok()
@@ -259,7 +276,7 @@ class FlakyGroup:
         with self._news:
             self._ended = True
             self._news.notify()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT)
 
     # --- in the thread of the network ---------------------------------------------------------------------------------
 
@@ -271,7 +288,7 @@ class FlakyGroup:
     def _run(self) -> None:
         while True:
             with self._news:
-                self._news.wait_for(lambda: self._todo or self._ended, PATIENCE)
+                self._news.wait_for(lambda: self._todo or self._ended, WAIT_TIMEOUT)
                 if self._ended:
                     return
                 what = self._todo.pop(self.rng.randrange(len(self._todo)))
@@ -330,3 +347,88 @@ class FlakyGroup:
         for done in watching:
             view = View(self.term, self.leader).encode()
             self._soon(lambda done=done, view=view: done(view))  # type: ignore[misc]
+
+
+def results(*made: Result) -> list[Any]:
+    return [result.result() for result in made]
+
+
+METHODS = marked_methods(KeyValue)
+
+
+class Store:
+    """A group of one node without Raft. It serves a `KeyValue` within the call."""
+
+    name = "store"
+    commands = frozenset(name for name, mark in METHODS.items() if mark.is_command)
+    queries = frozenset(name for name, mark in METHODS.items() if not mark.is_command)
+    sealed = ObjectMachine(KeyValue).sealed
+
+    def __init__(self) -> None:
+        self.log = Log(ReplicatedMachine(ObjectMachine(KeyValue)))
+        self.endpoints = Scripted(react=self.serve)
+        self.entries = 0
+
+    def serve(self, call: Call) -> None:
+        if call.kind == "query":
+            call.done(reply(Status.OK, self.log.machine.machine.query(query_packet(call.data))))
+            return
+        self.entries += call.header.session != NEW_SESSION
+        [(_, answer)] = self.log.commit(call.data)
+        call.done(answer)
+
+    def operator(self) -> Store:
+        return self
+
+    def passed(self, config: ClientConfig) -> PassedStore:
+        return PassedStore(self.name)
+
+
+class PassedStore(Store):
+    """Looks at `STORES` only when it is used. That stands for what a process asks Ray."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __reduce__(self) -> tuple[type[PassedStore], tuple[str]]:
+        return PassedStore, (self.name,)
+
+    def access(self) -> ClientProvider:
+        return access_to(Client(STORES[self.name].endpoints))
+
+
+STORES: dict[str, Store] = {}
+
+
+def access_to(client: Client) -> ClientProvider:
+    return ClientProvider(lambda _: (client, client.hold()), client.config)
+
+
+def is_main_thread_blocked() -> bool:
+    """Return whether it is in a timed wait for a lock. Until then, it notices an interrupt without polling."""
+    frame = sys._current_frames()[threading.main_thread().ident or 0]
+    return bool(re.search(r"\.acquire\(.*timeout", linecache.getline(frame.f_code.co_filename, frame.f_lineno)))
+
+
+def interrupted(wait: Callable[[], Any], waits: Callable[[], Any], wait_timeout: float = WAIT_TIMEOUT) -> None:
+    """Check that the flag ends ``wait`` in this thread, as soon as ``waits`` says that it waits."""
+    ended, noticed = threading.Event(), []
+
+    def interrupt() -> None:
+        while not (waits() and is_main_thread_blocked()):
+            threading.Event().wait(0.001)
+        _thread.interrupt_main()
+        noticed.append(ended.wait(wait_timeout))
+        if not noticed[0]:
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)  # which wakes it
+
+    def begin() -> None:
+        other.start()  # only now, because ``waits`` may be true already
+        wait()
+
+    other = threading.Thread(target=interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        begin()
+    ended.set()
+    other.join()
+    assert noticed == [True]

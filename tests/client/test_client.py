@@ -27,20 +27,18 @@ from rayraft.machine.pieces import is_resent_query
 from rayraft.machine.requests import CLOSE_SESSION, NEW_SESSION, Status, reply
 from tests.client.support import (
     NODES,
-    PATIENCE,
     SESSION,
+    WAIT_TIMEOUT,
     Call,
     Deferred,
     FlakyGroup,
+    Scenario,
     Scripted,
-    Story,
-    story,
-    story_in_session,
+    results,
+    scenario,
+    scenario_in_session,
 )
-
-
-def results(*made: Result) -> list[Any]:
-    return [result.result() for result in made]
+from tests.support import until
 
 
 def serve(call: Call) -> None:
@@ -54,8 +52,8 @@ def serve(call: Call) -> None:
 # --- packing and numbering --------------------------------------------------------------------------------------------
 
 
-def test_calls_made_while_the_window_is_full_travel_together() -> None:
-    with story_in_session(window=1) as s:
+def test_calls_made_while_the_send_window_is_full_share_one_request() -> None:
+    with scenario_in_session(window=1) as s:
         made = [s.note("a")]
         first = s.next()
         made += [s.note(what) for what in "bcd"]
@@ -66,8 +64,8 @@ def test_calls_made_while_the_window_is_full_travel_together() -> None:
         assert results(*made) == ["a", "b", "c", "d"]
 
 
-def test_calls_made_before_the_session_is_open_travel_together() -> None:
-    with story() as s:
+def test_calls_made_before_the_session_opens_share_one_request() -> None:
+    with scenario() as s:
         made = [s.note(what) for what in "abc"]
         s.open_session()
         packet = s.next()
@@ -76,8 +74,8 @@ def test_calls_made_before_the_session_is_open_travel_together() -> None:
         assert results(*made) == ["a", "b", "c"]
 
 
-def test_packets_are_numbered_one_after_another_and_tell_what_was_answered() -> None:
-    with story_in_session(window=3) as s:
+def test_requests_carry_consecutive_numbers_and_a_cumulative_reply_ack() -> None:
+    with scenario_in_session(window=3) as s:
         made = [s.note(what) for what in "abc"]
         packets = [s.next() for _ in made]
         assert [packet.header.number for packet in packets] == [2, 3, 4]
@@ -91,8 +89,8 @@ def test_packets_are_numbered_one_after_another_and_tell_what_was_answered() -> 
         assert results(*made, late) == ["a", "b", "c", "d"]
 
 
-def test_a_full_packet_leaves_without_waiting_for_an_answer() -> None:
-    with story_in_session(window=1, max_window=3, packet_calls=2) as s:
+def test_request_with_the_maximum_call_count_is_sent_without_waiting_for_earlier_replies() -> None:
+    with scenario_in_session(window=1, max_window=3, packet_calls=2) as s:
         made = [s.note(what) for what in "abcdef"]
         packets = [s.next() for _ in range(3)]
         assert [packet.contents for packet in packets] == [["a"], ["b", "c"], ["d", "e"]]
@@ -102,15 +100,15 @@ def test_a_full_packet_leaves_without_waiting_for_an_answer() -> None:
         assert results(*made) == list("abcdef")
 
 
-def test_a_packet_is_full_by_its_bytes_too() -> None:
-    with story_in_session(window=1, max_window=2, packet_bytes=200) as s:
+def test_request_that_reaches_its_byte_limit_is_sent_without_waiting_for_earlier_replies() -> None:
+    with scenario_in_session(window=1, max_window=2, packet_bytes=200) as s:
         made = [s.note("a"), s.note("b" * 200), s.note("c")]
         assert [s.next().contents, s.next().contents] == [["a"], ["b" * 200]]
         assert not any(result.done() for result in made)
 
 
-def test_queries_travel_beside_the_commands_and_open_no_session() -> None:
-    with story() as s:
+def test_query_is_sent_without_opening_a_session() -> None:
+    with scenario() as s:
         look = s.look("k")
         call = s.next()
         assert (call.kind, call.contents) == ("query", ["k"])
@@ -123,9 +121,9 @@ def answer_query(call: Call, *values: Any) -> None:
     call.done(reply(Status.OK, encode_results([freeze_result(value) for value in values])))
 
 
-def test_queries_with_large_answers_leave_beside_each_other() -> None:
+def test_queries_with_large_replies_are_sent_as_separate_parallel_requests() -> None:
     """Otherwise the leader would be idle while the client reads its large answer to many of them."""
-    with story(window=1, max_window=4, packet_bytes=4_000, request_bytes=20_000) as s:
+    with scenario(window=1, max_window=4, packet_bytes=4_000, request_bytes=20_000) as s:
         first = s.look("a")
         made = [s.look(what) for what in "bcd"]
         answer_query(s.next(), "A")
@@ -152,9 +150,9 @@ def test_queries_with_large_answers_leave_beside_each_other() -> None:
         calls[1].ok()
 
 
-def test_answers_to_commands_do_not_make_them_leave_apart() -> None:
+def test_commands_stay_batched_even_after_large_replies() -> None:
     """What is logged and synced together is cheaper by far."""
-    with story_in_session(window=1, max_window=4, packet_bytes=4_000) as s:
+    with scenario_in_session(window=1, max_window=4, packet_bytes=4_000) as s:
         first = s.note("a")
         answer_query(s.next(), "x" * 20_000)
         assert len(first.result()) == 20_000
@@ -166,15 +164,15 @@ def test_answers_to_commands_do_not_make_them_leave_apart() -> None:
         assert results(*made) == ["b", "c", "d"]
 
 
-def test_a_call_above_the_limit_is_refused_before_it_is_sent() -> None:
-    with story(max_call_bytes=100) as s:
+def test_call_over_the_size_limit_is_rejected_before_it_is_sent() -> None:
+    with scenario(max_call_bytes=100) as s:
         with pytest.raises(BadCall, match="above the limit of 100"):
             s.note("x" * 100)
         assert s.endpoints.seen == []
 
 
 @pytest.mark.parametrize(("window", "max_window"), [(0, 1), (3, 2)])
-def test_a_window_out_of_range_is_refused(window: int, max_window: int) -> None:
+def test_invalid_send_window_size_is_rejected(window: int, max_window: int) -> None:
     with pytest.raises(BadConfiguration, match="window"):
         ClientConfig(window=window, max_window=max_window)
 
@@ -182,8 +180,8 @@ def test_a_window_out_of_range_is_refused(window: int, max_window: int) -> None:
 # --- following the leader ---------------------------------------------------------------------------------------------
 
 
-def test_a_refusal_that_names_the_leader_is_followed_with_the_same_bytes() -> None:
-    with story_in_session() as s:
+def test_not_leader_reply_redirects_the_same_request_to_the_named_leader() -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
         first = s.next()
         leader = first.node % 3 + 1
@@ -203,8 +201,8 @@ REFUSALS: dict[str, Refusal] = {
 
 
 @pytest.mark.parametrize("why", list(REFUSALS))
-def test_a_node_that_does_not_serve_is_left_for_the_others_until_one_does(why: str) -> None:
-    with story_in_session() as s:
+def test_failed_request_is_retried_on_other_nodes_until_it_succeeds(why: str) -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
         asked = []
         for _ in range(4):
@@ -219,8 +217,8 @@ def test_a_node_that_does_not_serve_is_left_for_the_others_until_one_does(why: s
 
 
 @pytest.mark.parametrize("status", [Status.BUSY, Status.OUT_OF_ORDER])
-def test_a_leader_that_has_no_room_is_asked_again(status: Status) -> None:
-    with story_in_session() as s:
+def test_busy_or_out_of_order_reply_is_retried_on_the_same_leader(status: Status) -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
         calls = []
         for _ in range(3):
@@ -232,8 +230,8 @@ def test_a_leader_that_has_no_room_is_asked_again(status: Status) -> None:
         assert made.result() == "a"
 
 
-def test_when_a_watch_tells_of_a_new_leader_everything_goes_there_once_and_in_order() -> None:
-    with story_in_session(window=3) as s:
+def test_leader_change_resends_in_flight_requests_once_and_in_order() -> None:
+    with scenario_in_session(window=3) as s:
         made = [s.note(what) for what in "abc"]
         before = [s.next() for _ in made]
         new = before[0].node % 3 + 1
@@ -254,8 +252,8 @@ def test_when_a_watch_tells_of_a_new_leader_everything_goes_there_once_and_in_or
         assert s.next().contents == ["d"], "something was sent a third time"
 
 
-def test_the_first_answer_counts_wherever_it_comes_from_and_copies_change_nothing() -> None:
-    with story_in_session() as s:
+def test_first_reply_from_any_node_wins_and_duplicates_are_ignored() -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
         before = s.next()
         s.tell_of_leader(before.node % 3 + 1, term=9)
@@ -269,8 +267,8 @@ def test_the_first_answer_counts_wherever_it_comes_from_and_copies_change_nothin
         assert s.next().header.number == 3
 
 
-def test_news_of_an_older_term_is_no_news() -> None:
-    with story_in_session() as s:
+def test_leader_hint_from_an_older_term_is_ignored() -> None:
+    with scenario_in_session() as s:
         s.tell_of_leader(2, term=9)
         made = s.note("a")
         while (call := s.next()).node != 2:
@@ -284,9 +282,9 @@ def test_news_of_an_older_term_is_no_news() -> None:
         assert made.result() == "a"
 
 
-def test_a_call_that_is_lost_without_a_word_is_repeated_also_when_the_client_was_idle_before() -> None:
+def test_silently_lost_request_is_retried_after_the_client_was_idle() -> None:
     """The client's thread was waiting without a limit. A caller that sends must tell it when to look again."""
-    with story_in_session(attempt_timeout=1.0) as s:
+    with scenario_in_session(attempt_timeout=1.0) as s:
         for number in range(2):
             result = s.note(number)
             lost = s.next()
@@ -296,9 +294,9 @@ def test_a_call_that_is_lost_without_a_word_is_repeated_also_when_the_client_was
             assert result.result() == number
 
 
-def test_a_call_that_is_lost_without_a_word_is_repeated_also_when_the_clients_own_thread_has_sent_it() -> None:
+def test_silently_lost_request_sent_by_the_background_thread_is_retried() -> None:
     """As all that waited for the answer before."""
-    with story_in_session(attempt_timeout=1.0, window=1) as s:
+    with scenario_in_session(attempt_timeout=1.0, window=1) as s:
         first = s.note("first of two")
         under_way = s.next()
         second = s.note("second")
@@ -311,11 +309,11 @@ def test_a_call_that_is_lost_without_a_word_is_repeated_also_when_the_clients_ow
         assert second.result() == "second"
 
 
-def test_a_leader_that_lets_attempts_run_out_is_left_for_another_node() -> None:
+def test_client_tries_other_nodes_when_requests_to_the_leader_time_out() -> None:
     """Otherwise a process that hangs would keep its clients for ever, although the others have a leader."""
-    with story(attempt_timeout=0.01) as s:
+    with scenario_in_session() as s:
+        s.shorten_attempts()
         made = s.note("a")
-        s.open_session()
         first = s.next()
         s.tell_of_leader(first.node, term=5)
         asked = {first.node}
@@ -326,21 +324,21 @@ def test_a_leader_that_lets_attempts_run_out_is_left_for_another_node() -> None:
         assert made.result() == "a"
 
 
-def first_of_a_new_session(s: Story, *contents: str) -> Call:
+def first_of_a_new_session(s: Scenario, *contents: str) -> Call:
     s.open_session(SESSION + 1)
     packet = s.next()
     assert (packet.header, packet.contents) == ((SESSION + 1, 1, 0), list(contents))
     return packet
 
 
-def sent_twice(s: Story) -> Call:
+def sent_twice(s: Scenario) -> Call:
     """Return the second attempt of a request. Nobody knows whether the first was applied."""
     s.next().fail()
     return s.next()
 
 
 def check_what_a_forgotten_session_may_have_applied_fails() -> None:
-    with story_in_session(window=1) as s:
+    with scenario_in_session(window=1) as s:
         lost = s.note("lost")
         under_way = sent_twice(s)
         kept = s.note("kept")
@@ -354,16 +352,16 @@ def check_what_a_forgotten_session_may_have_applied_fails() -> None:
         assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
-def test_what_a_forgotten_session_may_have_applied_fails_and_the_rest_goes_in_a_new_one() -> None:
+def test_session_expiry_fails_only_the_calls_that_may_already_have_been_applied() -> None:
     check_what_a_forgotten_session_may_have_applied_fails()
 
 
-def test_what_came_back_from_a_forgotten_session_the_first_time_goes_in_a_new_one_and_all_behind_it() -> None:
+def test_request_rejected_once_for_an_expired_session_is_resent_in_a_new_session() -> None:
     """It was sent once and refused, so it was not applied.
 
     Nor was anything after it, because numbers are applied without gaps.
     """
-    with story_in_session(window=3) as s:
+    with scenario_in_session(window=3) as s:
         made = [s.note("a")]
         first = s.next()
         made.append(s.note("b"))
@@ -379,9 +377,9 @@ def test_what_came_back_from_a_forgotten_session_the_first_time_goes_in_a_new_on
         assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
-def test_what_left_before_the_one_that_came_back_fails() -> None:
+def test_session_expired_reply_fails_earlier_requests_that_are_still_unanswered() -> None:
     """It may have been applied before the session was forgotten."""
-    with story_in_session(window=2) as s:
+    with scenario_in_session(window=2) as s:
         lost = s.note("a")
         s.next()
         kept = s.note("b")
@@ -393,9 +391,9 @@ def test_what_left_before_the_one_that_came_back_fails() -> None:
         assert kept.result() == "b"
 
 
-def test_a_session_that_is_forgotten_at_once_is_not_tried_for_ever() -> None:
+def test_call_raises_session_expired_if_the_new_session_also_expires_at_once() -> None:
     """This may happen when there are more clients than the group remembers."""
-    with story_in_session() as s:
+    with scenario_in_session() as s:
         made = s.note("a")
         for session in (SESSION + 1, SESSION + 2):
             s.next().refuse(Status.SESSION_EXPIRED)
@@ -414,8 +412,8 @@ def test_a_session_that_is_forgotten_at_once_is_not_tried_for_ever() -> None:
         assert once_more.result() == "c", "the one before was answered, so this is the first time"
 
 
-def test_a_client_that_was_idle_for_long_takes_a_new_session_before_the_group_forgets_the_old_one() -> None:
-    with story_in_session() as s:
+def test_long_idle_client_opens_a_new_session_before_the_old_session_expires() -> None:
+    with scenario_in_session() as s:
         s.clock += 1801.0
         result = s.note("after a break")
         packet = first_of_a_new_session(s, "after a break")
@@ -423,8 +421,8 @@ def test_a_client_that_was_idle_for_long_takes_a_new_session_before_the_group_fo
         assert result.result() == "after a break"
 
 
-def test_a_client_that_was_idle_for_a_while_keeps_its_session() -> None:
-    with story_in_session() as s:
+def test_client_idle_for_less_than_half_the_session_ttl_keeps_its_session() -> None:
+    with scenario_in_session() as s:
         for number in (2, 3, 4):  # more than an hour altogether
             s.clock += 1799.0
             s.note("again")
@@ -435,7 +433,7 @@ def test_a_client_that_was_idle_for_a_while_keeps_its_session() -> None:
 
 def check_a_session_with_something_under_way_is_not_left() -> None:
     """A retry in another session could be applied twice. Only the group can say that the old session is gone."""
-    with story_in_session(window=2) as s:
+    with scenario_in_session(window=2) as s:
         lost = [s.note("a")]
         first = sent_twice(s)
         s.clock += 7200.0
@@ -451,28 +449,28 @@ def check_a_session_with_something_under_way_is_not_left() -> None:
         assert kept.result() == "c"
 
 
-def test_a_session_with_something_under_way_is_not_left() -> None:
+def test_idle_session_is_not_replaced_while_a_request_is_in_flight() -> None:
     check_a_session_with_something_under_way_is_not_left()
 
 
-def test_the_request_that_opens_a_session_names_its_time_to_live() -> None:
-    with story(session_ttl=1.5) as s:
+def test_open_session_request_carries_the_session_ttl() -> None:
+    with scenario(session_ttl=1.5) as s:
         s.note("a")
         assert s.next().header.last_reply_received == 1500
 
 
 @pytest.mark.parametrize("ttl", [0.0, -1.0, float("nan"), float("inf")])
-def test_a_time_to_live_out_of_range_is_refused(ttl: float) -> None:
+def test_invalid_session_ttl_is_rejected(ttl: float) -> None:
     with pytest.raises(BadConfiguration, match="session_ttl"):
         ClientConfig(session_ttl=ttl)
 
 
-def test_nodes_that_answer_within_the_very_call_are_served_as_well() -> None:
-    with story(Scripted(react=serve), window=1, packet_calls=2) as s:
+def test_replies_delivered_synchronously_during_send_complete_their_calls() -> None:
+    with scenario(Scripted(react=serve), window=1, packet_calls=2) as s:
         assert results(*[s.note(n) for n in range(20)], *[s.look(n) for n in range(5)]) == [*range(20), *range(5)]
 
 
-def test_nodes_that_refuse_within_the_very_call_are_asked_again() -> None:
+def test_rejections_delivered_synchronously_during_send_are_retried() -> None:
     tries = count()
 
     def third_time(call: Call) -> None:
@@ -486,16 +484,16 @@ def test_nodes_that_refuse_within_the_very_call_are_asked_again() -> None:
         else:
             serve(call)
 
-    with story(Scripted(react=third_time), window=1) as s:
+    with scenario(Scripted(react=third_time), window=1) as s:
         assert results(*[s.note(n) for n in range(5)]) == list(range(5))
 
 
-def test_a_defect_in_the_clients_own_thread_ends_the_calls_instead_of_hanging_them() -> None:
+def test_exception_in_the_background_thread_fails_calls_instead_of_hanging() -> None:
     class Broken(Scripted):
         def watch(self, *args: Any) -> None:
             raise RuntimeError("a defect")
 
-    with story(Broken()) as s:
+    with scenario(Broken()) as s:
         with pytest.raises(RuntimeError, match="a defect"):
             s.note("a").result()
         with pytest.raises(RuntimeError, match="a defect"):
@@ -505,8 +503,8 @@ def test_a_defect_in_the_clients_own_thread_ends_the_calls_instead_of_hanging_th
 # --- giving up --------------------------------------------------------------------------------------------------------
 
 
-def test_a_call_that_did_not_leave_is_withdrawn_and_certainly_has_no_effect() -> None:
-    with story() as s:
+def test_unsent_call_that_times_out_is_withdrawn_and_has_no_effect() -> None:
+    with scenario() as s:
         withdrawn, kept = s.note("withdrawn", timeout_s=0), s.note("kept")
         opening = s.next()
         for _ in range(2):  # asked again, it says so again
@@ -524,8 +522,8 @@ def test_a_call_that_did_not_leave_is_withdrawn_and_certainly_has_no_effect() ->
         assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
-def test_a_packet_of_which_everything_was_withdrawn_is_not_sent() -> None:
-    with story() as s:
+def test_request_is_not_sent_if_all_its_calls_timed_out_in_the_client_queue() -> None:
+    with scenario() as s:
         withdrawn = s.note("withdrawn", timeout_s=0)
         opening = s.next()
         with pytest.raises(CommandTimeout):
@@ -539,9 +537,9 @@ def test_a_packet_of_which_everything_was_withdrawn_is_not_sent() -> None:
         assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
-def test_to_wait_for_less_than_the_handles_time_withdraws_nothing() -> None:
+def test_polling_a_result_with_a_short_timeout_does_not_cancel_the_queued_call() -> None:
     """`result(timeout_s=0)` only asks whether the result is there. It must not withdraw the call."""
-    with story() as s:
+    with scenario() as s:
         made = s.note("made")
         opening = s.next()
         for timeout_s in (0, 0.001):
@@ -553,9 +551,10 @@ def test_to_wait_for_less_than_the_handles_time_withdraws_nothing() -> None:
         assert made.result() == "made"
 
 
-def test_a_query_that_nobody_has_time_for_is_not_asked_again() -> None:
+def test_query_past_its_deadline_is_not_retried_if_no_caller_is_waiting_for_it() -> None:
     """A query that never ends would otherwise be sent to each new leader, and hang that one, too."""
-    with story_in_session(attempt_timeout=0.02) as s:
+    with scenario_in_session() as s:
+        s.shorten_attempts()
         endless = s.look("endless", timeout_s=0.01)
         lane = s.client._queries[LINEARIZABLE]
         assert s.next().contents == ["endless"]
@@ -570,10 +569,13 @@ def test_a_query_that_nobody_has_time_for_is_not_asked_again() -> None:
         assert s.next().contents == ["short"], "the endless one was sent once"
 
 
-def test_a_query_that_somebody_waits_for_is_asked_again_where_it_is_not_running() -> None:
-    with story_in_session(attempt_timeout=0.02) as s, ThreadPoolExecutor(1) as other:
-        slow = s.look("slow", timeout_s=0.01)
-        answer = other.submit(slow.result, PATIENCE)
+def test_slow_query_is_retried_only_on_nodes_that_are_not_already_running_it() -> None:
+    with scenario_in_session() as s, ThreadPoolExecutor(1) as other:
+        s.shorten_attempts()
+        with s.client._lock:  # the query would be abandoned if its first attempt timed out before the caller waits
+            slow = s.look("slow", timeout_s=0.01)
+            answer = other.submit(slow.result, WAIT_TIMEOUT)
+            until(lambda: slow._packet.waiter_count)
         calls = [s.next() for _ in NODES]
         assert {call.node for call in calls} == set(NODES)
         assert [is_resent_query(call.data) for call in calls] == [False, True, True]
@@ -581,11 +583,11 @@ def test_a_query_that_somebody_waits_for_is_asked_again_where_it_is_not_running(
         call = s.next()
         assert (call.node, call.contents) == (calls[1].node, ["slow"])
         call.ok()
-        assert answer.result(PATIENCE) == "slow"
+        assert answer.result(WAIT_TIMEOUT) == "slow"
 
 
-def test_a_call_that_left_may_still_take_effect_and_its_result_can_be_had_later() -> None:
-    with story_in_session() as s:
+def test_sent_call_that_times_out_can_still_return_its_result_later() -> None:
+    with scenario_in_session() as s:
         made = s.note("slow")
         call = s.next()
         with pytest.raises(CommandTimeout) as caught:
@@ -595,15 +597,15 @@ def test_a_call_that_left_may_still_take_effect_and_its_result_can_be_had_later(
         assert made.result() == "slow"
 
 
-def test_any_timeout_that_is_a_number_can_be_given() -> None:
-    with story(Scripted(react=serve)) as s:
+def test_infinite_and_huge_timeouts_are_accepted() -> None:
+    with scenario(Scripted(react=serve)) as s:
         assert s.note("a", timeout_s=float("inf")).result() == "a"
         assert s.note("b").result(timeout_s=float("inf")) == "b"
         assert s.note("c").result(timeout_s=1e300) == "c"
 
 
-def test_when_too_many_calls_are_open_the_caller_waits_for_room_and_then_is_told() -> None:
-    with story_in_session(window=2, max_open_calls=2) as s:
+def test_caller_blocks_at_max_open_calls_and_raises_overloaded_on_timeout() -> None:
+    with scenario_in_session(window=2, max_open_calls=2) as s:
         made = [s.note("a"), s.note("b")]
         with pytest.raises(Overloaded, match="2 calls"):
             s.note("c", timeout_s=0.01)
@@ -612,15 +614,15 @@ def test_when_too_many_calls_are_open_the_caller_waits_for_room_and_then_is_told
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(s.note, "d")
             s.next().ok()
-            made.append(waiting.result(PATIENCE))
+            made.append(waiting.result(WAIT_TIMEOUT))
         for _ in range(2):
             s.next().ok()
         assert results(*made) == ["a", "b", "d"]
         assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
-def test_a_single_call_above_the_bound_still_goes_alone() -> None:
-    with story(Scripted(react=serve), max_open_bytes=10) as s:
+def test_single_call_larger_than_max_open_bytes_is_still_sent() -> None:
+    with scenario(Scripted(react=serve), max_open_bytes=10) as s:
         assert s.note("x" * 100).result() == "x" * 100
 
 
@@ -635,7 +637,7 @@ def threads_in_turns() -> Iterator[None]:
         sys.setswitchinterval(interval)
 
 
-def test_who_waits_is_counted_while_event_loops_come_and_go() -> None:
+def test_waiter_count_is_thread_safe_while_event_loops_are_added_and_removed() -> None:
     """Waiting callers are counted as the answer arrives. An error there would lose the answer."""
 
     class Loop:
@@ -667,7 +669,7 @@ def test_who_waits_is_counted_while_event_loops_come_and_go() -> None:
 def waiting_for(packet: Packet, pool: ThreadPoolExecutor) -> Future[bool]:
     """Start another thread that waits after those that already do."""
     before = packet.waiter_count
-    waiting = pool.submit(packet.wait, 3 * PATIENCE)
+    waiting = pool.submit(packet.wait, 3 * WAIT_TIMEOUT)
     while packet.waiter_count == before:
         threading.Event().wait(0.001)
     return waiting
@@ -685,12 +687,12 @@ def end(packet: Packet) -> None:
     packet.complete(Reply(encode_results(["a"])))
 
 
-def test_all_who_wait_are_woken() -> None:
+def test_reply_wakes_all_waiting_threads() -> None:
     packet, _ = packet_of("a")
     with ThreadPoolExecutor(8) as pool:
         waiting = [waiting_for(packet, pool) for _ in range(8)]
         end(packet)
-        assert all(future.result(PATIENCE) for future in waiting)
+        assert all(future.result(WAIT_TIMEOUT) for future in waiting)
     assert not packet._waiters
 
 
@@ -703,17 +705,17 @@ def check_who_waits_no_longer_keeps_nobody_waiting(place: int) -> None:
         waiting += [waiting_for(packet, pool) for _ in range(3 - place)]
         end(packet)
         for future in waiting[:place]:
-            assert future.result(PATIENCE)
+            assert future.result(WAIT_TIMEOUT)
         packet._stop_waiting(leaver)
-        assert all(future.result(PATIENCE) for future in waiting)
+        assert all(future.result(WAIT_TIMEOUT) for future in waiting)
 
 
 @pytest.mark.parametrize("place", range(4))
-def test_who_waits_no_longer_keeps_nobody_waiting(place: int) -> None:
+def test_thread_that_stops_waiting_does_not_block_the_other_waiters(place: int) -> None:
     check_who_waits_no_longer_keeps_nobody_waiting(place)
 
 
-def test_who_left_before_its_turn_takes_no_turn_of_others() -> None:
+def test_thread_that_stops_waiting_for_a_reply_does_not_wake_later_threads_out_of_order() -> None:
     packet, _ = packet_of("a")
     first = a_thread_that_waits_no_longer(packet)
     second = a_thread_that_waits_no_longer(packet)
@@ -726,7 +728,7 @@ def test_who_left_before_its_turn_takes_no_turn_of_others() -> None:
     assert not last.locked()
 
 
-def test_an_interrupt_leaves_no_place_behind() -> None:
+def test_keyboard_interrupt_during_a_wait_unregisters_the_waiter() -> None:
     packet, _ = packet_of("a")
 
     def interrupt(timeout_s: float) -> None:
@@ -734,7 +736,7 @@ def test_an_interrupt_leaves_no_place_behind() -> None:
 
     packet.pending_reply = SimpleNamespace(wait=interrupt, detach=lambda: None)  # type: ignore[assignment]
     with pytest.raises(KeyboardInterrupt):
-        packet.wait(PATIENCE)
+        packet.wait(WAIT_TIMEOUT)
     assert packet.waiter_count == 0
 
 
@@ -742,29 +744,29 @@ def test_an_interrupt_leaves_no_place_behind() -> None:
 
 
 @contextmanager
-def story_of_deferred_answers() -> Iterator[tuple[Story, list[Deferred]]]:
-    """Return a story in a session, and its calls whose answers nobody has taken yet."""
+def scenario_with_deferred_answers() -> Iterator[tuple[Scenario, list[Deferred]]]:
+    """Return a scenario in a session, and its calls whose answers nobody has taken yet."""
     deferred: list[Deferred] = []
-    with story_in_session(endpoints=Scripted(deferred=deferred)) as s:
+    with scenario_in_session(endpoints=Scripted(deferred=deferred)) as s:
         deferred.clear()
         yield s, deferred
 
 
 def check_a_caller_who_waits_takes_its_answer() -> None:
-    with story_of_deferred_answers() as (s, deferred), ThreadPoolExecutor(1, "caller") as pool:
+    with scenario_with_deferred_answers() as (s, deferred), ThreadPoolExecutor(1, "caller") as pool:
         waiting = pool.submit(s.note_and_wait, "a")
         s.next().ok()
-        assert waiting.result(PATIENCE) == "a"
+        assert waiting.result(WAIT_TIMEOUT) == "a"
         (call,) = deferred
         assert [taker.name for taker in call.takers] == ["caller_0"]
 
 
-def test_a_caller_who_waits_takes_its_answer() -> None:
+def test_waiting_thread_reads_its_own_reply() -> None:
     check_a_caller_who_waits_takes_its_answer()
 
 
-def test_what_nobody_waits_for_at_once_is_taken_by_others() -> None:
-    with story_of_deferred_answers() as (s, deferred):
+def test_reply_to_a_non_blocking_call_is_read_by_a_background_thread() -> None:
+    with scenario_with_deferred_answers() as (s, deferred):
         result = s.note("a")
         (call,) = deferred
         assert call.left
@@ -772,23 +774,23 @@ def test_what_nobody_waits_for_at_once_is_taken_by_others() -> None:
         assert result.result() == "a"
 
 
-def test_a_batch_is_taken_by_who_sends_it() -> None:
-    with story_of_deferred_answers() as (s, deferred), ThreadPoolExecutor(1, "caller") as pool:
+def test_thread_that_sends_a_batch_reads_its_own_reply() -> None:
+    with scenario_with_deferred_answers() as (s, deferred), ThreadPoolExecutor(1, "caller") as pool:
         packet, _ = packet_of("a", "b")
 
         def send() -> bool:
-            s.client.batch(packet, PATIENCE)
-            return packet.wait(PATIENCE)
+            s.client.batch(packet, WAIT_TIMEOUT)
+            return packet.wait(WAIT_TIMEOUT)
 
         waiting = pool.submit(send)
         s.next().ok()
-        assert waiting.result(PATIENCE)
+        assert waiting.result(WAIT_TIMEOUT)
         assert packet.outcomes() == ["a", "b"]
         assert [taker.name for taker in deferred[0].takers] == ["caller_0"]
 
 
-def test_a_refusal_that_a_caller_takes_is_followed_like_any() -> None:
-    with story_of_deferred_answers() as (s, _), ThreadPoolExecutor(1) as pool:
+def test_not_leader_reply_read_by_the_calling_thread_redirects_the_request() -> None:
+    with scenario_with_deferred_answers() as (s, _), ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(s.note_and_wait, "a")
         first = s.next()
         others = [node for node in NODES if node != first.node]
@@ -796,11 +798,11 @@ def test_a_refusal_that_a_caller_takes_is_followed_like_any() -> None:
         again = s.next()
         assert (again.node, again.data) == (others[0], first.data)
         again.ok()
-        assert waiting.result(PATIENCE) == "a"
+        assert waiting.result(WAIT_TIMEOUT) == "a"
 
 
-def test_a_caller_whose_deadline_passes_leaves_the_answer_to_others() -> None:
-    with story_of_deferred_answers() as (s, deferred):
+def test_reply_is_read_by_a_background_thread_after_its_caller_times_out() -> None:
+    with scenario_with_deferred_answers() as (s, deferred):
         with pytest.raises(CommandTimeout):
             s.note_and_wait("a", 0.01)
         assert deferred[0].left
@@ -817,7 +819,7 @@ def check_who_takes_the_answer_is_one_of_those_who_wait_for_it() -> None:
     assert counts == [1]
 
 
-def test_who_takes_the_answer_is_one_of_those_who_wait_for_it() -> None:
+def test_thread_that_reads_its_own_reply_counts_as_a_waiting_caller() -> None:
     check_who_takes_the_answer_is_one_of_those_who_wait_for_it()
 
 
@@ -826,15 +828,15 @@ def test_who_takes_the_answer_is_one_of_those_who_wait_for_it() -> None:
 
 def packet_of(*notes: str) -> tuple[Packet, list[Result]]:
     packet = Packet()
-    return packet, [packet.add(encode_call("note", (note,), {}), PATIENCE) for note in notes]
+    return packet, [packet.add(encode_call("note", (note,), {}), WAIT_TIMEOUT) for note in notes]
 
 
-def test_a_batch_goes_whole_and_after_the_calls_made_before_it() -> None:
-    with story_in_session(window=1) as s:
+def test_batch_is_sent_in_one_request_after_earlier_calls() -> None:
+    with scenario_in_session(window=1) as s:
         made = [s.note("a"), s.note("b")]
         first = s.next()
         packet, batched = packet_of("c", "d")
-        s.client.batch(packet, PATIENCE)
+        s.client.batch(packet, WAIT_TIMEOUT)
         made += [*batched, s.note("e")]
         first.ok()
         second = s.next()
@@ -844,13 +846,13 @@ def test_a_batch_goes_whole_and_after_the_calls_made_before_it() -> None:
         assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
-def test_batches_that_wait_travel_together_and_each_gets_its_own_results() -> None:
-    with story_in_session(window=1) as s:
+def test_queued_batches_share_one_request_and_each_gets_its_own_results() -> None:
+    with scenario_in_session(window=1) as s:
         s.note("first")
         first = s.next()
         packets = [packet_of(*notes) for notes in ("ab", "cde", "f")]
         for packet, _ in packets:
-            s.client.batch(packet, PATIENCE)
+            s.client.batch(packet, WAIT_TIMEOUT)
         withdrawn, kept = packets[1][0], packets[1][1][1]
         assert withdrawn.withdraw([0])
         first.ok()
@@ -864,49 +866,49 @@ def test_batches_that_wait_travel_together_and_each_gets_its_own_results() -> No
             packets[1][1][0].result(timeout_s=0)
 
 
-def test_batches_that_are_full_together_leave_without_waiting_for_an_answer() -> None:
-    with story_in_session(window=1, packet_calls=4) as s:
+def test_queued_batches_that_fill_a_request_are_sent_without_waiting_for_earlier_replies() -> None:
+    with scenario_in_session(window=1, packet_calls=4) as s:
         s.note("first")
         s.next()
         for notes in ("ab", "cd"):
-            s.client.batch(packet_of(*notes)[0], PATIENCE)
+            s.client.batch(packet_of(*notes)[0], WAIT_TIMEOUT)
         assert s.next().contents == ["a", "b", "c", "d"]
 
 
-def test_what_waits_leaves_beside_a_large_request_only_when_it_is_as_much() -> None:
+def test_queued_calls_are_held_back_until_they_are_as_large_as_the_request_in_flight() -> None:
     size = len(encode_call("note", ("a",), {}))
-    with story_in_session(window=1, packet_bytes=size) as s:
-        s.client.batch(packet_of(*"abcdefgh")[0], PATIENCE)
+    with scenario_in_session(window=1, packet_bytes=size) as s:
+        s.client.batch(packet_of(*"abcdefgh")[0], WAIT_TIMEOUT)
         s.next()
         for notes in ("ij", "klm"):
-            s.client.batch(packet_of(*notes)[0], PATIENCE)
+            s.client.batch(packet_of(*notes)[0], WAIT_TIMEOUT)
         assert s.endpoints.calls.empty()
-        s.client.batch(packet_of(*"nopqrstu")[0], PATIENCE)
+        s.client.batch(packet_of(*"nopqrstu")[0], WAIT_TIMEOUT)
         assert s.next().contents == list("ijklmnopqrstu")
 
 
-def test_requests_without_room_are_refused() -> None:
+def test_zero_request_bytes_setting_is_rejected() -> None:
     with pytest.raises(BadConfiguration, match="request_bytes"):
         ClientConfig(request_bytes=0)
 
 
-def test_what_travels_together_is_bounded_in_bytes() -> None:
+def test_queued_batches_are_merged_only_up_to_the_request_byte_limit() -> None:
     size = len(encode_call("note", ("a",), {}))
-    with story_in_session(window=1, max_window=1, request_bytes=4 * size) as s:
+    with scenario_in_session(window=1, max_window=1, request_bytes=4 * size) as s:
         s.note("first")
         first = s.next()
         for notes in ("abc", "de"):
-            s.client.batch(packet_of(*notes)[0], PATIENCE)
+            s.client.batch(packet_of(*notes)[0], WAIT_TIMEOUT)
         first.ok()
         second = s.next()
         second.ok()
         assert [second.contents, s.next().contents] == [["a", "b", "c"], ["d", "e"]]
 
 
-def test_a_batch_that_did_not_leave_is_withdrawn_as_a_whole() -> None:
-    with story() as s:
+def test_unsent_batch_that_times_out_is_withdrawn_entirely() -> None:
+    with scenario() as s:
         packet, batched = packet_of("a", "b")
-        s.client.batch(packet, PATIENCE)
+        s.client.batch(packet, WAIT_TIMEOUT)
         opening = s.next()
         with pytest.raises(CommandTimeout) as caught:
             packet.time_out((0, 1), 0.0)
@@ -922,8 +924,8 @@ def test_a_batch_that_did_not_leave_is_withdrawn_as_a_whole() -> None:
 # --- the end ----------------------------------------------------------------------------------------------------------
 
 
-def test_closing_fails_what_is_open_wherever_it_is() -> None:
-    with story_in_session(window=1, packet_calls=2, max_window=1) as s:
+def test_close_fails_queued_in_flight_and_later_calls_with_client_closed() -> None:
+    with scenario_in_session(window=1, packet_calls=2, max_window=1) as s:
         made = [s.note(what) for what in "abcd"] + [s.look("e")]
         call = s.next()
         s.client.close()
@@ -936,37 +938,37 @@ def test_closing_fails_what_is_open_wherever_it_is() -> None:
         with pytest.raises(ClientClosed):
             s.note("f")
         with pytest.raises(ClientClosed):
-            s.client.batch(packet_of("g")[0], PATIENCE)
+            s.client.batch(packet_of("g")[0], WAIT_TIMEOUT)
 
 
-def test_closing_releases_a_caller_who_waits_for_room() -> None:
-    with story_in_session(max_open_calls=1) as s, ThreadPoolExecutor(1) as pool:
+def test_close_unblocks_a_caller_waiting_at_max_open_calls() -> None:
+    with scenario_in_session(max_open_calls=1) as s, ThreadPoolExecutor(1) as pool:
         s.note("a")
         waiting = pool.submit(s.note, "b")
         s.client.close()
         with pytest.raises(ClientClosed):
-            waiting.result(PATIENCE)
+            waiting.result(WAIT_TIMEOUT)
 
 
-def test_a_client_that_is_closed_ends_its_thread_and_sends_nothing_more() -> None:
-    with story_in_session() as s:
+def test_close_stops_the_background_thread() -> None:
+    with scenario_in_session() as s:
         thread = s.client._thread
         assert thread is not None
         s.client.close()
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
         assert not thread.is_alive()
 
 
-def test_when_ray_is_gone_the_calls_fail_at_once() -> None:
-    with story_in_session() as s:
+def test_ray_shutdown_fails_pending_calls_immediately() -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
         s.next().done(ClientClosed("Ray was shut down"))
         with pytest.raises(ClientClosed, match="Ray was shut down"):
             made.result()
 
 
-def test_an_error_that_many_callers_share_does_not_grow_with_each_of_them() -> None:
-    with story() as s:
+def test_shared_exception_traceback_does_not_grow_with_each_raise() -> None:
+    with scenario() as s:
         made = s.note("a")
         s.client.close()
         for attempt in (made.result, lambda: s.note("b")):
@@ -981,8 +983,8 @@ def test_an_error_that_many_callers_share_does_not_grow_with_each_of_them() -> N
 # --- asyncio ----------------------------------------------------------------------------------------------------------
 
 
-def test_results_can_be_awaited_together_and_again() -> None:
-    with story_in_session() as s:
+def test_results_can_be_gathered_and_awaited_repeatedly() -> None:
+    with scenario_in_session() as s:
 
         async def main() -> list[Any]:
             made = [s.note(what) for what in "ab"]
@@ -995,8 +997,8 @@ def test_results_can_be_awaited_together_and_again() -> None:
         assert asyncio.run(main()) == ["a", "b", "a", "b"]
 
 
-def test_those_who_await_in_one_loop_are_woken_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    with story_in_session() as s:
+def test_coroutines_in_one_event_loop_share_one_wakeup_per_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scenario_in_session() as s:
 
         async def main() -> tuple[list[Any], int]:
             made = [s.note(what) for what in "abcd"]  # "a" travels alone
@@ -1018,8 +1020,8 @@ def test_those_who_await_in_one_loop_are_woken_together(monkeypatch: pytest.Monk
         assert asyncio.run(main()) == (["a", "b", "c", "d"], 2)
 
 
-def test_two_loops_may_await_one_result() -> None:
-    with story_in_session() as s:
+def test_two_event_loops_can_await_the_same_result() -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
 
         async def both() -> list[Any]:
@@ -1037,23 +1039,23 @@ async def awaiting(result: Result) -> Any:
     return await result
 
 
-def test_an_await_that_runs_out_says_whether_the_command_can_still_take_effect() -> None:
+def test_await_timeout_reports_whether_the_command_can_still_take_effect() -> None:
     async def known(result: Result) -> bool:
         with pytest.raises(CommandTimeout) as caught:
             await result
         return caught.value.outcome_known
 
-    with story() as s:
+    with scenario() as s:
         made = s.note("unsent", timeout_s=0.01)
         assert asyncio.run(known(made)) is True
-    with story_in_session() as s:
+    with scenario_in_session() as s:
         made = s.note("sent", timeout_s=0.01)
         s.next()
         assert asyncio.run(known(made)) is False
 
 
-def test_an_await_that_is_cancelled_leaves_the_command_on_its_way() -> None:
-    with story_in_session() as s:
+def test_cancelling_an_await_does_not_cancel_the_command() -> None:
+    with scenario_in_session() as s:
 
         async def main() -> Any:
             made = s.note("a")
@@ -1068,8 +1070,8 @@ def test_an_await_that_is_cancelled_leaves_the_command_on_its_way() -> None:
         assert asyncio.run(main()) == "a"
 
 
-def test_an_answer_that_comes_after_the_loop_was_closed_hurts_nobody() -> None:
-    with story_in_session() as s:
+def test_reply_arriving_after_the_event_loop_closed_is_still_delivered() -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
         loop = asyncio.new_event_loop()
         task = loop.create_task(awaiting(made))
@@ -1091,13 +1093,14 @@ def on_a_bad_network(seed: int, forgets: float = 0.0, **settings: Any) -> Iterat
     client = Client(group, config)
     try:
         yield group, client
-        assert client._pending_calls == client._pending_bytes == 0
+        with client._lock:  # an expired session fails its calls before it releases their capacity
+            assert client._pending_calls == client._pending_bytes == 0
     finally:
         client.close()
         group.end()
 
 
-def check_exactly_once_and_in_order(seed: int, patience: float = PATIENCE) -> None:
+def check_exactly_once_and_in_order(seed: int, wait_timeout: float = WAIT_TIMEOUT) -> None:
     """Let several threads write through one client.
 
     Each note must be there once, in its thread's order, with its answer.
@@ -1109,7 +1112,7 @@ def check_exactly_once_and_in_order(seed: int, patience: float = PATIENCE) -> No
         waits = thread % 2 == 0  # for each one before the next
         made = []
         for n in range(each):
-            result = client.command(encode_call("note", ((thread, n),), {}), patience, waits=waits)
+            result = client.command(encode_call("note", ((thread, n),), {}), wait_timeout, waits=waits)
             made.append((n, result))
             if waits:
                 result.result()
@@ -1122,7 +1125,7 @@ def check_exactly_once_and_in_order(seed: int, patience: float = PATIENCE) -> No
         for thread in range(threads):
             assert [n for writer, n in notes if writer == thread] == list(range(each)), "lost, doubled or overtaken"
         assert [(notes[place - 1], place) for _, place in answers] == answers, "an answer went to the wrong call"
-        read = client.query(encode_call("all", (), {}), patience)
+        read = client.query(encode_call("all", (), {}), wait_timeout)
         assert read.result() == notes
 
 
@@ -1131,12 +1134,14 @@ def test_on_a_bad_network_every_command_is_applied_once_and_in_order(seed: int) 
     check_exactly_once_and_in_order(seed)
 
 
-def check_forgotten_sessions(seed: int, patience: float = PATIENCE) -> None:
+def check_forgotten_sessions(seed: int, wait_timeout: float = WAIT_TIMEOUT) -> None:
     """The group sometimes forgets all sessions. An answered command was applied once, a failed one at most once."""
     threads, each = 4, 25
 
     def write(thread: int) -> list[tuple[Any, Result]]:
-        return [((thread, n), client.command(encode_call("note", ((thread, n),), {}), patience)) for n in range(each)]
+        return [
+            ((thread, n), client.command(encode_call("note", ((thread, n),), {}), wait_timeout)) for n in range(each)
+        ]
 
     def place(result: Result) -> int | None:
         with suppress(SessionExpired):
@@ -1156,16 +1161,16 @@ def check_forgotten_sessions(seed: int, patience: float = PATIENCE) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_a_forgotten_session_fails_is_applied_once_or_never(seed: int) -> None:
+def test_commands_are_applied_at_most_once_when_sessions_expire_randomly(seed: int) -> None:
     check_forgotten_sessions(seed)
 
 
-def test_many_threads_share_one_client() -> None:
-    with story(Scripted(react=serve)) as s:
+def test_threads_sharing_one_client_each_get_their_own_results() -> None:
+    with scenario(Scripted(react=serve)) as s:
         started = threading.Barrier(8)
 
         def work(thread: int) -> list[Any]:
-            started.wait(PATIENCE)
+            started.wait(WAIT_TIMEOUT)
             return [s.note((thread, n)).result() for n in range(50)]
 
         with ThreadPoolExecutor(8) as pool:
@@ -1178,29 +1183,29 @@ def test_many_threads_share_one_client() -> None:
 # --- queries that any node can answer ---------------------------------------------------------------------------------
 
 
-def look_stale(made: Story, what: Any, max_age: float = 1.0) -> Result:
-    return made.client.query(encode_call("look", (what,), {}), PATIENCE, Reads.of("stale", max_age))
+def look_stale(made: Scenario, what: Any, max_age: float = 1.0) -> Result:
+    return made.client.query(encode_call("look", (what,), {}), WAIT_TIMEOUT, Reads.of("stale", max_age))
 
 
 @pytest.mark.parametrize("fresh", NODES)
-def test_every_node_is_asked_before_a_read_is_too_stale(fresh: int) -> None:
+def test_stale_read_tries_every_node_until_it_finds_a_fresh_replica(fresh: int) -> None:
     """This also holds while no leader answers."""
 
     def react(call: Call) -> None:
         call.ok() if call.node == fresh else call.refuse(Status.TOO_STALE)
 
-    with story(Scripted(react=react)) as s:
+    with scenario(Scripted(react=react)) as s:
         assert [look_stale(s, number).result() for number in range(6)] == list(range(6))
 
 
-def test_a_read_is_too_stale_when_all_say_so() -> None:
-    with story(Scripted(react=lambda call: call.refuse(Status.TOO_STALE))) as s:
+def test_read_raises_too_stale_when_every_node_is_too_stale() -> None:
+    with scenario(Scripted(react=lambda call: call.refuse(Status.TOO_STALE))) as s:
         with pytest.raises(TooStale):
             look_stale(s, 1).result()
         assert {call.node for call in s.endpoints.seen} == set(NODES)
 
 
-def test_a_node_that_hangs_holds_up_no_read_that_others_can_answer() -> None:
+def test_stale_read_is_hedged_to_another_node_when_a_node_hangs() -> None:
     asked: list[int] = []
 
     def react(call: Call) -> None:
@@ -1208,13 +1213,13 @@ def test_a_node_that_hangs_holds_up_no_read_that_others_can_answer() -> None:
         if call.node != 2:
             call.ok()
 
-    with story(Scripted(react=react), hedge_after=0.001) as s:
+    with scenario(Scripted(react=react), hedge_after=0.001) as s:
         assert [look_stale(s, number).result() for number in range(9)] == list(range(9))
     assert asked.count(2) == 1, "then it is spared for a while"
 
 
-def test_a_node_that_says_who_leads_is_not_taken_for_one_that_hangs() -> None:
-    with story() as s:
+def test_not_leader_reply_does_not_mark_the_node_as_unresponsive() -> None:
+    with scenario() as s:
         result = look_stale(s, "x")
         first = s.next()
         first.not_leader(leader=3, term=7)
@@ -1223,15 +1228,15 @@ def test_a_node_that_says_who_leads_is_not_taken_for_one_that_hangs() -> None:
         assert first.node not in s.client._leader_tracker._avoid_until
 
 
-def test_lanes_of_queries_do_not_pile_up() -> None:
-    with story(Scripted(react=Call.ok)) as s:
+def test_number_of_query_queues_stays_bounded_when_each_read_has_its_own_staleness_limit() -> None:
+    with scenario(Scripted(react=Call.ok)) as s:
         for number in range(500):
             assert look_stale(s, number, 1.0 + number).result() == number
         assert len(s.client._queries) <= MAX_LANES
 
 
-def test_a_query_that_waits_for_room_is_repeated_although_idle_lanes_were_dropped_meanwhile() -> None:
-    with story(max_open_bytes=100) as s, ThreadPoolExecutor(1) as pool:
+def test_query_delayed_by_backpressure_is_still_retried_after_idle_queues_are_evicted() -> None:
+    with scenario(max_open_bytes=100) as s, ThreadPoolExecutor(1) as pool:
         look_stale(s, "under way")
         under_way = s.next()
         large = pool.submit(s.look, "x" * 100)
@@ -1243,14 +1248,14 @@ def test_a_query_that_waits_for_room_is_repeated_although_idle_lanes_were_droppe
         s.endpoints.react = None
         under_way.ok()
         sent_twice(s).ok()
-        assert large.result(PATIENCE).result() == "x" * 100
+        assert large.result(WAIT_TIMEOUT).result() == "x" * 100
 
 
 # --- its own thread ---------------------------------------------------------------------------------------------------
 
 
-def test_a_thread_that_could_not_be_started_is_started_by_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    with story(Scripted(react=serve)) as s:
+def test_background_thread_that_failed_to_start_is_started_by_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scenario(Scripted(react=serve)) as s:
 
         def full(self: threading.Thread) -> None:
             raise RuntimeError("can't start new thread")
@@ -1259,26 +1264,26 @@ def test_a_thread_that_could_not_be_started_is_started_by_the_next_call(monkeypa
             patch.setattr(threading.Thread, "start", full)
             with pytest.raises(RuntimeError):
                 s.note("lost")
-        assert s.note("found").result(PATIENCE) == "found"
+        assert s.note("found").result(WAIT_TIMEOUT) == "found"
 
 
 # --- a forked child ---------------------------------------------------------------------------------------------------
 
 
-def test_a_forked_child_is_told_to_connect_anew() -> None:
+def test_client_raises_in_a_forked_child_and_keeps_working_in_the_parent() -> None:
     """It has neither the client's thread nor its connections, and nobody there releases the client's lock."""
-    with story_in_session() as s:
+    with scenario_in_session() as s:
         held, let_go = threading.Event(), threading.Event()
 
         def hold() -> None:
             with s.client._lock:
                 held.set()
-                let_go.wait(PATIENCE)
+                let_go.wait(WAIT_TIMEOUT)
 
         holder = threading.Thread(target=hold)
         holder.start()
-        held.wait(PATIENCE)
-        pending = s.client._commands.current_packet.add(encode_call("note", ("open",), {}), PATIENCE)
+        held.wait(WAIT_TIMEOUT)
+        pending = s.client._commands.current_packet.add(encode_call("note", ("open",), {}), WAIT_TIMEOUT)
         pid = os.fork()
         if pid == 0:
             told = 0
@@ -1301,7 +1306,7 @@ def test_a_forked_child_is_told_to_connect_anew() -> None:
 
 def check_a_client_that_leaves_ends_its_session() -> None:
     """It says so once, and does not wait for an answer."""
-    with story_in_session() as s:
+    with scenario_in_session() as s:
         s.client.end_session_and_close()
         ending = s.next()
         assert ending.header == (SESSION, CLOSE_SESSION, 0)
@@ -1310,18 +1315,18 @@ def check_a_client_that_leaves_ends_its_session() -> None:
         assert s.endpoints.calls.empty()
 
 
-def test_a_client_that_leaves_ends_its_session() -> None:
+def test_graceful_close_sends_one_close_session_request() -> None:
     check_a_client_that_leaves_ends_its_session()
 
 
-def test_a_client_without_a_session_has_none_to_end() -> None:
-    with story() as s:
+def test_graceful_close_without_a_session_sends_nothing() -> None:
+    with scenario() as s:
         s.client.end_session_and_close()
         assert s.endpoints.calls.empty()
 
 
-def test_what_is_under_way_when_a_client_leaves_fails() -> None:
-    with story_in_session() as s:
+def test_graceful_close_fails_in_flight_calls_with_client_closed() -> None:
+    with scenario_in_session() as s:
         made = s.note("a")
         late = s.next()
         s.client.end_session_and_close()
@@ -1334,12 +1339,12 @@ def test_what_is_under_way_when_a_client_leaves_fails() -> None:
 # --- held, left and held again ----------------------------------------------------------------------------------------
 
 
-def test_a_client_that_lingers_is_held_again_with_its_session() -> None:
+def test_unreferenced_client_keeps_its_session_if_it_is_reused_within_the_grace_period() -> None:
     endpoints = Scripted()
-    client = Client(endpoints, ClientConfig(), linger_s=PATIENCE)
+    client = Client(endpoints, ClientConfig(), linger_s=WAIT_TIMEOUT)
     held = client.hold()
     assert client.hold() is held
-    s = Story(endpoints)
+    s = Scenario(endpoints)
     s.client = client
     first = s.note("first")
     s.open_session()
@@ -1361,7 +1366,7 @@ def check_a_client_that_nobody_held_for_its_time_leaves() -> None:
     endpoints = Scripted()
     client = Client(endpoints, ClientConfig(), linger_s=0.01)
     held = client.hold()
-    s = Story(endpoints)
+    s = Scenario(endpoints)
     s.client = client
     first = s.note("first")
     s.open_session()
@@ -1371,9 +1376,9 @@ def check_a_client_that_nobody_held_for_its_time_leaves() -> None:
     assert thread is not None
     del held
     assert s.next().header == (SESSION, CLOSE_SESSION, 0)
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
 
 
-def test_a_client_that_nobody_held_for_its_time_leaves() -> None:
+def test_unreferenced_client_closes_its_session_after_the_linger_time() -> None:
     check_a_client_that_nobody_held_for_its_time_leaves()

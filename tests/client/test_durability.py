@@ -18,7 +18,7 @@ from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration, 
 from rayraft.machine.archived_calls import ArchivedCall
 from rayraft.testing import Sandbox
 from tests.client.fake_archive import FakeArchive
-from tests.client.support import PATIENCE, story
+from tests.client.support import WAIT_TIMEOUT, scenario
 from tests.coordination.support import until
 from tests.spread.support import Spread, side_by_side
 
@@ -48,7 +48,7 @@ def start(sandbox: Sandbox, cls: type) -> tuple[Any, Any, FakeArchive]:
         [{"read": "follower"}, {"durability": "archive"}],
     ],
 )
-def test_invalid_options_are_rejected(sandbox: Sandbox, steps: list[dict[str, Any]]) -> None:
+def test_invalid_durability_options_raise_bad_configuration(sandbox: Sandbox, steps: list[dict[str, Any]]) -> None:
     kv: Any = sandbox.start(rayraft.KeyValue)
     for options in steps[:-1]:
         kv = kv.options(**options)
@@ -56,14 +56,14 @@ def test_invalid_options_are_rejected(sandbox: Sandbox, steps: list[dict[str, An
         kv.options(**steps[-1])
 
 
-def test_a_sandbox_accepts_the_option(sandbox: Sandbox) -> None:
+def test_sandbox_accepts_the_archive_durability_option(sandbox: Sandbox) -> None:
     kv: Any = sandbox.start(rayraft.KeyValue).options(durability="archive")
     kv.put("a", 1)
     assert kv.get("a") == 1
-    assert rayraft.watch(kv).next(PATIENCE).value == 1
+    assert rayraft.watch(kv).next(WAIT_TIMEOUT).value == 1
 
 
-def test_every_kind_of_command_is_enveloped(sandbox: Sandbox) -> None:
+def test_every_kind_of_command_is_sent_with_archive_durability(sandbox: Sandbox) -> None:
     _, kv, archive = start(sandbox, rayraft.KeyValue)
     traces: list[Any] = []
 
@@ -86,7 +86,7 @@ def test_every_kind_of_command_is_enveloped(sandbox: Sandbox) -> None:
     assert archive.commands(archived=False) == ["put"]
 
 
-def test_an_ordinary_pickle_does_not_mention_durability(sandbox: Sandbox) -> None:
+def test_pickle_of_a_default_handle_omits_the_durability_option(sandbox: Sandbox) -> None:
     ordinary, kv, _ = start(sandbox, rayraft.KeyValue)
     assert len(ordinary.__reduce__()[1]) == 3
     assert pickle.dumps(kv.options(durability="quorum")) == pickle.dumps(ordinary)
@@ -95,7 +95,7 @@ def test_an_ordinary_pickle_does_not_mention_durability(sandbox: Sandbox) -> Non
 # --- replies ----------------------------------------------------------------------------------------------------------
 
 
-def test_ordinary_calls_overtake_held_replies_and_later_calls_share_requests(sandbox: Sandbox) -> None:
+def test_stalled_archive_upload_delays_only_calls_with_archive_durability(sandbox: Sandbox) -> None:
     ordinary, kv, archive = start(sandbox, rayraft.KeyValue)
     kv.put("n", 0)
     archive.pause()
@@ -110,7 +110,7 @@ def test_ordinary_calls_overtake_held_replies_and_later_calls_share_requests(san
     assert len(archive.archived_requests) < 12
 
 
-def test_a_refusal_is_raised_and_a_later_attempt_works(sandbox: Sandbox) -> None:
+def test_calls_with_archive_durability_raise_until_archiving_is_enabled(sandbox: Sandbox) -> None:
     ordinary, kv, archive = start(sandbox, rayraft.KeyValue)
     kv.put("n", 1)
     changes = rayraft.watch(kv)
@@ -121,21 +121,21 @@ def test_a_refusal_is_raised_and_a_later_attempt_works(sandbox: Sandbox) -> None
     assert ordinary.get("n") == 1
     archive.resume()
     assert kv.increment("n") == 2
-    assert changes.next(PATIENCE).value == 2
+    assert changes.next(WAIT_TIMEOUT).value == 2
 
 
-def test_a_watch_resumes_after_a_refused_poll(sandbox: Sandbox) -> None:
+def test_watch_that_raised_while_archiving_was_disabled_resumes_once_it_is_enabled(sandbox: Sandbox) -> None:
     ordinary, coord, archive = start(sandbox, rayraft.Coordinator)
     archive.switch_off()
     changes = rayraft.Election(coord, "e").changes()
     with pytest.raises(BadConfiguration):
-        changes.next(PATIENCE)
+        changes.next(WAIT_TIMEOUT)
     archive.resume()
     with rayraft.Election(ordinary, "e").lead("me"):  # type: ignore[union-attr]
-        assert changes.next(PATIENCE).value[0] == "me"
+        assert changes.next(WAIT_TIMEOUT).value[0] == "me"
 
 
-def test_an_outage_is_the_cause_of_the_timeout_and_the_command_applies_once(sandbox: Sandbox) -> None:
+def test_command_timeout_during_an_object_store_outage_names_the_outage_as_its_cause(sandbox: Sandbox) -> None:
     ordinary, kv, archive = start(sandbox, rayraft.KeyValue)
     kv.put("n", 0)
     archive.go_down()
@@ -151,17 +151,17 @@ def test_an_outage_is_the_cause_of_the_timeout_and_the_command_applies_once(sand
 # --- lifetime ---------------------------------------------------------------------------------------------------------
 
 
-def test_the_archived_client_is_cached_and_closes_with_its_parent() -> None:
-    with story() as made:
+def test_closing_a_client_also_closes_its_cached_client_for_archive_durability() -> None:
+    with scenario() as made:
         sibling = archived_client(made.client)
         assert archived_client(made.client) is archived_client(sibling) is sibling
-        result = sibling.command(b"call", PATIENCE)
+        result = sibling.command(b"call", WAIT_TIMEOUT)
     with pytest.raises(ClientClosed):
         result.result()
     assert archived_client(made.client).closed
 
 
-def test_a_dropped_connection_stays_open_until_archived_calls_complete(sandbox: Sandbox) -> None:
+def test_unreferenced_client_stays_open_until_its_archive_durability_calls_complete(sandbox: Sandbox) -> None:
     ordinary, kv, archive = start(sandbox, rayraft.KeyValue)
     kv.put("n", 0)
     archive.pause()
@@ -191,7 +191,7 @@ class ArchivedSpread(Spread):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_calls_keep_their_durability_and_order_while_keys_move(seed: int) -> None:
+def test_calls_keep_their_order_and_archive_durability_during_resharding(seed: int) -> None:
     shards, people = ArchivedSpread(seed, 2), [f"person {number}" for number in range(8)]
     ordinary = shards.handle()
     diary = ordinary.options(durability="archive", in_parts=True)
@@ -220,7 +220,7 @@ def test_calls_keep_their_durability_and_order_while_keys_move(seed: int) -> Non
 # --- locks and queues -------------------------------------------------------------------------------------------------
 
 
-def test_a_grant_is_delivered_only_once_it_is_archived(sandbox: Sandbox) -> None:
+def test_lock_grant_is_delivered_only_after_it_is_archived(sandbox: Sandbox) -> None:
     ordinary, coord, archive = start(sandbox, rayraft.Coordinator)
     lock, archived_lock = rayraft.Lock(ordinary, "l"), rayraft.Lock(coord, "l")
     first: Any = lock.acquire()
@@ -233,10 +233,10 @@ def test_a_grant_is_delivered_only_once_it_is_archived(sandbox: Sandbox) -> None
     assert lock.locked()
     assert not second.done()
     archive.resume()
-    assert second.result(PATIENCE).token > first.token
+    assert second.result(WAIT_TIMEOUT).token > first.token
 
 
-def test_a_job_is_done_only_once_that_is_archived(sandbox: Sandbox) -> None:
+def test_marking_a_job_as_done_blocks_until_the_completion_is_archived(sandbox: Sandbox) -> None:
     _, coord, archive = start(sandbox, rayraft.Coordinator)
     jobs = rayraft.Queue(coord, "q")
     jobs.put_many([1, 2])
@@ -246,23 +246,23 @@ def test_a_job_is_done_only_once_that_is_archived(sandbox: Sandbox) -> None:
     archive.wait_until_holding(ArchivedCall.COMMAND)
     assert not done.done()
     archive.resume()
-    assert done.result(PATIENCE)
+    assert done.result(WAIT_TIMEOUT)
     assert jobs.get() == 2
     assert not archive.ordinary_requests
 
 
-def test_closing_either_handle_releases_the_locks_of_both(sandbox: Sandbox) -> None:
+def test_closing_an_archive_durability_handle_also_releases_locks_of_the_original_handle(sandbox: Sandbox) -> None:
     ordinary, coord, _ = start(sandbox, rayraft.Coordinator)
     held: list[Any] = [rayraft.Lock(ordinary, "a").acquire(), rayraft.Lock(coord, "b").acquire()]
     parent = ordinary._access.current_client
     coord.close()
     other = sandbox.connect("Coordinator")
-    assert all(rayraft.Lock(other, name).acquire(timeout=PATIENCE) for name in "ab")
+    assert all(rayraft.Lock(other, name).acquire(timeout=WAIT_TIMEOUT) for name in "ab")
     assert all(each.lost.is_set() for each in held)
     until(lambda: parent.closed and parent.archived_sibling.closed)
 
 
-def test_a_release_does_not_wait_for_an_outage_to_end(sandbox: Sandbox) -> None:
+def test_lock_release_does_not_block_during_an_archive_outage(sandbox: Sandbox) -> None:
     ordinary, coord, archive = start(sandbox, rayraft.Coordinator)
     held: Any = rayraft.Lock(coord, "l").acquire()
     client = coord._access.current_client
@@ -271,10 +271,10 @@ def test_a_release_does_not_wait_for_an_outage_to_end(sandbox: Sandbox) -> None:
         coord.withdraw.remote("nobody#1")
     until(lambda: client.node_errors.reasons)
     held.release()
-    assert rayraft.Lock(ordinary, "l").acquire(timeout=PATIENCE)
+    assert rayraft.Lock(ordinary, "l").acquire(timeout=WAIT_TIMEOUT)
 
 
-def test_a_lock_raises_a_refusal_and_works_later(sandbox: Sandbox) -> None:
+def test_lock_acquire_raises_while_archiving_is_off_and_works_once_it_is_on(sandbox: Sandbox) -> None:
     _, coord, archive = start(sandbox, rayraft.Coordinator)
     archive.switch_off()
     for _ in range(2):
@@ -285,7 +285,9 @@ def test_a_lock_raises_a_refusal_and_works_later(sandbox: Sandbox) -> None:
 
 
 @pytest.mark.parametrize("durability", ["quorum", "archive"])
-def test_fencing_fails_waiters_and_takes_locks_away(sandbox: Sandbox, durability: str) -> None:
+def test_blocked_calls_raise_archive_fenced_when_another_cluster_takes_over_the_archive(
+    sandbox: Sandbox, durability: str
+) -> None:
     ordinary, _, archive = start(sandbox, rayraft.Coordinator)
     coord = ordinary.options(durability=durability)
     lock, changes = rayraft.Lock(coord, "l"), rayraft.Election(coord, "e").changes()
@@ -293,8 +295,8 @@ def test_fencing_fails_waiters_and_takes_locks_away(sandbox: Sandbox, durability
     waiting = [run_in_thread(each) for each in (lock.acquire, rayraft.Queue(coord, "q").take, changes.next)]
     until(lock.waiting)
     archive.fence()
-    assert [type(each.exception(PATIENCE)) for each in waiting] == [ArchiveFenced] * 3
-    assert held.lost.wait(PATIENCE)
+    assert [type(each.exception(WAIT_TIMEOUT)) for each in waiting] == [ArchiveFenced] * 3
+    assert held.lost.wait(WAIT_TIMEOUT)
 
 
 # --- workflows --------------------------------------------------------------------------------------------------------
@@ -314,25 +316,25 @@ def parent(coord: Any) -> int:
     return int(rayraft.Flow(coord, "child", child, first).start().result())
 
 
-def test_the_flag_coexists_with_the_modules_trailer() -> None:
+def test_flagging_a_payload_for_archive_durability_keeps_the_hash_of_its_python_modules() -> None:
     for data in (b"pickle.", b"pickle.0123456789ab\0modules"):
         assert not is_flagged_as_archived(data)
         assert is_flagged_as_archived(flag_as_archived(data))
         assert modules_digest(flag_as_archived(data)) == modules_digest(data)
 
 
-def test_workers_archive_the_steps_of_a_run_and_its_children(sandbox: Sandbox) -> None:
+def test_workflow_steps_and_child_workflows_inherit_archive_durability(sandbox: Sandbox) -> None:
     ordinary, coord, archive = start(sandbox, rayraft.Coordinator)
     run = rayraft.Flow(coord, "parent", parent, ordinary).start()
     run.send(1)
-    assert run.result(PATIENCE) == 4
+    assert run.result(WAIT_TIMEOUT) == 4
     assert archive.commands(archived=True).count("end_run") == 2
     assert not {"record_step", "end_run", "read_in_run"} & {*archive.commands(archived=False)}
-    assert rayraft.Flow(ordinary, "ordinary", child, 1).start().result(PATIENCE) == 2
+    assert rayraft.Flow(ordinary, "ordinary", child, 1).start().result(WAIT_TIMEOUT) == 2
     assert "record_step" in archive.commands(archived=False)
 
 
-def test_a_worker_runs_no_step_before_its_grant_is_archived(sandbox: Sandbox) -> None:
+def test_worker_runs_no_step_until_its_workflow_assignment_is_archived(sandbox: Sandbox) -> None:
     ordinary, coord, archive = start(sandbox, rayraft.Coordinator)
     run = rayraft.Flow(coord, "run", child, 1).start(delay=60)
     archive.pause()
@@ -340,24 +342,24 @@ def test_a_worker_runs_no_step_before_its_grant_is_archived(sandbox: Sandbox) ->
     archive.wait_until_holding(ArchivedCall.QUERY)
     assert rayraft.Flow(ordinary, "run").status()["steps"] == 0
     archive.resume()
-    advancing.result(PATIENCE)
-    assert run.result(PATIENCE) == 2
+    advancing.result(WAIT_TIMEOUT)
+    assert run.result(WAIT_TIMEOUT) == 2
 
 
-def test_a_run_fails_once_if_the_group_has_lost_its_archive(sandbox: Sandbox) -> None:
+def test_workflow_fails_while_archiving_is_off_and_can_be_retried_later(sandbox: Sandbox) -> None:
     ordinary, coord, archive = start(sandbox, rayraft.Coordinator)
     rayraft.Flow(coord, "run", child, 1).start(delay=60)
     archive.switch_off()
     sandbox.advance(61)
     run = rayraft.Flow(ordinary, "run")
     with pytest.raises(rayraft.FlowStopped, match="has no archive now"):
-        run.result(PATIENCE)
+        run.result(WAIT_TIMEOUT)
     archive.resume()
     assert run.retry()
-    assert run.result(PATIENCE) == 2
+    assert run.result(WAIT_TIMEOUT) == 2
 
 
-def test_a_run_in_this_process_raises_when_the_group_is_fenced(sandbox: Sandbox) -> None:
+def test_workflow_raises_archive_fenced_when_another_cluster_takes_over_the_archive(sandbox: Sandbox) -> None:
     _, coord, archive = start(sandbox, rayraft.Coordinator)
     steps: list[int] = []
 

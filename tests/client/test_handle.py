@@ -15,66 +15,11 @@ import pytest
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.client.results import Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout
-from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import marked_methods
-from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import NEW_SESSION, Status, query_packet, reply
-from tests.client.support import PATIENCE, SESSION, Call, Scripted
-from tests.machine.support import Log
-
-METHODS = marked_methods(KeyValue)
-
-
-class Store:
-    """A group of one node without Raft. It serves a `KeyValue` within the call."""
-
-    name = "store"
-    commands = frozenset(name for name, mark in METHODS.items() if mark.is_command)
-    queries = frozenset(name for name, mark in METHODS.items() if not mark.is_command)
-    sealed = ObjectMachine(KeyValue).sealed
-
-    def __init__(self) -> None:
-        self.log = Log(ReplicatedMachine(ObjectMachine(KeyValue)))
-        self.endpoints = Scripted(react=self.serve)
-        self.entries = 0
-
-    def serve(self, call: Call) -> None:
-        if call.kind == "query":
-            call.done(reply(Status.OK, self.log.machine.machine.query(query_packet(call.data))))
-            return
-        self.entries += call.header.session != NEW_SESSION
-        [(_, answer)] = self.log.commit(call.data)
-        call.done(answer)
-
-    def operator(self) -> Store:
-        return self
-
-    def passed(self, config: ClientConfig) -> PassedStore:
-        return PassedStore(self.name)
-
-
-class PassedStore(Store):
-    """Looks at `STORES` only when it is used. That stands for what a process asks Ray."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    def __reduce__(self) -> tuple[type[PassedStore], tuple[str]]:
-        return PassedStore, (self.name,)
-
-    def access(self) -> ClientProvider:
-        return access_to(Client(STORES[self.name].endpoints))
-
-
-STORES: dict[str, Store] = {}
-
-
-def access_to(client: Client) -> ClientProvider:
-    return ClientProvider(lambda _: (client, client.hold()), client.config)
+from rayraft.machine.requests import NEW_SESSION, Status, reply
+from tests.client.support import SESSION, STORES, WAIT_TIMEOUT, Call, Scripted, Store, access_to
 
 
 def connect(name: str) -> Handle:
@@ -96,14 +41,14 @@ def handle(store: Store) -> Iterator[Handle]:
     made.close()
 
 
-def test_methods_of_the_class_are_methods_of_the_handle(handle: Handle) -> None:
+def test_methods_of_the_replicated_class_can_be_called_on_its_handle(handle: Handle) -> None:
     assert handle.put("k", value=1) is None
     assert handle.increment("k", by=2) == 3
     assert handle.get("k") == 3
     assert handle.get.remote("k").result() == 3
 
 
-def test_an_exception_of_a_command_is_raised_where_its_result_is_asked_for(handle: Handle) -> None:
+def test_command_exception_is_raised_when_its_result_is_retrieved(handle: Handle) -> None:
     handle.put("k", "text")
     failing = handle.increment.remote("k")
     with pytest.raises(TypeError):
@@ -112,7 +57,7 @@ def test_an_exception_of_a_command_is_raised_where_its_result_is_asked_for(handl
         handle.increment("k")
 
 
-def test_an_unknown_method_is_named_with_those_there_are(handle: Handle) -> None:
+def test_unknown_method_error_lists_the_available_methods(handle: Handle) -> None:
     with pytest.raises(
         AttributeError, match=r"'store' has no command or query 'putt' \(it has: .*put, put_if, put_many"
     ):
@@ -121,17 +66,17 @@ def test_an_unknown_method_is_named_with_those_there_are(handle: Handle) -> None
     assert not hasattr(handle, "__len__")
 
 
-def test_dir_shows_what_can_be_called(handle: Handle) -> None:
+def test_dir_lists_commands_queries_and_handle_methods(handle: Handle) -> None:
     assert {"put", "get", "scan", "batch", "options"} <= set(dir(handle))
 
 
-def test_the_handle_says_what_it_is(handle: Handle, store: Store) -> None:
+def test_handle_exposes_its_group_through_repr_name_and_cluster(handle: Handle, store: Store) -> None:
     assert repr(handle) == "<rayraft handle of 'store'>"
     assert handle.name == "store"
     assert handle.cluster is store
 
 
-def test_a_handle_pickles_into_one_of_the_same_group_with_the_same_options(handle: Handle) -> None:
+def test_unpickled_handle_keeps_its_group_and_options(handle: Handle) -> None:
     handle.put("k", 1)
     other = pickle.loads(pickle.dumps(handle.options(timeout_s=3)))
     assert other.get("k") == 1
@@ -140,18 +85,18 @@ def test_a_handle_pickles_into_one_of_the_same_group_with_the_same_options(handl
     assert handle.get("k") == 1, "closing one does not close the other"
 
 
-def test_a_handle_can_be_copied_before_it_is_complete() -> None:
+def test_getattr_on_an_uninitialized_handle_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="_client"):
         object.__new__(Handle).__getattr__("_client")
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), "3"])
-def test_a_timeout_that_is_none_is_refused(handle: Handle, timeout_s: Any) -> None:
+def test_timeout_that_is_not_a_positive_number_is_rejected(handle: Handle, timeout_s: Any) -> None:
     with pytest.raises(BadConfiguration, match="timeout_s"):
         handle.options(timeout_s=timeout_s)
 
 
-def test_options_change_the_deadline_of_every_call(store: Store) -> None:
+def test_timeout_option_of_a_handle_applies_to_both_commands_and_queries(store: Store) -> None:
     silent = Handle(access_to(Client(Scripted(react=lambda call: None), ClientConfig())), store).options(timeout_s=0.01)
     with pytest.raises(CommandTimeout) as caught:
         silent.put("k", 1)
@@ -163,7 +108,7 @@ def test_options_change_the_deadline_of_every_call(store: Store) -> None:
         silent.put("k", 1)
 
 
-def test_an_argument_that_can_not_travel_is_refused_and_the_handle_goes_on(handle: Handle) -> None:
+def test_unpicklable_argument_is_rejected_and_the_handle_stays_usable(handle: Handle) -> None:
     with pytest.raises(BadCall, match=r"put\(\)"):
         handle.put("k", (n for n in range(3)))
     assert handle.count() == 0
@@ -172,7 +117,7 @@ def test_an_argument_that_can_not_travel_is_refused_and_the_handle_goes_on(handl
 # --- batches ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_batch_is_one_entry_with_its_results_in_order(handle: Handle, store: Store) -> None:
+def test_batch_is_one_log_entry_and_returns_results_in_order(handle: Handle, store: Store) -> None:
     with handle.batch() as batch:
         batch.put("a", 1)
         increments = [batch.increment("a") for _ in range(3)]
@@ -216,7 +161,7 @@ def test_one_failing_command_of_a_batch_does_not_stop_the_others(handle: Handle)
     assert handle.get("b") == 2
 
 
-def test_a_batch_takes_commands_only_and_only_before_it_was_sent(handle: Handle) -> None:
+def test_batch_rejects_queries_and_calls_added_after_it_was_sent(handle: Handle) -> None:
     with handle.batch() as batch:
         put = batch.put
         with pytest.raises(BadCall, match="get is a query"):
@@ -260,17 +205,17 @@ def check_a_batch_that_runs_out_of_time_has_no_effect_later(store: Store) -> Non
     opening = store.endpoints.calls.get(timeout=30)
     store.endpoints.react = store.serve
     store.serve(opening)
-    patient = handle.options(timeout_s=30)
-    patient.put("c", 3)
-    assert patient.scan() == [("c", 3)]
+    longer_timeout = handle.options(timeout_s=30)
+    longer_timeout.put("c", 3)
+    assert longer_timeout.scan() == [("c", 3)]
     handle.close()
 
 
-def test_a_batch_that_runs_out_of_time_has_no_effect_later(store: Store) -> None:
+def test_batch_that_times_out_before_being_sent_is_never_applied(store: Store) -> None:
     check_a_batch_that_runs_out_of_time_has_no_effect_later(store)
 
 
-def test_a_batch_of_which_the_answer_is_late_may_still_take_effect(store: Store) -> None:
+def test_batch_that_times_out_after_being_sent_may_still_be_applied(store: Store) -> None:
     late: list[Call] = []
 
     def keep(call: Call) -> None:
@@ -292,7 +237,7 @@ def test_a_batch_of_which_the_answer_is_late_may_still_take_effect(store: Store)
     handle.close()
 
 
-def test_a_copy_of_a_handle_is_a_handle(handle: Handle) -> None:
+def test_copied_handle_reaches_the_same_group(handle: Handle) -> None:
     handle.put("k", 1)
     assert copy.copy(handle).get("k") == 1
 
@@ -313,16 +258,16 @@ def check_a_dropped_handle_ends_its_client(store: Store) -> None:
     thread = thread_of(handle)
     del handle
     gc.collect()
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
 
 
-def test_a_dropped_handle_ends_its_client(store: Store) -> None:
+def test_garbage_collected_handle_stops_its_client_thread(store: Store) -> None:
     check_a_dropped_handle_ends_its_client(store)
 
 
 @pytest.mark.parametrize("part", ["put", "options", "batch"])
-def test_a_client_lives_as_long_as_something_that_it_can_be_called_through(store: Store, part: str) -> None:
+def test_client_stays_open_while_any_object_obtained_from_its_handle_is_referenced(store: Store, part: str) -> None:
     handle = connect("store")
     handle.put("k", 1)
     thread = thread_of(handle)
@@ -346,7 +291,7 @@ def test_a_client_lives_as_long_as_something_that_it_can_be_called_through(store
         assert batch.results == [None]
         del batch
     gc.collect()
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
 
 
@@ -357,15 +302,15 @@ def check_calls_of_a_dropped_handle_are_answered() -> None:
     thread = thread_of(handle)
     del handle
     gc.collect()
-    opening = endpoints.calls.get(timeout=PATIENCE)
+    opening = endpoints.calls.get(timeout=WAIT_TIMEOUT)
     opening.done(reply(Status.OK, SESSION.to_bytes(8, "little")))
-    endpoints.calls.get(timeout=PATIENCE).ok()
-    assert result.result(timeout_s=PATIENCE) == "k"
-    thread.join(PATIENCE)
+    endpoints.calls.get(timeout=WAIT_TIMEOUT).ok()
+    assert result.result(timeout_s=WAIT_TIMEOUT) == "k"
+    thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
 
 
-def test_calls_of_a_dropped_handle_are_answered() -> None:
+def test_pending_calls_complete_after_their_handle_is_garbage_collected() -> None:
     check_calls_of_a_dropped_handle_are_answered()
 
 
@@ -380,13 +325,13 @@ def check_a_dropped_handle_of_a_group_that_is_gone_ends_its_client() -> None:
     result, thread = handle.put.remote("k", 1), thread_of(handle)
     del handle
     gc.collect()
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
     with pytest.raises(ClientClosed, match="dropped"):
         result.result()
 
 
-def test_a_dropped_handle_of_a_group_that_is_gone_ends_its_client() -> None:
+def test_garbage_collected_handle_stops_retrying_an_unreachable_group() -> None:
     check_a_dropped_handle_of_a_group_that_is_gone_ends_its_client()
 
 
@@ -403,11 +348,11 @@ def check_a_client_goes_on_while_somebody_waits(wait: Callable[[Result], Any]) -
     del handle
     gc.collect()
     for _ in range(50):  # each is tried again after 2 ms and more
-        endpoints.calls.get(timeout=PATIENCE).fail()
-    endpoints.calls.get(timeout=PATIENCE).done(reply(Status.OK, SESSION.to_bytes(8, "little")))
-    endpoints.calls.get(timeout=PATIENCE).ok()
-    assert outcomes.get(timeout=PATIENCE) == "k"
-    thread.join(PATIENCE)
+        endpoints.calls.get(timeout=WAIT_TIMEOUT).fail()
+    endpoints.calls.get(timeout=WAIT_TIMEOUT).done(reply(Status.OK, SESSION.to_bytes(8, "little")))
+    endpoints.calls.get(timeout=WAIT_TIMEOUT).ok()
+    assert outcomes.get(timeout=WAIT_TIMEOUT) == "k"
+    thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
 
 
@@ -419,18 +364,18 @@ def outcome_of(call: Callable[[], Any]) -> Any:
 
 
 def wait_in_a_thread(result: Result) -> Any:
-    return result.result(timeout_s=PATIENCE)
+    return result.result(timeout_s=WAIT_TIMEOUT)
 
 
 def wait_in_an_event_loop(result: Result) -> Any:
     async def wait() -> Any:
-        return await Result(result._packet, result._position, PATIENCE)
+        return await Result(result._packet, result._position, WAIT_TIMEOUT)
 
     return asyncio.run(wait())
 
 
 @pytest.mark.parametrize("wait", [wait_in_a_thread, wait_in_an_event_loop])
-def test_a_client_goes_on_while_somebody_waits(wait: Callable[[Result], Any]) -> None:
+def test_client_of_a_dropped_handle_keeps_retrying_while_a_caller_waits(wait: Callable[[Result], Any]) -> None:
     check_a_client_goes_on_while_somebody_waits(wait)
 
 
@@ -439,12 +384,12 @@ def check_a_coroutine_that_gave_up_is_not_waited_for() -> None:
     result, thread = handle.put.remote("k", 1), thread_of(handle)
 
     async def give_up() -> None:
-        impatient = asyncio.ensure_future(wait_long())
+        waiter = asyncio.ensure_future(wait_long())
         await asyncio.sleep(0)  # it waits now
         assert result._packet.waiter_count == 1
-        impatient.cancel()
+        waiter.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await impatient
+            await waiter
 
     async def wait_long() -> None:
         await Result(result._packet, result._position, float("inf"))
@@ -453,17 +398,17 @@ def check_a_coroutine_that_gave_up_is_not_waited_for() -> None:
     assert result._packet.waiter_count == 0
     del handle
     gc.collect()
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
 
 
-def test_a_coroutine_that_gave_up_is_not_waited_for() -> None:
+def test_cancelled_coroutine_does_not_keep_the_client_alive() -> None:
     check_a_coroutine_that_gave_up_is_not_waited_for()
 
 
 @pytest.mark.parametrize(
     "wrong", [{"read": "quick"}, {"read": "stale"}, {"read": "lease", "max_staleness_s": 1}, {"max_staleness_s": 0}]
 )
-def test_a_way_of_reading_that_makes_no_sense_is_refused(handle: Handle, wrong: dict[str, Any]) -> None:
+def test_invalid_read_consistency_options_are_rejected(handle: Handle, wrong: dict[str, Any]) -> None:
     with pytest.raises(BadConfiguration, match=r"read must be one of|max_staleness_s"):
         handle.options(**wrong)

@@ -18,8 +18,7 @@ from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import ClientProvider, Handle
 from rayraft.errors import BadCall, BadConfiguration
-from tests.client.support import Scripted
-from tests.client.test_handle import Store, access_to
+from tests.client.support import Scripted, Store, access_to
 
 
 @pytest.fixture
@@ -36,7 +35,7 @@ def handle() -> Iterator[Handle]:
         (lambda result: result.get(), r"has no attribute 'get': use result\.result\(timeout_s=\.\.\.\)"),
         (lambda result: result.exception(), r"has no attribute 'exception': use result\.result\("),
         (lambda result: result(timeout=5), r"result\.result\(timeout_s=\.\.\.\)"),
-        (lambda result: result.result(timeout=5), r"result\(timeout_s=5\)"),
+        (lambda result: result.result(5, timeout=5), "two names for the same option"),
         (lambda result: futures.wait([result]), r"\[result\.result\(\) for result in results\]"),
         (lambda result: list(futures.as_completed([result])), r"\[result\.result\(\) for result in results\]"),
         pytest.param(
@@ -47,12 +46,14 @@ def handle() -> Iterator[Handle]:
         (pickle.dumps, "pass on the value instead"),
     ],
 )
-def test_a_result_says_how_to_wait_for_it(handle: Handle, wrong: Callable[[Any], Any], says: str) -> None:
+def test_using_a_result_like_a_future_raises_an_error_that_shows_the_correct_usage(
+    handle: Handle, wrong: Callable[[Any], Any], says: str
+) -> None:
     with pytest.raises((AttributeError, TypeError), match=says):
         wrong(handle.put.remote("k", 1))
 
 
-def test_a_result_is_shown_with_how_to_wait_for_it(handle: Handle) -> None:
+def test_result_repr_shows_its_state_and_how_to_get_the_value(handle: Handle) -> None:
     """Ray's error shows the class of an object given to `ray.get`, and the value of one in a list."""
     result = handle.put.remote("k", 1)
     assert "result.result(timeout_s=...)" in f"{type(result)}"
@@ -63,7 +64,7 @@ def test_a_result_is_shown_with_how_to_wait_for_it(handle: Handle) -> None:
     waiting.close()
 
 
-def test_the_value_of_a_call_that_waits_is_not_awaited(handle: Handle) -> None:
+def test_awaiting_a_blocking_call_raises_before_the_command_is_sent(handle: Handle) -> None:
     """The error comes before the call is sent. Otherwise a user who tries again would run the command twice."""
 
     async def awaits(*arguments: Any) -> None:
@@ -78,7 +79,7 @@ def test_the_value_of_a_call_that_waits_is_not_awaited(handle: Handle) -> None:
     assert handle.get("n") is None
 
 
-def test_to_wait_in_a_coroutine_works(handle: Handle) -> None:
+def test_blocking_and_awaited_calls_both_work_inside_a_coroutine(handle: Handle) -> None:
     """The cells of a notebook, too, run in an event loop."""
 
     async def mixed() -> tuple[Any, ...]:
@@ -99,31 +100,31 @@ def test_to_wait_in_a_coroutine_works(handle: Handle) -> None:
         lambda handle: {**handle},
     ],
 )
-def test_a_handle_is_no_container(handle: Handle, wrong: Callable[[Any], Any]) -> None:
+def test_indexing_or_iterating_a_handle_raises_with_a_hint(handle: Handle, wrong: Callable[[Any], Any]) -> None:
     with pytest.raises(TypeError, match=r"neither indexed nor iterated: call a query .*get, .*scan|not a mapping"):
         wrong(handle)
 
 
-def test_an_attribute_is_not_set_in_silence(handle: Handle) -> None:
+def test_setting_an_attribute_on_a_handle_raises_with_a_hint(handle: Handle) -> None:
     with pytest.raises(AttributeError, match=r"write a method decorated with @rayraft.command that sets self\.balance"):
         handle.balance = 3
 
 
-def test_a_method_may_be_replaced_by_a_test(handle: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handle_method_can_be_monkeypatched(handle: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(handle, "get", lambda key: "another")
         assert handle.get("k") == "another"
     assert handle.get("k") is None
 
 
-def test_a_method_that_is_not_called_says_how_to(handle: Handle) -> None:
+def test_calling_options_on_a_method_raises_with_a_hint_to_call_it_on_the_handle(handle: Handle) -> None:
     assert f"{handle.get}" == "<rayraft method get: call get(...) or get.remote(...)>"
     with pytest.raises(AttributeError, match=r"handle\.options\(timeout_s=\.\.\.\)\.get\(\.\.\.\)"):
         handle.get.options(timeout_s=3)
     assert copy.copy(handle.get)("k") is None
 
 
-def test_a_call_above_the_limit_names_the_setting_and_a_value_that_is_enough() -> None:
+def test_oversized_call_error_suggests_a_sufficient_max_call_bytes() -> None:
     client = Client(Scripted())
     large = Handle(ClientProvider(lambda _: (client, client.hold()), client.config), Store())
     with pytest.raises(BadCall, match=r"take 17825\d+ bytes.*ClientConfig\(max_call_bytes=33554432\)"):
@@ -140,20 +141,18 @@ def test_a_call_above_the_limit_names_the_setting_and_a_value_that_is_enough() -
         ({"max_staleness_s": "1"}, "a number of seconds above 0, not '1'"),
     ],
 )
-def test_a_way_to_read_that_is_refused_is_told_from_what_is_right(
-    handle: Handle, wrong: dict[str, Any], says: str
-) -> None:
+def test_invalid_read_option_error_explains_the_valid_values(handle: Handle, wrong: dict[str, Any], says: str) -> None:
     with pytest.raises(BadConfiguration, match=says):
         handle.options(**wrong)
 
 
 @pytest.mark.parametrize("wrong", ["32 MB", -1, None, float("nan")])
-def test_a_setting_that_is_no_number_is_named(wrong: Any) -> None:
+def test_negative_or_non_numeric_setting_raises_an_error_that_names_it(wrong: Any) -> None:
     with pytest.raises(BadConfiguration, match=r"ClientConfig\.max_call_bytes must be a non-negative number, not"):
         ClientConfig(max_call_bytes=wrong)
 
 
-def test_what_was_collected_and_never_sent_is_told(handle: Handle, caplog: pytest.LogCaptureFixture) -> None:
+def test_garbage_collecting_an_unsent_batch_logs_a_warning(handle: Handle, caplog: pytest.LogCaptureFixture) -> None:
     batch = handle.batch()
     result = batch.put("k", 1)
     with pytest.raises(BadCall, match="when its with block ends"):
@@ -163,7 +162,7 @@ def test_what_was_collected_and_never_sent_is_told(handle: Handle, caplog: pytes
     assert "a batch of 1 commands was not sent: write `with handle.batch() as batch:`" in caplog.text
 
 
-def test_a_batch_whose_block_raised_has_no_results_to_wait_for(
+def test_reading_a_result_raises_bad_call_if_an_exception_aborted_its_batch(
     handle: Handle, caplog: pytest.LogCaptureFixture
 ) -> None:
     with suppress(KeyError), handle.batch() as batch:

@@ -13,7 +13,7 @@ from rayraft.client.identity import has_exited, host_of
 NAME = "import rayraft.client.identity as i; print(i.this_process(), flush=True); input()"
 
 
-def test_a_process_has_ended_when_it_has() -> None:
+def test_has_exited_is_true_for_a_killed_process_even_before_it_is_reaped() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", NAME], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as child:
@@ -26,7 +26,7 @@ def test_a_process_has_ended_when_it_has() -> None:
     assert has_exited(name) is True
 
 
-def test_a_process_goes_on_without_its_first_thread() -> None:
+def test_has_exited_is_false_if_only_the_main_thread_has_exited() -> None:
     """The system lists such a process as a zombie."""
     rest = "import ctypes, sys, threading; threading.Thread(target=sys.stdin.read).start(); "
     code = rest + "import rayraft.client.identity as i; print(i.this_process(), flush=True); "
@@ -42,7 +42,7 @@ def test_a_process_goes_on_without_its_first_thread() -> None:
         child.kill()
 
 
-def test_another_process_of_the_same_number_is_another_one() -> None:
+def test_has_exited_is_true_if_the_pid_was_reused() -> None:
     me = rayraft.this_process()
     assert has_exited(me) is False
     host, number, mark = me.split("/")
@@ -50,7 +50,7 @@ def test_another_process_of_the_same_number_is_another_one() -> None:
     assert has_exited(f"{host}/{number}/{mark}0") is True
 
 
-def test_nobody_knows_the_processes_of_other_machines() -> None:
+def test_has_exited_is_none_for_a_process_on_another_machine() -> None:
     host, number, mark = rayraft.this_process().split("/")
     assert has_exited(f"{host}/{number}/{'0' * len(mark)}") is None
     assert has_exited("ann") is None

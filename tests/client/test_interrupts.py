@@ -19,7 +19,8 @@ from rayraft.client import client, coalescing, lane, pipeline, results
 from rayraft.client.results import Packet, Result
 from rayraft.errors import CommandTimeout, SessionExpired
 from rayraft.machine.requests import Status, reply
-from tests.client.support import PATIENCE, SESSION, Call, Scripted, Story, story
+from tests.client.support import SESSION, WAIT_TIMEOUT, Call, Scenario, Scripted, scenario
+from tests.support import until
 
 # Python checks for signals after calls and at the ends of loops, not at these lines or when it leaves their blocks.
 BLOCKS = ("try:", "with ")
@@ -66,12 +67,12 @@ def serve(call: Call) -> None:
         call.ok()
 
 
-def start_thread(made: Story) -> None:
+def start_thread(made: Scenario) -> None:
     with made.client._lock:
         made.client._start_thread()
 
 
-def works(made: Story) -> None:
+def works(made: Scenario) -> None:
     """Check that the client answers new calls, and that no earlier call is left open."""
     assert made.note("after").result() == "after"
     assert made.look("after").result() == "after"
@@ -82,10 +83,10 @@ def works(made: Story) -> None:
 
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("fresh", [True, False])
-def test_a_call_interrupted_anywhere(fresh: bool, waits: bool) -> None:
+def test_ctrl_c_at_any_line_of_a_call_leaves_the_client_usable(fresh: bool, waits: bool) -> None:
     """The answer comes within the call, so the same thread sends, takes the answer and hands it out."""
     for line in count(1):
-        with story(Scripted(react=serve)) as made:
+        with scenario(Scripted(react=serve)) as made:
             start_thread(made)
             if not fresh:
                 made.note("first").result()
@@ -96,10 +97,10 @@ def test_a_call_interrupted_anywhere(fresh: bool, waits: bool) -> None:
             works(made)
 
 
-def test_a_call_interrupted_while_others_wait() -> None:
+def test_ctrl_c_during_a_call_neither_loses_nor_duplicates_queued_calls() -> None:
     """Packets wait behind a request, and this call causes them to be sent. Each must be sent once, and all answered."""
     for line in count(1):
-        with story(packet_calls=2, request_bytes=1 << 20) as made:
+        with scenario(packet_calls=2, request_bytes=1 << 20) as made:
             start_thread(made)
             first = made.note("first")
             made.open_session()
@@ -113,8 +114,8 @@ def test_a_call_interrupted_while_others_wait() -> None:
             blocking.ok()
             while not made.endpoints.calls.empty():
                 made.next().ok()
-            assert held.result(PATIENCE) == "held"
-            assert [other.result(PATIENCE) for other in others] == [0]
+            assert held.result(WAIT_TIMEOUT) == "held"
+            assert [other.result(WAIT_TIMEOUT) for other in others] == [0]
             works(made)
             sent = [content for call in made.endpoints.seen[1:] if call.kind == "submit" for content in call.contents]
             assert sorted(map(str, sent)) == sorted(set(map(str, sent))), "none was sent twice"
@@ -143,32 +144,35 @@ class Forgetful:
         else:
             call.ok()
 
+    def attempts_of(self, call: Call) -> list[Call]:
+        return [each for each in self.held if each.header.number == call.header.number]
+
     def forget(self) -> None:
         self.session += 1
         self.holds = False
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_news_of_a_forgotten_session_interrupted_anywhere(again: bool) -> None:
+def test_ctrl_c_while_handling_session_expiry_leaves_no_call_hanging(again: bool) -> None:
     """Each request under way is either sent once more or fails. All its callers must learn which."""
     for line in count(1):
         group = Forgetful()
-        with story(Scripted(react=group.react), window=2, attempt_timeout=0.05) as made:
+        with scenario(Scripted(react=group.react), window=2, attempt_timeout=0.05) as made:
             start_thread(made)
             assert made.note("first").result() == "first"
             group.holds = True
             under_way = [made.note(number) for number in range(2)]
-            news = group.held[0]
+            first = group.held[0]
             if again:
-                news.fail()
-                while len(group.held) < 3:
-                    threading.Event().wait(0.001)
-                news = group.held[2]
-            group.forget()
-            gone = interrupted_at(line, lambda news=news: news.refuse(Status.SESSION_EXPIRED))
+                first.fail()
+                until(lambda group=group, first=first: len(group.attempts_of(first)) > 1)
+            with made.client._lock:  # only the latest attempt counts, so the client's thread must not make another
+                latest = group.attempts_of(first)[-1]
+                group.forget()
+                gone = interrupted_at(line, lambda latest=latest: latest.refuse(Status.SESSION_EXPIRED))
             for number, result in enumerate(under_way):
                 with suppress(SessionExpired):  # the outcome of an attempt that timed out is unknown
-                    assert result.result(PATIENCE) == number
+                    assert result.result(WAIT_TIMEOUT) == number
             works(made)
             if not gone:
                 assert line > 15
@@ -177,20 +181,20 @@ def test_news_of_a_forgotten_session_interrupted_anywhere(again: bool) -> None:
 
 def test_requests_that_were_sent_once_and_refused_are_retried_in_the_new_session() -> None:
     group = Forgetful()
-    with story(Scripted(react=group.react), window=2, attempt_timeout=10 * PATIENCE) as made:
+    with scenario(Scripted(react=group.react), window=2, attempt_timeout=10 * WAIT_TIMEOUT) as made:
         start_thread(made)
         assert made.note("first").result() == "first"
         group.holds = True
         under_way = [made.note(number) for number in range(2)]
         group.forget()
         group.held[0].refuse(Status.SESSION_EXPIRED)
-        assert [result.result(PATIENCE) for result in under_way] == [0, 1]
+        assert [result.result(WAIT_TIMEOUT) for result in under_way] == [0, 1]
 
 
-def test_a_session_may_be_found_forgotten_within_the_call() -> None:
+def test_call_is_retried_in_a_new_session_if_expiry_is_reported_while_it_is_being_sent() -> None:
     """Nothing more is sent in this session, and the next one begins with its first number."""
     group = Forgetful()
-    with story(Scripted(react=group.react)) as made:
+    with scenario(Scripted(react=group.react)) as made:
         assert made.note("first").result() == "first"
         for what in "abc":
             group.forget()
@@ -200,7 +204,7 @@ def test_a_session_may_be_found_forgotten_within_the_call() -> None:
         works(made)
 
 
-def two_in_a_packet(made: Story) -> tuple[Result, Result, Call]:
+def two_in_a_packet(made: Scenario) -> tuple[Result, Result, Call]:
     """Return two results that will come together, behind a request that is under way."""
     first = made.note("first")
     made.open_session()
@@ -213,7 +217,7 @@ def two_in_a_packet(made: Story) -> tuple[Result, Result, Call]:
     return mine, theirs, under_way
 
 
-def answer(made: Story, under_way: Call, packet: Packet, waiting: int) -> None:
+def answer(made: Scenario, under_way: Call, packet: Packet, waiting: int) -> None:
     """Once so many wait for the packet."""
     deadline = time.monotonic() + 1.0
     while packet.waiter_count < waiting and time.monotonic() < deadline:
@@ -222,24 +226,24 @@ def answer(made: Story, under_way: Call, packet: Packet, waiting: int) -> None:
     made.next().ok()
 
 
-def patiently(result: Result, timeout_s: float) -> Any:
+def result_or_none(result: Result, timeout_s: float) -> Any:
     with suppress(CommandTimeout):
         return result.result(timeout_s)
 
 
 @pytest.mark.parametrize("answered", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_wait_interrupted_anywhere_keeps_nobody_else_waiting(answered: bool) -> None:
+def test_ctrl_c_at_any_line_of_a_wait_does_not_block_other_waiters(answered: bool) -> None:
     """Two callers share a packet. One is interrupted when it should wake the other, before the answer or during it."""
     for line in count(1):
-        with story(window=1, attempt_timeout=PATIENCE) as made, ThreadPoolExecutor(2) as others:
+        with scenario(window=1, attempt_timeout=WAIT_TIMEOUT) as made, ThreadPoolExecutor(2) as others:
             mine, theirs, under_way = two_in_a_packet(made)
             if answered:
-                waiting = others.submit(patiently, theirs, PATIENCE / 2)
+                waiting = others.submit(result_or_none, theirs, WAIT_TIMEOUT / 2)
                 answering = others.submit(answer, made, under_way, mine._packet, 2)
-                gone = interrupted_at(line, lambda mine=mine: patiently(mine, PATIENCE))
+                gone = interrupted_at(line, lambda mine=mine: result_or_none(mine, WAIT_TIMEOUT))
             else:
-                gone = interrupted_at(line, lambda mine=mine: patiently(mine, 0.01))
-                waiting = others.submit(patiently, theirs, PATIENCE / 2)
+                gone = interrupted_at(line, lambda mine=mine: result_or_none(mine, 0.01))
+                waiting = others.submit(result_or_none, theirs, WAIT_TIMEOUT / 2)
                 answering = others.submit(answer, made, under_way, mine._packet, 1)
             answering.result()
             assert waiting.result() == "theirs"

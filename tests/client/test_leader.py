@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from rayraft.client.leader import MAX_WATCH_BACKOFF, REFRESH_DELAY_SECONDS, WATCH_RETRY_SECONDS, LeaderTracker, View
 from rayraft.client.pipeline import MIN_TRANSFER_BYTES_PER_SECOND
-from tests.client.support import NODES, Scripted, story_in_session
+from tests.client.support import NODES, Scripted, scenario_in_session
 
 numbers = st.integers(0, 2**64 - 1)
 
@@ -37,12 +37,12 @@ def tracker() -> tuple[LeaderTracker, Growing]:
 
 
 @given(numbers, numbers, st.lists(numbers, max_size=9))
-def test_a_view_arrives_as_it_was(term: int, leader: int, members: list[int]) -> None:
+def test_leader_and_membership_view_round_trips_through_encoding(term: int, leader: int, members: list[int]) -> None:
     view = View(term, leader, tuple(members))
     assert View.decode(view.encode()) == view
 
 
-def test_a_member_that_is_new_is_looked_up_at_once_and_not_when_it_leads() -> None:
+def test_client_looks_up_the_address_of_a_new_member_as_soon_as_it_learns_of_the_member() -> None:
     """When it leads, Ray's head may be away, and only the head knows where the node is."""
     found, endpoints = tracker()
     assert found.on_watch_response(NODES[0], View(3, NODES[1], (*NODES, 99)).encode(), now=1.0)
@@ -50,7 +50,7 @@ def test_a_member_that_is_new_is_looked_up_at_once_and_not_when_it_leads() -> No
     assert found.leader == NODES[1]
 
 
-def test_after_a_failure_there_is_time_for_a_lookup_and_a_new_leader_has_none() -> None:
+def test_address_lookup_is_delayed_after_a_connection_error_but_not_for_an_unknown_leader() -> None:
     """An election comes first, and callers wait for it anyway. The failed process may be back by then."""
     found, endpoints = tracker()
     found.on_watch_response(NODES[0], ConnectionError(), now=1.0)
@@ -58,7 +58,7 @@ def test_after_a_failure_there_is_time_for_a_lookup_and_a_new_leader_has_none() 
     assert endpoints.delays == [REFRESH_DELAY_SECONDS, 0.0, 0.0]
 
 
-def test_members_that_are_known_are_not_looked_up_again() -> None:
+def test_addresses_of_known_members_are_not_looked_up_again() -> None:
     found, endpoints = tracker()
     found.on_watch_response(NODES[0], View(3, NODES[1], NODES).encode(), now=1.0)
     found.on_watch_response(NODES[0], View(4, NODES[0], NODES[:2]).encode(), now=2.0)
@@ -67,14 +67,14 @@ def test_members_that_are_known_are_not_looked_up_again() -> None:
     assert (found.term, found.leader) == (4, NODES[0])
 
 
-def test_news_of_members_alone_is_no_news_of_the_leader() -> None:
+def test_membership_update_without_a_leader_is_not_a_leader_change() -> None:
     found, endpoints = tracker()
     assert not found.on_watch_response(NODES[0], View(3, 0, (*NODES, 99)).encode(), now=1.0)
     assert endpoints.lookups == 1
     assert found.leader == 0
 
 
-def test_a_node_without_room_for_a_watch_is_asked_less_and_less() -> None:
+def test_client_backs_off_its_leader_change_polls_when_a_node_has_too_many_watchers() -> None:
     """Otherwise hundreds of clients, each asking ten times a second, would keep the node busy."""
     found, _ = tracker()
 
@@ -97,9 +97,9 @@ def test_a_node_without_room_for_a_watch_is_asked_less_and_less() -> None:
     assert found._watch_due[NODES[0]] == pytest.approx(now + 30.0 + WATCH_RETRY_SECONDS)
 
 
-def test_a_large_request_has_more_time_before_it_is_repeated() -> None:
+def test_large_request_gets_a_longer_retry_timeout() -> None:
     """Otherwise copies of 64 MB every few seconds would keep a group busy with nothing else."""
-    with story_in_session(attempt_timeout=1.0) as s:
+    with scenario_in_session(attempt_timeout=1.0) as s:
         begin = time.monotonic()
         s.note("x" * MIN_TRANSFER_BYTES_PER_SECOND)
         s.next()

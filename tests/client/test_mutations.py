@@ -19,20 +19,21 @@ from rayraft.client.results import Packet
 from rayraft.errors import RayraftError
 from rayraft.machine.requests import encode_request, request_commands
 from tests.client import test_client, test_handle
+from tests.client.support import STORES, Store
 from tests.planted import Plant, caught_by
 from tests.simulation import mutations as known
 
-PATIENCE = 0.5  # a planted bug may show as a call without an answer
+WAIT_TIMEOUT = 0.5  # a planted bug may show as a call without an answer
 
 
 def bad_networks() -> None:
     for seed in range(4):
-        test_client.check_exactly_once_and_in_order(seed, PATIENCE)
+        test_client.check_exactly_once_and_in_order(seed, WAIT_TIMEOUT)
 
 
 def sessions_forgotten() -> None:
     for seed in range(20):
-        test_client.check_forgotten_sessions(seed, PATIENCE)
+        test_client.check_forgotten_sessions(seed, WAIT_TIMEOUT)
 
 
 def numbers_anew_on_a_retry(patch: pytest.MonkeyPatch) -> None:
@@ -101,13 +102,13 @@ def gives_up_after_one_attempt(patch: pytest.MonkeyPatch) -> None:
         gives_up_after_one_attempt,
     ],
 )
-def test_a_bad_network_catches(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_client_bugs_are_caught_on_a_flaky_network(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     with pytest.raises((AssertionError, RayraftError)):
         bad_networks()
 
 
-def test_a_bad_network_catches_a_machine_that_forgot_to_deduplicate(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_command_deduplication_is_caught_on_a_flaky_network(monkeypatch: pytest.MonkeyPatch) -> None:
     known.retry_applied_twice(monkeypatch)
     with pytest.raises((AssertionError, RayraftError)):
         bad_networks()
@@ -115,19 +116,19 @@ def test_a_bad_network_catches_a_machine_that_forgot_to_deduplicate(monkeypatch:
 
 def noticed(monkeypatch: pytest.MonkeyPatch, check: Callable[[], None]) -> None:
     """Assert that the check fails, as `caught_by` does, or that a call does not come."""
-    monkeypatch.setattr("tests.client.support.PATIENCE", PATIENCE)
-    monkeypatch.setattr(test_client, "PATIENCE", PATIENCE)
+    monkeypatch.setattr("tests.client.support.WAIT_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr(test_client, "WAIT_TIMEOUT", WAIT_TIMEOUT)
     with pytest.raises((AssertionError, pytest.fail.Exception, RayraftError, Empty)):
         check()
 
 
-def test_sending_lost_commands_again_in_a_new_session_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resending_in_flight_commands_in_a_new_session_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     opens_a_session_for_a_retry(monkeypatch)
     noticed(monkeypatch, test_client.check_what_a_forgotten_session_may_have_applied_fails)
     noticed(monkeypatch, sessions_forgotten)
 
 
-def test_leaving_a_session_with_something_under_way_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replacing_a_session_with_requests_in_flight_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     drop = Pipeline._drop_idle_session
 
     def careless(self: Pipeline) -> None:
@@ -139,7 +140,7 @@ def test_leaving_a_session_with_something_under_way_is_caught(monkeypatch: pytes
     caught_by(test_client.check_a_session_with_something_under_way_is_not_left)
 
 
-def test_sending_again_what_a_forgotten_session_may_have_applied_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resending_a_possibly_applied_command_after_session_expiry_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     on_expired = Pipeline._on_session_expired
 
     def careless(self: Pipeline, refused: SentRequest) -> None:
@@ -150,18 +151,20 @@ def test_sending_again_what_a_forgotten_session_may_have_applied_is_caught(monke
     noticed(monkeypatch, test_client.check_what_a_forgotten_session_may_have_applied_fails)
 
 
-def test_leaving_without_a_word_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_a_client_without_ending_its_session_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Client, "end_session_and_close", Client.close)
     noticed(monkeypatch, test_client.check_a_client_that_leaves_ends_its_session)
 
 
-def test_a_client_that_lingers_for_ever_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreferenced_client_that_never_closes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: inf)
     noticed(monkeypatch, test_client.check_a_client_that_nobody_held_for_its_time_leaves)
 
 
-def test_a_dropped_handle_that_fails_its_calls_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
+def test_planted_bug_failing_pending_calls_of_a_garbage_collected_handle_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(test_handle, "WAIT_TIMEOUT", WAIT_TIMEOUT)
 
     def hold(self: Client) -> KeepAlive:
         held = KeepAlive()
@@ -173,39 +176,45 @@ def test_a_dropped_handle_that_fails_its_calls_is_caught(monkeypatch: pytest.Mon
         test_handle.check_calls_of_a_dropped_handle_are_answered()
 
 
-def test_a_dropped_handle_that_keeps_its_client_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
+def test_planted_bug_leaking_the_client_of_a_garbage_collected_handle_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(test_handle, "WAIT_TIMEOUT", WAIT_TIMEOUT)
     monkeypatch.setattr(Client, "hold", lambda self: KeepAlive())
-    store = test_handle.STORES["store"] = test_handle.Store()
+    store = STORES["store"] = Store()
     caught_by(test_handle.check_a_dropped_handle_ends_its_client, store)
 
 
-def test_a_retired_client_that_waits_for_answers_only_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
+def test_planted_bug_retrying_calls_of_a_garbage_collected_handle_forever_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(test_handle, "WAIT_TIMEOUT", WAIT_TIMEOUT)
     monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: inf if self._pending_calls else now)
     caught_by(test_handle.check_a_dropped_handle_of_a_group_that_is_gone_ends_its_client)
 
 
-def test_a_retired_client_that_leaves_who_waits_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
+def test_planted_bug_closing_an_unreferenced_client_while_a_caller_waits_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(test_handle, "WAIT_TIMEOUT", WAIT_TIMEOUT)
     monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: now)
     with pytest.raises((AssertionError, Empty)):
         test_handle.check_a_client_goes_on_while_somebody_waits(test_handle.wait_in_a_thread)
 
 
-def test_a_coroutine_that_leaves_its_place_behind_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
+def test_cancelled_coroutine_that_stays_registered_as_a_waiter_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(test_handle, "WAIT_TIMEOUT", WAIT_TIMEOUT)
     monkeypatch.setattr(Packet, "stop_awaiting", lambda self, loop, arrival: None)
     caught_by(test_handle.check_a_coroutine_that_gave_up_is_not_waited_for)
 
 
-def test_an_answer_that_nobody_takes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_client, "PATIENCE", PATIENCE)
+def test_waiting_thread_that_never_reads_its_reply_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(test_client, "WAIT_TIMEOUT", WAIT_TIMEOUT)
     wait = Packet.wait
 
     def forgetful(self: Packet, timeout_s: float | None) -> bool:
         self.pending_reply = None
-        return wait(self, PATIENCE)
+        return wait(self, WAIT_TIMEOUT)
 
     monkeypatch.setattr(Packet, "wait", forgetful)
     with pytest.raises((AssertionError, RayraftError, FutureTimeout)):
@@ -213,8 +222,10 @@ def test_an_answer_that_nobody_takes_is_caught(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("place", range(3))
-def test_a_turn_to_wake_that_is_not_passed_on_is_caught(place: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(test_client, "PATIENCE", PATIENCE)
+def test_departing_waiter_that_does_not_wake_the_next_waiter_is_caught(
+    place: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(test_client, "WAIT_TIMEOUT", WAIT_TIMEOUT)
 
     def leave_and_forget(self: Packet, waiter: Any) -> None:
         self._waiters.remove(waiter)
@@ -224,7 +235,7 @@ def test_a_turn_to_wake_that_is_not_passed_on_is_caught(place: int, monkeypatch:
         test_client.check_who_waits_no_longer_keeps_nobody_waiting(place)
 
 
-def test_a_taker_who_is_not_counted_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reply_reading_thread_missing_from_the_waiter_count_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     wait = Packet.wait
 
     def first_take_then_wait(self: Packet, timeout_s: float) -> bool:
@@ -238,7 +249,9 @@ def test_a_taker_who_is_not_counted_is_caught(monkeypatch: pytest.MonkeyPatch) -
         test_client.check_who_takes_the_answer_is_one_of_those_who_wait_for_it()
 
 
-def test_results_that_move_up_when_a_call_is_withdrawn_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_giving_results_to_the_wrong_calls_after_one_is_withdrawn_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The place of a withdrawn call must stay empty, or it would get the next call's result."""
     seal = Packet.seal
 
@@ -248,16 +261,16 @@ def test_results_that_move_up_when_a_call_is_withdrawn_are_caught(monkeypatch: p
 
     monkeypatch.setattr(Packet, "seal", closing_up)
     with pytest.raises((AssertionError, IndexError)):
-        test_client.test_a_call_that_did_not_leave_is_withdrawn_and_certainly_has_no_effect()
+        test_client.test_unsent_call_that_times_out_is_withdrawn_and_has_no_effect()
 
 
 def test_withdrawing_only_the_first_call_of_a_batch_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     withdraw = Packet.withdraw
     monkeypatch.setattr(Packet, "withdraw", lambda self, positions: withdraw(self, positions[:1]))
-    caught_by(test_handle.check_a_batch_that_runs_out_of_time_has_no_effect_later, test_handle.Store())
+    caught_by(test_handle.check_a_batch_that_runs_out_of_time_has_no_effect_later, Store())
 
 
-def test_a_storm_of_copies_to_the_new_leader_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_resends_triggered_by_stale_replies_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer to an earlier attempt must not cause another one."""
     on_answer = Pipeline._on_reply
 
@@ -265,4 +278,4 @@ def test_a_storm_of_copies_to_the_new_leader_is_caught(monkeypatch: pytest.Monke
         on_answer(self, lane, sent, sent.attempt, answer)
 
     monkeypatch.setattr(Pipeline, "_on_reply", forgetful)
-    caught_by(test_client.test_when_a_watch_tells_of_a_new_leader_everything_goes_there_once_and_in_order)
+    caught_by(test_client.test_leader_change_resends_in_flight_requests_once_and_in_order)

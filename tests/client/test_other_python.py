@@ -5,35 +5,26 @@ from __future__ import annotations
 import asyncio
 import enum
 import pickle
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import cloudpickle
 import pytest
 
 import rayraft
-from rayraft.client.client import Client
 from rayraft.client.durability import archived_client
-from rayraft.client.handle import Handle
 from rayraft.client.other_python import load_routes
 from rayraft.errors import BadCall, CommandFailed, Unreadable
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.by_value import pickling_by_value
 from rayraft.machine.code.portable import THIS_PYTHON
 from rayraft.machine.routes import Route
-from tests.client.support import PATIENCE
-from tests.client.test_handle import access_to
+from tests.client.other_python import BOTH_VERSIONS, OTHER, no_code_is_built, outside
+from tests.client.support import WAIT_TIMEOUT
 from tests.coordination.support import Solo, Thread, solo, until
 from tests.spread.support import spread
-
-OTHER = 3, 99
-ENDPOINT_ATTRIBUTES = "nodes", "shutdown_error", "refresh", "submit", "query", "watch", "poll", "close"
-BOTH_VERSIONS = rf"cluster runs Python 3\.99 and this process runs Python 3\.{THIS_PYTHON[1]}\b"
 
 
 class Color(enum.Enum):
@@ -88,29 +79,6 @@ class Box:
         return len(self.items)
 
 
-def outside(group: Solo, python: tuple[int, int] = OTHER) -> Any:
-    """Return a handle whose client sees a cluster with this version."""
-    endpoints = SimpleNamespace(python=python, **{name: getattr(group, name) for name in ENDPOINT_ATTRIBUTES})
-    return Handle(access_to(Client(endpoints)), group, PATIENCE)
-
-
-@contextmanager
-def no_code_is_built() -> Iterator[None]:
-    """Fail if this thread unpickles a code object."""
-    built = []
-
-    def profile(frame: Any, event: str, argument: Any) -> None:
-        if event == "call" and frame.f_code is cloudpickle.cloudpickle._make_function.__code__:
-            built.append(frame.f_locals["code"])
-
-    sys.setprofile(profile)
-    try:
-        yield
-    finally:
-        sys.setprofile(None)
-    assert not built
-
-
 @pytest.fixture
 def box() -> Iterator[Solo]:
     with solo(Box) as group:
@@ -150,7 +118,7 @@ WAYS_TO_SEND: dict[str, Callable[[Any, Any], Any]] = {
 
 
 @pytest.mark.parametrize("way", WAYS_TO_SEND)
-def test_code_is_rejected_before_anything_is_logged(store: Solo, way: str) -> None:
+def test_call_containing_pickled_code_is_rejected_before_it_is_logged(store: Solo, way: str) -> None:
     kv = outside(store)
     kv.put("first", 1)
     logged = store.do(lambda: store._log.last_index)
@@ -160,7 +128,7 @@ def test_code_is_rejected_before_anything_is_logged(store: Solo, way: str) -> No
     assert store.do(lambda: store._log.last_index) == logged
 
 
-def test_a_batch_with_code_is_rejected_whole(box: Solo) -> None:
+def test_whole_batch_is_rejected_if_one_call_contains_pickled_code(box: Solo) -> None:
     handle = outside(box)
     with pytest.raises(BadCall, match=BOTH_VERSIONS), handle.batch() as batch:
         first, _ = batch.add(1), batch.add(lambda: 1)
@@ -169,7 +137,7 @@ def test_a_batch_with_code_is_rejected_whole(box: Solo) -> None:
     assert handle.count() == 0
 
 
-def test_no_part_of_a_sharded_call_with_code_is_sent() -> None:
+def test_multi_shard_call_containing_pickled_code_is_sent_to_no_shard() -> None:
     with spread(1, 2) as shards:
         for group in shards.groups:
             group.python = OTHER  # type: ignore[attr-defined]
@@ -184,14 +152,14 @@ def test_no_part_of_a_sharded_call_with_code_is_sent() -> None:
         diary.close()
 
 
-def test_the_archived_client_checks_calls_too(box: Solo) -> None:
+def test_client_with_archive_durability_refuses_to_send_code_to_another_python_version(box: Solo) -> None:
     box.python = OTHER  # type: ignore[attr-defined]
-    client, _held = box.connect()._access.client(PATIENCE)
+    client, _held = box.connect()._access.client(WAIT_TIMEOUT)
     with pytest.raises(BadCall, match=BOTH_VERSIONS):
-        archived_client(client).send(encode_call("add", (lambda: 1,), {}), PATIENCE)
+        archived_client(client).send(encode_call("add", (lambda: 1,), {}), WAIT_TIMEOUT)
 
 
-def test_a_pending_call_is_rejected_if_the_version_changes(box: Solo) -> None:
+def test_queued_call_with_pickled_code_is_rejected_if_the_cluster_changes_python_version(box: Solo) -> None:
     box.python = THIS_PYTHON  # type: ignore[attr-defined]
     handle = box.connect()
     box.be_silent()  # the calls wait for their session
@@ -203,7 +171,7 @@ def test_a_pending_call_is_rejected_if_the_version_changes(box: Solo) -> None:
     assert (results[0].result(), results[2].result(), box.object.items) == (1, 2, [1, 2])
 
 
-def test_importable_classes_and_pickles_as_bytes_are_plain_data(box: Solo, store: Solo) -> None:
+def test_importable_classes_and_pickled_bytes_work_across_python_versions(box: Solo, store: Solo) -> None:
     pickled = cloudpickle.dumps((local_instance(), lambda: 1))
     for value in (Order(Color.RED), local_instance, pickled, Order(Color.RED, pickled), ["CodeType", {pickled}]):
         assert outside(box).add(value) == value
@@ -212,11 +180,11 @@ def test_importable_classes_and_pickles_as_bytes_are_plain_data(box: Solo, store
         assert kv.get("key") == value
 
 
-def test_the_same_version_still_ships_code(box: Solo) -> None:
+def test_pickled_code_is_accepted_when_python_versions_match(box: Solo) -> None:
     assert outside(box, THIS_PYTHON).add(lambda: 7)() == 7
 
 
-def test_a_result_with_code_is_not_loaded(box: Solo) -> None:
+def test_result_containing_code_pickled_by_another_python_version_raises_unreadable(box: Solo) -> None:
     handle = outside(box)
 
     async def add() -> None:
@@ -231,7 +199,7 @@ def test_a_result_with_code_is_not_loaded(box: Solo) -> None:
 
 
 @pytest.mark.parametrize("kind", CODE)
-def test_a_stored_value_with_code_is_not_loaded(store: Solo, kind: str) -> None:
+def test_reading_a_value_with_code_pickled_by_another_python_version_raises_unreadable(store: Solo, kind: str) -> None:
     make, name = CODE[kind]
     store.connect().put("key", make())
     kv = outside(store)
@@ -240,7 +208,7 @@ def test_a_stored_value_with_code_is_not_loaded(store: Solo, kind: str) -> None:
             read()
 
 
-def test_a_class_that_was_shipped_by_value_is_imported_instead(store: Solo) -> None:
+def test_class_pickled_by_value_on_another_python_version_is_imported_by_name_instead(store: Solo) -> None:
     with pickling_by_value([__name__]):
         store.connect().put_many({"plain": Order(Color.RED), "method": Order(Color.RED, Order.describe)})
     kv = outside(store)
@@ -250,7 +218,7 @@ def test_a_class_that_was_shipped_by_value_is_imported_instead(store: Solo) -> N
             kv.get("method")
 
 
-def test_exceptions_are_legible(box: Solo) -> None:
+def test_remote_exceptions_stay_readable_across_python_versions(box: Solo) -> None:
     handle = outside(box)
     with no_code_is_built(), pytest.raises(CommandFailed, match=r"^Overdrawn: the balance is too low, 5"):
         handle.fail(False)
@@ -258,20 +226,20 @@ def test_exceptions_are_legible(box: Solo) -> None:
         handle.fail(True)
 
 
-def test_a_watch_continues_after_an_event_with_code(store: Solo) -> None:
+def test_watch_continues_after_an_event_with_code_pickled_by_another_python_version(store: Solo) -> None:
     inside, changes = store.connect(), rayraft.watch(outside(store))
     inside.put("first", 1)
-    assert changes.next(PATIENCE).key == "first"
+    assert changes.next(WAIT_TIMEOUT).key == "first"
     inside.put_many({"code": lambda: 1, "plain": Order(Color.RED)})
     with no_code_is_built(), pytest.raises(Unreadable, match=f"the value of 'code'.*{BOTH_VERSIONS}"):
-        changes.next(PATIENCE)
-    assert changes.next(PATIENCE).value == Order(Color.RED)
+        changes.next(WAIT_TIMEOUT)
+    assert changes.next(WAIT_TIMEOUT).value == Order(Color.RED)
 
 
 # --- queues -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_job_with_code_is_not_sent(coordinator: Solo) -> None:
+def test_enqueuing_a_job_with_pickled_code_from_another_python_version_is_rejected(coordinator: Solo) -> None:
     jobs = rayraft.Queue(outside(coordinator), "jobs")
     with pytest.raises(BadCall, match=BOTH_VERSIONS):
         jobs.put_many([1, local_instance()])
@@ -279,7 +247,9 @@ def test_a_job_with_code_is_not_sent(coordinator: Solo) -> None:
 
 
 @pytest.mark.parametrize("arrival", ["reply", "event", "resync", "prefetch"])
-def test_a_job_with_code_stays_in_the_queue(coordinator: Solo, arrival: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_with_pickled_code_stays_queued_if_the_consumer_runs_another_python_version(
+    coordinator: Solo, arrival: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.coordination.tasks.PREFETCH_SECONDS", float("inf") if arrival == "prefetch" else 0)
     inside, handle = rayraft.Queue(coordinator.connect(), "jobs"), outside(coordinator)
     jobs = rayraft.Queue(handle, "jobs", attempts=1)
@@ -300,14 +270,14 @@ def test_a_job_with_code_stays_in_the_queue(coordinator: Solo, arrival: str, mon
             mailbox._resync_tickets()
     with pytest.raises(Unreadable, match=f"{BOTH_VERSIONS}.*The job stays in 'jobs'"):
         taking.result()
-    with inside.take(timeout=PATIENCE) as job:
+    with inside.take(timeout=WAIT_TIMEOUT) as job:
         assert (job.value(), job.attempt) == (7, 1)
 
 
 # --- routes -----------------------------------------------------------------------------------------------------------
 
 
-def test_only_a_merge_function_that_is_shipped_by_value_fails() -> None:
+def test_shard_merge_function_fails_on_another_python_version_only_if_pickled_by_value() -> None:
     routes = {"get": Route(("key",), "key"), "count": Route((), merge=sum), "top": Route((), merge=lambda _: 1)}
     data = cloudpickle.dumps(routes)
     assert load_routes(data, THIS_PYTHON)["top"].merge_results("top", [1, 2], (), {}) == 1
@@ -319,7 +289,7 @@ def test_only_a_merge_function_that_is_shipped_by_value_fails() -> None:
 
 
 @pytest.mark.parametrize("python", [THIS_PYTHON, OTHER])
-def test_routes_load_without_the_module_of_a_merge_function(python: tuple[int, int]) -> None:
+def test_missing_module_of_a_shard_merge_function_raises_only_when_results_are_merged(python: tuple[int, int]) -> None:
     data = pickle.dumps({"top": Route((), merge=local_instance)}).replace(b"tests.client", b"tests.absent")
     with pytest.raises(Unreadable, match="merge function"):
         load_routes(data, python)["top"].merge_results("top", [1, 2], (), {})

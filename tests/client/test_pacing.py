@@ -14,7 +14,7 @@ from rayraft.client import pacing
 from rayraft.client.pacing import MIN_INTERVAL_SECONDS, REQUESTS_PER_ROUND_TRIP, Pacer, network_delay
 from rayraft.links.link import Link, LinkLost
 from rayraft.raft.types import NodeId
-from tests.client.support import NODES, Scripted, Story, story
+from tests.client.support import NODES, Scenario, Scripted, scenario
 
 
 @dataclass
@@ -26,8 +26,8 @@ class Distant(Scripted):
 
 
 @contextmanager
-def client_at(round_trip: float, **config: int) -> Iterator[Story]:
-    with story(Distant(round_trip=round_trip), **config) as made:
+def client_at(round_trip: float, **config: int) -> Iterator[Scenario]:
+    with scenario(Distant(round_trip=round_trip), **config) as made:
         first = made.note("first")
         made.open_session()
         made.next().ok()
@@ -47,7 +47,7 @@ def test_a_call_does_not_wait_for_the_replies_to_earlier_calls() -> None:
         assert [result.result() for result in results] == list(range(40))
 
 
-def test_without_network_delay_calls_wait_and_share_a_request() -> None:
+def test_calls_are_batched_behind_the_request_in_flight_on_a_low_latency_network() -> None:
     with client_at(0.00005) as s:
         s.note("a")
         first = s.next()
@@ -56,13 +56,14 @@ def test_without_network_delay_calls_wait_and_share_a_request() -> None:
         assert s.next().contents == ["b", "c"]
 
 
-def test_calls_within_one_interval_share_a_request() -> None:
+def test_calls_made_within_one_pacing_interval_are_batched_into_one_request() -> None:
     with client_at(3600.0) as s:
         s.note("a")
         first = s.next()
         s.note("b"), s.note("c")
-        s.client._commands.pacer.next_send_at = 0.0  # the interval is over
-        s.note("d")
+        with s.client._lock:  # or the client's thread could send the first two
+            s.client._commands.pacer.next_send_at = 0.0  # the interval is over
+            s.note("d")
         assert [first.contents, s.next().contents] == [["a"], ["b", "c", "d"]]
 
 
@@ -77,14 +78,16 @@ def test_the_requests_in_flight_are_bounded(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize(("round_trip", "in_flight"), [(0.0, 2), (3600.0, 12)])
-def test_full_requests_cover_the_network_delay(round_trip: float, in_flight: int) -> None:
+def test_high_network_latency_allows_more_full_requests_in_flight_than_the_send_window(
+    round_trip: float, in_flight: int
+) -> None:
     with client_at(round_trip, max_window=2, packet_calls=1, request_bytes=1) as s:
         for number in range(12):
             s.note(number)
         assert len(s.client._commands.sent_requests) == in_flight
 
 
-def test_the_pace_slows_while_requests_queue_and_recovers_afterwards() -> None:
+def test_send_interval_grows_while_requests_queue_and_recovers_afterwards() -> None:
     pacer = Pacer()
     pacer.set_network_delay(0.01)
     for latency, interval in ((0.011, MIN_INTERVAL_SECONDS), (0.051, 0.04), (0.011, MIN_INTERVAL_SECONDS)):
@@ -94,7 +97,7 @@ def test_the_pace_slows_while_requests_queue_and_recovers_afterwards() -> None:
         assert pacer.interval == pytest.approx(interval, rel=0.01)
 
 
-def test_one_fast_reply_restores_the_pace_after_a_bulk_load() -> None:
+def test_one_fast_reply_resets_the_send_interval_after_a_bulk_load() -> None:
     pacer = Pacer()
     pacer.set_network_delay(0.1)
     for latency in (0.101, *[0.6] * 50, 0.101):
@@ -102,7 +105,7 @@ def test_one_fast_reply_restores_the_pace_after_a_bulk_load() -> None:
     assert pacer.interval == 0.1 / REQUESTS_PER_ROUND_TRIP
 
 
-def test_one_stalled_request_barely_changes_the_pace() -> None:
+def test_one_stalled_request_barely_changes_the_send_interval() -> None:
     pacer = Pacer()
     pacer.set_network_delay(0.01)
     pacer.record_latency(0.011)
@@ -110,7 +113,7 @@ def test_one_stalled_request_barely_changes_the_pace() -> None:
     assert pacer.interval <= 0.01 / pacing.QUEUEING_SMOOTHING
 
 
-def test_a_longer_route_is_not_taken_for_queueing() -> None:
+def test_increased_network_delay_is_not_mistaken_for_queueing() -> None:
     pacer = Pacer()
     for delay in (0.002, 0.1):
         pacer.set_network_delay(delay)
@@ -123,12 +126,14 @@ def test_a_longer_route_is_not_taken_for_queueing() -> None:
     ("round_trips", "delay"),
     [({}, 0), ({1: 5}, 5), ({1: 5, 2: 5, 3: 5}, 10), ({1: 0, 2: 3, 3: 70}, 3), ({1: 1, 2: 2, 3: 9, 4: 70, 5: 80}, 10)],
 )
-def test_the_network_delay_is_the_way_to_the_leader_and_its_quorum(round_trips: dict[int, float], delay: float) -> None:
+def test_network_delay_is_the_leader_round_trip_plus_the_quorum_round_trip(
+    round_trips: dict[int, float], delay: float
+) -> None:
     assert network_delay(round_trips, 1) == delay
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a connection's round trip")
-def test_a_link_reports_the_kernels_round_trip_until_it_closes() -> None:
+def test_tcp_connection_reports_its_round_trip_time_only_while_it_is_open() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         link = Link(socket.create_connection(server.getsockname()))
         assert link.round_trip() is not None

@@ -34,21 +34,21 @@ def between(start: str, end: str | None, prefix: str = "") -> list[tuple[str, st
     return [item for item in ITEMS if item[0].startswith(prefix) and start <= item[0] < ("~" if end is None else end)]
 
 
-def test_the_iterator_returns_a_range_in_order(kv: Any) -> None:
+def test_paging_iterator_returns_the_items_of_a_key_range_in_order(kv: Any) -> None:
     for prefix, page_size in [("", 1), ("", 4), ("a/", 2), ("b", 1000)]:
         for start, end in BOUNDS:
             found = rayraft.iterate(kv, prefix, start=start, end=end, page_size=page_size)
             assert list(found) == between(start, end, prefix)
 
 
-def test_the_iterator_works_in_a_coroutine(kv: Any) -> None:
+def test_paging_iterator_can_be_used_in_an_async_for_loop(kv: Any) -> None:
     async def collect() -> list[Any]:
         return [item async for item in rayraft.iterate(kv, page_size=3)]
 
     assert asyncio.run(collect()) == ITEMS
 
 
-def test_the_iterator_fetches_a_page_when_it_needs_it(kv: Any) -> None:
+def test_iterator_fetches_pages_lazily(kv: Any) -> None:
     items = rayraft.iterate(kv, "a/", page_size=1)
     assert next(items) == ("a/1", "A/1")
     kv.delete("a/1")
@@ -68,7 +68,7 @@ def test_a_range_scan_is_half_open(kv: Any) -> None:
 
 
 @pytest.mark.parametrize("kv", ["current"], indirect=True)
-def test_wrong_arguments_are_refused_at_once(kv: Any) -> None:
+def test_paging_iterator_rejects_invalid_arguments_when_it_is_created(kv: Any) -> None:
     wrong: dict[str, Any] = {"kv": "name", "prefix": b"a", "start": None, "end": 1, "page_size": 0}
     for name, value in wrong.items():
         with pytest.raises(rayraft.BadCall, match=f"not {value!r}"):

@@ -12,7 +12,7 @@ from rayraft.client.results import Packet, Reply
 from rayraft.errors import CommandTimeout
 
 
-def test_equal_timeouts_share_a_timer_that_ends_with_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_coroutines_awaiting_one_reply_with_equal_timeouts_share_one_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(results, "TIMER_SLACK_SECONDS", 1000.0)
 
     async def main() -> None:
@@ -27,7 +27,7 @@ def test_equal_timeouts_share_a_timer_that_ends_with_the_answer(monkeypatch: pyt
     asyncio.run(main())
 
 
-def test_each_keeps_its_timeout_whatever_the_others_do() -> None:
+def test_each_await_keeps_its_own_timeout_when_others_expire_or_are_cancelled() -> None:
     async def main() -> None:
         packet = Packet()
         long, cancelled, short, last = (asyncio.ensure_future(packet.add(b"call", s)) for s in (1e3, 0.01, 0.01, inf))

@@ -13,8 +13,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.trace import STEPS, Trace
 from rayraft.errors import BadConfiguration
 from rayraft.machine.steps import FollowerSteps, LeaderSteps, prepend_spans, split_spans
-from tests.client.support import Deferred, Scripted
-from tests.client.test_handle import Store, access_to
+from tests.client.support import Deferred, Scripted, Store, access_to
 
 TOLD = LeaderSteps(0.001, 0.002, 0.003, 0.004, 0.005, FollowerSteps(0.001, 0.002, 0.003, 0.004))
 
@@ -34,7 +33,7 @@ def handle() -> Handle:
     return Handle(access_to(Client(store.endpoints)), store)
 
 
-def test_a_call_and_a_remote_call_give_their_steps(handle: Handle) -> None:
+def test_blocking_and_remote_commands_report_their_trace_spans(handle: Handle) -> None:
     found: list[Trace] = []
     traced = handle.options(trace=found.append)
     traced.put("a", 1)
@@ -57,7 +56,7 @@ def test_a_call_and_a_remote_call_give_their_steps(handle: Handle) -> None:
     assert len(found) == 3, "queries are not traced"
 
 
-def test_only_the_handle_that_asks_is_traced(handle: Handle) -> None:
+def test_only_handles_with_the_trace_option_are_traced(handle: Handle) -> None:
     found: list[Trace] = []
     traced = handle.options(trace=found.append)
     handle.put("a", 1)
@@ -68,11 +67,11 @@ def test_only_the_handle_that_asks_is_traced(handle: Handle) -> None:
     assert b"append" not in pickle.dumps(traced), "another process does not trace"
 
 
-def test_true_prints_one_line_for_a_command(handle: Handle, capsys: pytest.CaptureFixture[str]) -> None:
+def test_trace_true_prints_one_line_per_command(handle: Handle, capsys: pytest.CaptureFixture[str]) -> None:
     handle.options(trace=True).put("a", 1)
     printed = capsys.readouterr().out
     assert printed.startswith("put ")
-    assert "turn 1.00, write 2.00, sync 3.00, followers 4.00, apply 5.00" in printed
+    assert "event loop 1.00, log write 2.00, fsync 3.00, quorum wait 4.00, apply 5.00" in printed
     assert printed.count("\n") == 1
 
 
@@ -84,10 +83,19 @@ def test_a_command_that_raises_is_traced(handle: Handle) -> None:
     assert [trace.method for trace in found] == ["increment"]
 
 
-def test_what_cannot_take_a_trace_is_refused(handle: Handle) -> None:
+def test_invalid_trace_option_is_rejected(handle: Handle) -> None:
     with pytest.raises(BadConfiguration, match="trace must be True, False or a function that takes a Trace, not 'yes'"):
         handle.options(trace="yes")  # type: ignore[arg-type]
 
 
-def test_steps_travel_in_front_of_the_answer() -> None:
+def test_trace_spans_prepended_to_a_reply_are_decoded_unchanged() -> None:
     assert split_spans(prepend_spans(TOLD, b"answer")) == (TOLD, b"answer")
+
+
+def test_printed_trace_labels_its_spans_with_readable_names_instead_of_attribute_names() -> None:
+    trace = Trace("put", 0.001, 0.002, 0.003, 0.004, 0.005, 0.006, 0.007, 0.008, 0.009)
+    assert str(trace) == (
+        "put 45.00 ms: encode 1.00, client queue 2.00, network 3.00, event loop 4.00, log write 5.00, fsync 6.00, "
+        "quorum wait 7.00, apply 8.00, decode 9.00"
+    )
+    assert " ".join(trace.steps) == "encoding queue link turn write sync followers apply answer"

@@ -19,16 +19,19 @@ from typing import Any
 import psutil
 
 import rayraft
-from rayraft.ray.placement import MACHINE_LABEL
-from rayraft.ray.spec import NodeReport
+from rayraft.ray.placement import MACHINE_LABEL, MARKET_LABEL, ZONE_LABEL, Machine, Placement
+from rayraft.ray.registry import GroupRecord, make_record
+from rayraft.ray.settings import Settings
+from rayraft.ray.spec import NodeReport, NodeSpec
 from tests.conftest import LIGHT_RAY
-from tests.ray.machines import patiently
+from tests.ray.machines import retry_startup
 from tests.ray.support import wait_until
+from tests.ray.survey_support import at
 
 WORKERS = {"pool": "workers"}
 SMALL_STORE = 80 << 20
 BIN = Path(sys.executable).parent
-PATIENCE = 180.0
+WAIT_TIMEOUT = 180.0
 
 
 def homes(cluster: rayraft.Cluster) -> dict[int, str]:
@@ -39,7 +42,7 @@ def homes(cluster: rayraft.Cluster) -> dict[int, str]:
 
 
 def wait_for_homes(cluster: rayraft.Cluster, machines: set[str]) -> None:
-    wait_until(lambda: set(homes(cluster).values()) == machines, PATIENCE, f"nodes on {sorted(machines)}")
+    wait_until(lambda: set(homes(cluster).values()) == machines, WAIT_TIMEOUT, f"nodes on {sorted(machines)}")
 
 
 def live_actors() -> dict[str, str]:
@@ -69,7 +72,7 @@ class Pods:
         from ray.cluster_utils import Cluster
 
         head = {"num_cpus": cpus, "include_dashboard": False, "object_store_memory": SMALL_STORE}
-        self._cluster = patiently(lambda: Cluster(initialize_head=True, head_node_args=head))
+        self._cluster = retry_startup(lambda: Cluster(initialize_head=True, head_node_args=head))
         self._directory, self._numbers = directory, itertools.count(first)
         self.nodes: dict[str, Any] = {}
 
@@ -86,7 +89,9 @@ class Pods:
         if not installed:
             (self._directory / "sitecustomize.py").write_text("import sys\nsys.modules['rayraft'] = None\n")
             options["env_vars"] = {"PYTHONPATH": str(self._directory)}
-        self.nodes[address] = patiently(lambda: self._cluster.add_node(node_ip_address=address, num_cpus=0, **options))
+        self.nodes[address] = retry_startup(
+            lambda: self._cluster.add_node(node_ip_address=address, num_cpus=0, **options)
+        )
         return address
 
     def remove(self, address: str) -> None:
@@ -137,7 +142,7 @@ class Autoscaled:
             with contextlib.suppress(psutil.NoSuchProcess):
                 if process.name() == "raylet" and f"--node_id={worker}" in process.cmdline():
                     process.terminate()
-        wait_until(lambda: worker not in self.workers(), PATIENCE, "the end of the worker")
+        wait_until(lambda: worker not in self.workers(), WAIT_TIMEOUT, "the end of the worker")
 
     def end(self) -> None:
         with contextlib.suppress(psutil.NoSuchProcess):  # the head has exited, and has ended its children
@@ -204,7 +209,9 @@ def _start_head(
         head = subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True)
     cluster = Autoscaled(head, address, f"http://127.0.0.1:{dashboard}")
     try:
-        wait_until(lambda: "Ray runtime started" in log.read_text() or head.poll() is not None, PATIENCE, "the head")
+        wait_until(
+            lambda: "Ray runtime started" in log.read_text() or head.poll() is not None, WAIT_TIMEOUT, "the head"
+        )
     except BaseException:
         cluster.end()
         raise
@@ -244,3 +251,16 @@ def _autoscaling_config(node_types: Mapping[str, Mapping[str, Any]], address: st
         "cluster_synced_files": [],
         **{f"{kind}_commands": [] for kind in commands},
     }
+
+
+def machine(name: str, zone: str = "", *, gpu: bool = False, spot: bool = False, head: bool = False) -> Machine:
+    labels = {MACHINE_LABEL: name} | ({ZONE_LABEL: zone} if zone else {}) | ({MARKET_LABEL: "spot"} if spot else {})
+    return Machine(at(name), f"ip-{name}", name, labels, (f"id-{name}",), None, head, gpu)
+
+
+def record(places: Mapping[int, str], data_dir: str = "/data", group: str = "g", **rules: object) -> GroupRecord:
+    template = NodeSpec(
+        group, 1, "", b"", Settings().replica_config(1), placement=Placement(**rules), data_dir=data_dir
+    )
+    homes = {node: at(name) for node, name in places.items()}
+    return make_record(template, "c", homes, [machine(name) for name in places.values()])

@@ -16,7 +16,7 @@ import ray
 import rayraft
 from rayraft.lab.bench.session import reserve_machines
 from rayraft.ray.placement import MACHINE_LABEL, NODE_ID_LABEL
-from tests.clusters.support import BIN, PATIENCE, WORKERS, autoscaled, homes, live_actors
+from tests.clusters.support import BIN, WAIT_TIMEOUT, WORKERS, autoscaled, homes, live_actors
 from tests.ray.machines import alone
 from tests.ray.support import Ledger, Marker, wait_until
 
@@ -30,7 +30,7 @@ def has_demand() -> bool:
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_machines_are_asked_for_as_far_as_the_cluster_can_grow(tmp_path: Path, version: int) -> None:
+def test_autoscaler_adds_machines_for_a_group_up_to_its_limit(tmp_path: Path, version: int) -> None:
     alone(partial(grow, version), tmp_path)
 
 
@@ -40,9 +40,9 @@ def grow(version: int, path: Path) -> None:
     types = {"raft": {"max_workers": 3}, "other": {"resources": {"own": 1}, "max_workers": 1}}
     with autoscaled(types, version=version) as cluster, redirect_stderr(io.StringIO()) as said:
         request_resources(bundles=[{"own": 1}])
-        wait_until(cluster.workers, PATIENCE)
+        wait_until(cluster.workers, WAIT_TIMEOUT)
         ledger = rayraft.start(
-            Ledger, name="bank", data_dir=path, placement=BY_ID, supervise=False, start_timeout_s=PATIENCE
+            Ledger, name="bank", data_dir=path, placement=BY_ID, supervise=False, start_timeout_s=WAIT_TIMEOUT
         )
         assert "'bank' is waiting for 2 more machines from the autoscaler" in said.getvalue()
         assert "the autoscaler removes an idle worker" in said.getvalue()
@@ -69,7 +69,7 @@ def requested_bundles(version: int) -> list[dict[str, float]]:
     return [dict(each.request.resources_bundle) for each in constraint.resource_requests]
 
 
-def test_the_placement_decides_which_machines_come_and_which_may_go(tmp_path: Path) -> None:
+def test_placement_controls_which_machines_the_autoscaler_adds_and_removes(tmp_path: Path) -> None:
     alone(obey_placement, tmp_path)
 
 
@@ -80,17 +80,17 @@ def obey_placement(path: Path) -> None:
     }
     with autoscaled(types, version=2, idle_s=8) as cluster:
         training = ray.remote(num_gpus=1)(type("Training", (), {})).remote()
-        ray.get(training.__ray_ready__.remote(), timeout=PATIENCE)
+        ray.get(training.__ray_ready__.remote(), timeout=WAIT_TIMEOUT)
         (gpu,) = cluster.workers()
         options = {"name": "coord", "nodes": 1, "data_dir": path / "{machine}", "placement": WORKERS}
         coordinator = rayraft.start(rayraft.Coordinator, **options)
-        assert rayraft.Flow(coordinator, "report", lambda: "done").start().result(PATIENCE) == "done"
+        assert rayraft.Flow(coordinator, "report", lambda: "done").start().result(WAIT_TIMEOUT) == "done"
         assert homes(coordinator.cluster) == {1: "raft"}
         ray.kill(training)
-        wait_until(lambda: gpu not in cluster.workers(), PATIENCE, "the end of the GPU machine")
+        wait_until(lambda: gpu not in cluster.workers(), WAIT_TIMEOUT, "the end of the GPU machine")
 
         coordinator.cluster.shutdown()
-        wait_until(lambda: not cluster.workers(), PATIENCE, "the end of the idle worker")
+        wait_until(lambda: not cluster.workers(), WAIT_TIMEOUT, "the end of the idle worker")
         (path / "raft").rename(path.with_name(f"{path.name}-deleted-with-the-worker"))
         with pytest.raises(rayraft.LostDisk, match=r"last ran it in .*/raft/node-1 on raft, .*`rayraft forget coord`"):
             rayraft.start(rayraft.Coordinator, **options)
@@ -109,11 +109,11 @@ rayraft.start(Ledger, name="bank", data_dir={data!r}, placement=placement, start
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_job_starts_a_group_that_is_scaled_and_loses_every_machine(tmp_path: Path) -> None:
-    alone(whole_story, tmp_path, 850.0)
+def test_autoscaled_group_survives_losing_each_machine_in_turn(tmp_path: Path) -> None:
+    alone(whole_scenario, tmp_path, 850.0)
 
 
-def whole_story(path: Path) -> None:
+def whole_scenario(path: Path) -> None:
     (path / "job").mkdir()
     (path / "job" / "job.py").write_text(JOB.format(data=str(path / "volume")))
     with autoscaled({"raft": {"max_workers": 6, "labels": WORKERS}}, version=2, jobs=True) as cluster:
@@ -126,7 +126,7 @@ def whole_story(path: Path) -> None:
         assert len(cluster.workers()) == 3
 
         subprocess.run([BIN / "rayraft", "scale", "bank", "5", "--address", cluster.address], check=True)
-        ledger = rayraft.connect("bank", timeout_s=PATIENCE)
+        ledger = rayraft.connect("bank", timeout_s=WAIT_TIMEOUT)
         old = cluster.workers()
         assert set(homes(ledger.cluster).values()) == old
 
@@ -137,7 +137,7 @@ def whole_story(path: Path) -> None:
             for worker in sorted(old):
                 load.wait_for_more(20)
                 cluster.terminate(worker)
-                wait_until(is_whole, PATIENCE, "a machine in its place")
+                wait_until(is_whole, WAIT_TIMEOUT, "a machine in its place")
             load.wait_for_more(20)
         load.assert_exactly_once()
         assert ledger.balance_of("ann") == 5

@@ -15,7 +15,7 @@ import ray
 
 import rayraft
 from rayraft.ray.names import find_supervisor
-from tests.clusters.support import BIN, PATIENCE, free_port, pods
+from tests.clusters.support import BIN, WAIT_TIMEOUT, free_port, pods
 from tests.ray.machines import alone
 from tests.ray.support import report, wait_until
 
@@ -29,11 +29,11 @@ def count(path: Path) -> int:
 
 def assert_outlives_its_placement_group(calls: int) -> None:
     wait_until(
-        lambda: all(group["state"] == "REMOVED" for group in ray.util.placement_group_table().values()), PATIENCE
+        lambda: all(group["state"] == "REMOVED" for group in ray.util.placement_group_table().values()), WAIT_TIMEOUT
     )
     counter = rayraft.connect("counter")
     assert counter.increment("calls") == calls + 1
-    assert counter.cluster.supervision(PATIENCE).error is None
+    assert counter.cluster.supervision(WAIT_TIMEOUT).error is None
 
 
 def test_tune_trials_share_a_group_that_outlives_them(tmp_path: Path) -> None:
@@ -103,11 +103,13 @@ def environments(bank: Any) -> set[tuple[Any, ...]]:
         actor.__ray_call__.remote(lambda _: (os.getenv("STAGE"), os.getenv("LEAK"), Path("version").read_text()))
         for actor in (*actors, find_supervisor("bank"))
     ]
-    return set(ray.get(calls, timeout=PATIENCE))
+    return set(ray.get(calls, timeout=WAIT_TIMEOUT))
 
 
 @pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_new_nodes_get_the_environment_of_the_group_until_a_restart_changes_it(tmp_path: Path, sharded: bool) -> None:
+def test_new_nodes_inherit_the_runtime_env_of_the_group_until_a_restart_sets_another(
+    tmp_path: Path, sharded: bool
+) -> None:
     alone(partial(change_environment, sharded), tmp_path)
 
 
@@ -123,11 +125,11 @@ def change_environment(sharded: bool, path: Path) -> None:
     (path / "job.py").write_text(JOB)
     with pods(0) as cluster:
         subprocess.run([sys.executable, path / "job.py", cluster.address, path, str(sharded)], check=True)
-        bank = rayraft.connect("bank", timeout_s=PATIENCE)
+        bank = rayraft.connect("bank", timeout_s=WAIT_TIMEOUT)
         group = rayraft.connect("bank#0") if sharded else bank
         killed = report(group, 1).pid
         os.kill(killed, signal.SIGKILL)
-        wait_until(lambda: (now := report(group, 1)) and now.pid != killed and now.replica, PATIENCE, "a restart")
+        wait_until(lambda: (now := report(group, 1)) and now.pid != killed and now.replica, WAIT_TIMEOUT, "a restart")
 
         adding = ray.remote(num_cpus=0, runtime_env={"env_vars": {"LEAK": "operator"}})(
             lambda: group.cluster.add_node()

@@ -21,8 +21,6 @@ from rayraft.ray.operate.relocation import check_moves, plan_moves
 from rayraft.ray.placement import (
     MACHINE_LABEL,
     MARKET_LABEL,
-    ZONE_LABEL,
-    Machine,
     Placement,
     label_selector,
     machines_of,
@@ -30,50 +28,35 @@ from rayraft.ray.placement import (
     plan,
     rebalancing_moves,
 )
-from rayraft.ray.registry import GroupRecord, make_record
-from rayraft.ray.settings import Settings
-from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup import earlier_data as evidence
 from rayraft.ray.survey import Answer, DiskSurvey, NodeDirectory, examine_machine, write_locations
 from rayraft.storage.identity import Identity
-from tests.ray.test_survey import at, decided, founded
-
-
-def machine(name: str, zone: str = "", *, gpu: bool = False, spot: bool = False, head: bool = False) -> Machine:
-    labels = {MACHINE_LABEL: name} | ({ZONE_LABEL: zone} if zone else {}) | ({MARKET_LABEL: "spot"} if spot else {})
-    return Machine(at(name), f"ip-{name}", name, labels, (f"id-{name}",), None, head, gpu)
+from tests.clusters.support import machine, record
+from tests.ray.survey_support import at, decided, founded
 
 
 def names(places: Mapping[int, object]) -> list[str]:
     return sorted(map(str, places.values()))
 
 
-def record(places: Mapping[int, str], data_dir: str = "/data", group: str = "g", **rules: object) -> GroupRecord:
-    template = NodeSpec(
-        group, 1, "", b"", Settings().replica_config(1), placement=Placement(**rules), data_dir=data_dir
-    )
-    homes = {node: at(name) for node, name in places.items()}
-    return make_record(template, "c", homes, [machine(name) for name in places.values()])
-
-
 # --- new nodes --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("group", ["kv", "jobs", "kv#0", "kv#5"])
-def test_nodes_spread_over_zones_before_they_avoid_costly_machines(group: str) -> None:
+def test_placement_prefers_a_new_zone_even_if_only_the_ray_head_is_in_that_zone(group: str) -> None:
     machines = [machine("a1", "a"), machine("a2", "a"), machine("b1", "b"), machine("b2", "b", gpu=True)]
     chosen = names(plan(group, [1, 2, 3], [*machines, machine("c1", "c", head=True)], Placement(), {}))
     assert chosen[1:] == ["b1", "c1"]
 
 
 @pytest.mark.parametrize("group", ["kv", "jobs", "kv#0", "kv#5"])
-def test_gpus_are_the_last_choice_then_spot_instances_then_the_head(group: str) -> None:
+def test_placement_prefers_ordinary_workers_then_the_ray_head_then_spot_then_gpu_machines(group: str) -> None:
     machines = [machine("gpu", gpu=True), machine("spot", spot=True), machine("head", head=True), machine("plain", "a")]
     chosen = [set(names(plan(group, range(count), machines, Placement(), {}))) for count in (1, 2, 3)]
     assert chosen == [{"plain"}, {"plain", "head"}, {"plain", "head", "spot"}]
 
 
-def test_ray_s_own_resources_and_labels_say_what_a_machine_is() -> None:
+def test_placement_cost_is_derived_from_ray_resources_and_labels() -> None:
     node = {"Alive": True, "NodeManagerAddress": "1.1", "NodeManagerHostname": "h", "NodeID": "id"}
     (head,) = machines_of([node | {"Resources": {"node:__internal_head__": 1, "GPU": 2}}], MACHINE_LABEL)
     (tpu,) = machines_of(
@@ -92,11 +75,11 @@ def test_rebalancing_keeps_each_shard_in_three_zones() -> None:
 
 
 @pytest.mark.parametrize(("zones", "zone"), [("abc", ""), ("aab", "a"), ("aabbc", ""), ("abbb", "b"), ("a", "")])
-def test_the_zone_without_which_there_is_no_majority(zones: str, zone: str) -> None:
+def test_majority_zone_is_the_zone_whose_loss_breaks_quorum(zones: str, zone: str) -> None:
     assert majority_zone(range(len(zones)), dict(enumerate(zones))) == zone
 
 
-def test_the_autoscaler_is_asked_for_workers_though_the_head_would_do() -> None:
+def test_ray_head_counts_toward_the_required_but_not_the_desired_number_of_machines() -> None:
     up = [machine("head", head=True), machine("a")]
     assert MachineShortfall.for_new_nodes(3, up, Placement()) == MachineShortfall(required_count=1, desired_count=2)
     assert MachineShortfall.for_new_nodes(2, up, Placement(), [at("a")]) == MachineShortfall(
@@ -107,7 +90,7 @@ def test_the_autoscaler_is_asked_for_workers_though_the_head_would_do() -> None:
     assert lack.selectors(Placement(where={"pool": "raft"})) == [{MACHINE_LABEL: "z"}, {"pool": "in(raft)"}]
 
 
-def test_only_what_ray_accepts_becomes_a_label_selector() -> None:
+def test_label_selector_omits_values_that_ray_rejects() -> None:
     rules = Placement(where={"disk": "!in(hdd, nfs)", "rack": "row 7"}, machines=("b", "a"))
     assert label_selector(rules, [machine("a")]) == {"disk": "!in(hdd,nfs)", MACHINE_LABEL: "in(a,b)"}
     assert label_selector(Placement(machines=("ip-a",)), [machine("a")]) == {}
@@ -139,11 +122,13 @@ def breaks_an_invariant(situation: tuple[dict[str, list[NodeDirectory]], set[int
 
 
 @given(situations)
-def test_every_move_keeps_the_invariants(situation: tuple[dict[str, list[NodeDirectory]], set[int]]) -> None:
+def test_every_planned_node_move_keeps_the_invariants(
+    situation: tuple[dict[str, list[NodeDirectory]], set[int]],
+) -> None:
     assert not breaks_an_invariant(situation)
 
 
-def test_a_move_to_any_directory_with_the_node_s_number_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_that_matches_disks_by_node_id_alone_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def careless(_: object, node: int, found: DiskSurvey) -> dict[object, object]:
         return {each.place: each for each in found.disks if each.node == node}
 
@@ -151,7 +136,7 @@ def test_a_move_to_any_directory_with_the_node_s_number_is_caught(monkeypatch: p
     assert find(situations, breaks_an_invariant, settings=settings(phases=[Phase.generate], max_examples=500))
 
 
-def test_machines_that_have_exchanged_their_volumes_exchange_their_nodes() -> None:
+def test_nodes_follow_their_volumes_when_two_machines_swap_them() -> None:
     up = [machine(name) for name in "abc"]
     seen = {"a": disk(2, "c", False), "b": disk(1, "c", False)}
     found = DiskSurvey({at(name): Answer([there], Ground()) for name, there in seen.items()}, up)
@@ -159,7 +144,7 @@ def test_machines_that_have_exchanged_their_volumes_exchange_their_nodes() -> No
     assert {node: spec.home for node, spec in moves.items()} == {1: at("b"), 2: at("a")}
 
 
-def test_a_disk_that_has_missed_a_move_is_outvoted(tmp_path: Path) -> None:
+def test_node_location_is_taken_from_the_majority_of_disks_if_one_record_is_stale(tmp_path: Path) -> None:
     for node, home in ((1, "old"), (2, "new"), (3, "new")):
         founded(tmp_path / f"node-{node}", node)
         write_locations(tmp_path / f"node-{node}", {2: at(home)})
@@ -181,7 +166,7 @@ def plan_on_new_machine(monkeypatch: pytest.MonkeyPatch, data_dir: str, group: s
 
 
 @pytest.mark.parametrize("template", ["{machine}", "{machine}/kv", "raft-{machine}.d/[kv]", "{machine}/{machine}"])
-def test_data_under_another_machine_s_name_is_used(
+def test_start_finds_data_stored_under_a_previous_machine_name(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, template: str
 ) -> None:
     old = tmp_path / template.replace("{machine}", "cn017") / "node-1"
@@ -190,27 +175,29 @@ def test_data_under_another_machine_s_name_is_used(
     assert plan_on_new_machine(monkeypatch, f"{tmp_path}/{template}", "another") == []
 
 
-def test_a_copy_under_another_name_is_neither_used_nor_ignored(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_start_raises_if_it_finds_only_a_copied_data_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     ran_on(tmp_path / "lost" / "node-1", 1)
     shutil.copytree(tmp_path / "lost", tmp_path / "data" / "backup")
     with pytest.raises(LostDisk, match=r"data/backup/node-1, which was copied or renamed"):
         plan_on_new_machine(monkeypatch, f"{tmp_path}/data/{{machine}}")
 
 
-def test_a_volume_of_an_earlier_group_of_the_same_name_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_rejects_disks_from_two_groups_with_the_same_name(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = {at("a"): Answer([disk(2, "c", False)], Ground()), at("b"): Answer([disk(2, "d", False)], Ground())}
     with pytest.raises(WrongDirectory, match="cluster c: /data/node-2 on a; cluster d: /data/node-2 on b"):
         decided(monkeypatch, answers, [machine("a"), machine("b")], "/data", Placement())
 
 
-def test_the_first_shard_does_not_start_empty_beside_others(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_first_shard_does_not_bootstrap_if_other_shards_have_data(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     ran_on(tmp_path / "shard-1" / "node-1", 1, "g#1")
     with pytest.raises(LostDisk, match="other shards have data"):
         plan_on_new_machine(monkeypatch, f"{tmp_path}/shard-0", "g#0")
 
 
 @pytest.mark.parametrize(("up", "refused"), [("ab", False), ("a", True), ("x", True)])
-def test_a_record_forbids_an_empty_start_unless_the_data_was_deleted_on_purpose(
+def test_known_group_may_bootstrap_again_only_if_all_its_old_machines_are_up_and_empty(
     monkeypatch: pytest.MonkeyPatch, up: str, refused: bool
 ) -> None:
     records = {("g", "/data"): record({1: "a", 2: "b"})}
@@ -223,14 +210,14 @@ def test_a_record_forbids_an_empty_start_unless_the_data_was_deleted_on_purpose(
     assert not evidence.describe_earlier_data("g", "/elsewhere", found)
 
 
-def test_data_on_a_machine_without_rayraft_forbids_an_empty_start() -> None:
+def test_bootstrap_is_refused_if_data_exists_on_a_machine_without_rayraft_installed() -> None:
     assert "on gpu, where rayraft cannot" in evidence.describe_earlier_data(
         "g", "/data", DiskSurvey({}, (), {at("gpu"): True})
     )
     assert not evidence.describe_earlier_data("g", "/data", DiskSurvey({}, (), {at("gpu"): False}))
 
 
-def test_an_empty_dir_volume_is_not_permanent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_kubernetes_emptydir_volume_is_reported_as_volatile(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "mounts").write_text("/dev/sda1 /scratch ext4 rw 0 0\n/dev/sdb /volume ext4 rw 0 0\n")
     (tmp_path / "mountinfo").write_text(
         "51 40 8:1 /var/lib/kubelet/pods/7c/volumes/kubernetes.io~empty-dir/scratch /scratch rw - ext4 /dev/sda1 rw\n"

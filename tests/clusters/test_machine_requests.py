@@ -46,7 +46,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     return fake
 
 
-def test_supervisor_replaces_a_spare_that_predates_its_request(cluster: FakeRay) -> None:
+def test_machine_request_grows_when_an_existing_spare_machine_is_lost(cluster: FakeRay) -> None:
     request = SharedMachineRequest()
     request.update("kv", {"x", "y"}, [{}])  # "b" is free
     cluster.up ^= {"b", "new"}
@@ -58,7 +58,7 @@ def test_supervisor_replaces_a_spare_that_predates_its_request(cluster: FakeRay)
 
 
 @pytest.mark.parametrize("change", ["unusable", "a"], ids=["unusable machine arrives", "unrelated machine leaves"])
-def test_other_changes_request_nothing(cluster: FakeRay, change: str) -> None:
+def test_unrelated_machine_joining_or_leaving_adds_no_autoscaler_request(cluster: FakeRay, change: str) -> None:
     request = SharedMachineRequest()
     request.update("kv", {"x"}, [{}])
     cluster.up ^= {change}
@@ -66,7 +66,7 @@ def test_other_changes_request_nothing(cluster: FakeRay, change: str) -> None:
     assert len(cluster.placeholders) == 1
 
 
-def test_replenish_names_the_machine_that_was_lost(cluster: FakeRay) -> None:
+def test_replenishing_an_autoscaler_request_adds_only_the_newly_lost_machine(cluster: FakeRay) -> None:
     request = MachineRequest()
     request.submit([{"name": "x"}])
     cluster.up.remove("b")
@@ -74,7 +74,7 @@ def test_replenish_names_the_machine_that_was_lost(cluster: FakeRay) -> None:
     assert [each["name"] for each in cluster.placeholders] == ["x", "b"]
 
 
-def test_wait_resumes_when_machines_are_lost_in_the_grace_period(
+def test_wait_for_machines_keeps_waiting_if_machines_are_lost_during_its_grace_period(
     cluster: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)

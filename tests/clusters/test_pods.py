@@ -14,7 +14,7 @@ import rayraft
 from rayraft.ray.cluster import Origin
 from rayraft.ray.names import actor_names
 from rayraft.ray.operate import provisioning
-from tests.clusters.support import PATIENCE, WORKERS, homes, live_actors, pods, wait_for_homes
+from tests.clusters.support import WAIT_TIMEOUT, WORKERS, homes, live_actors, pods, wait_for_homes
 from tests.ray.machines import alone
 from tests.ray.support import Ledger, Marker, wait_until
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def start(data_dir: Path, cls: type = Ledger, **options: Any) -> Any:
-    defaults = {"name": "bank", "placement": WORKERS, "timeout_s": PATIENCE, "start_timeout_s": PATIENCE}
+    defaults = {"name": "bank", "placement": WORKERS, "timeout_s": WAIT_TIMEOUT, "start_timeout_s": WAIT_TIMEOUT}
     return rayraft.start(cls, data_dir=data_dir, **defaults | options)
 
 
@@ -50,7 +50,7 @@ def replace_in_turn(links: bool, path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_all_pods_at_once_with_and_without_a_supervisor(tmp_path: Path) -> None:
+def test_groups_recover_after_all_pods_are_replaced_at_once(tmp_path: Path) -> None:
     alone(recreate, tmp_path)
 
 
@@ -75,7 +75,7 @@ def recreate(path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_copy_is_not_adopted_and_a_drained_node_moves(tmp_path: Path) -> None:
+def test_node_moves_to_a_new_machine_with_its_original_disk_but_not_with_a_copy(tmp_path: Path) -> None:
     alone(copy_and_drain, tmp_path)
 
 
@@ -89,7 +89,7 @@ def copy_and_drain(path: Path) -> None:
         (volumes / lost).rename(path / "lost")
         shutil.copytree(path / "lost", path / "copy")
         (path / "copy").rename(volumes / cluster.add())
-        wait_until(lambda: ledger.cluster.configuration().voters == (1, 2, 4), PATIENCE, "a rebuild")
+        wait_until(lambda: ledger.cluster.configuration().voters == (1, 2, 4), WAIT_TIMEOUT, "a rebuild")
 
         ledger.cluster.shutdown()
 
@@ -104,7 +104,7 @@ def copy_and_drain(path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_new_cluster_resumes_on_late_workers_and_never_on_the_head(tmp_path: Path) -> None:
+def test_group_resuming_on_a_new_ray_cluster_waits_for_workers_instead_of_using_the_head(tmp_path: Path) -> None:
     alone(resume_late, tmp_path)
 
 
@@ -118,7 +118,7 @@ def resume_late(path: Path) -> None:
             start(data, start_timeout_s=3.0)
         waits: list[str] = []
         provisioning._report_progress = waits.append
-        provisioning.LATE_MACHINE_GRACE_SECONDS = PATIENCE
+        provisioning.LATE_MACHINE_GRACE_SECONDS = WAIT_TIMEOUT
         starting = program.submit(start, data, create=False)
         wait_until(lambda: waits or starting.done())
         workers = {cluster.add() for _ in range(3)}
@@ -132,7 +132,7 @@ def resume_late(path: Path) -> None:
         assert not (path / "not-mounted").exists()
 
 
-def test_a_machine_without_rayraft_is_ignored_and_does_not_stop_the_healing(tmp_path: Path) -> None:
+def test_machine_without_rayraft_is_ignored_and_does_not_block_repair(tmp_path: Path) -> None:
     alone(other_image, tmp_path)
 
 
@@ -145,7 +145,7 @@ def other_image(path: Path) -> None:
         assert foreign not in homes(ledger.cluster).values()
         ledger.deposit("ann", 1)
         shutil.rmtree(path / "node-2")
-        wait_until(lambda: ledger.cluster.configuration().voters == (1, 3, 4), PATIENCE, "a rebuild")
+        wait_until(lambda: ledger.cluster.configuration().voters == (1, 3, 4), WAIT_TIMEOUT, "a rebuild")
         with pytest.raises(rayraft.NotEnoughMachines, match=f"rayraft cannot be imported on {foreign}"):
             ledger.cluster.add_node()
         assert ledger.balance_of("ann") == 1

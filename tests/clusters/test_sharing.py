@@ -11,8 +11,8 @@ from rayraft.ray.autoscaler import MachineRequest, SharedMachineRequest
 from rayraft.ray.operate import relocation
 from rayraft.ray.operate.relocation import DiskFinder
 from rayraft.ray.survey_tasks import BackgroundSurvey
-from tests.clusters.test_decisions import record
-from tests.ray.test_survey import M1, NOTHING, Workers
+from tests.clusters.support import record
+from tests.ray.survey_support import M1, NOTHING, Workers
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
     return Workers(monkeypatch)
 
 
-def test_a_slow_machine_starts_one_worker_for_all_shards_and_is_not_asked_anew(workers: Workers) -> None:
+def test_shards_share_one_pending_disk_scan_on_a_slow_machine(workers: Workers) -> None:
     shards = [BackgroundSurvey() for _ in range(20)]
     assert not any(shard.poll("/data", [M1]).results_by_machine for shard in shards * 3)
     assert (len(workers.tasks), workers.cancelled) == (1, [])
@@ -30,14 +30,14 @@ def test_a_slow_machine_starts_one_worker_for_all_shards_and_is_not_asked_anew(w
     assert sum(bool(shard.poll("/data", [M1]).results_by_machine) for shard in [*shards, *shards[1:]]) == 20
 
 
-def test_a_worker_that_hangs_does_not_keep_a_machine_s_turn(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_disk_scan_is_cancelled_and_retried(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(survey_tasks, "HANG_SECONDS", 0.0)
     workers.answers, survey = [None, NOTHING], BackgroundSurvey()
     assert [bool(survey.poll("/data", [M1]).results_by_machine) for _ in range(3)] == [False, False, True]
     assert workers.cancelled == [0]
 
 
-def test_a_disk_is_searched_for_until_a_silent_machine_is_given_up(
+def test_search_for_a_moved_disk_waits_for_an_unresponsive_machine_until_a_timeout(
     workers: Workers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     finder = DiskFinder()
@@ -47,9 +47,7 @@ def test_a_disk_is_searched_for_until_a_silent_machine_is_given_up(
     assert not finder.is_searching(1)
 
 
-def test_asking_a_slow_machine_again_does_not_delay_a_rebuild(
-    workers: Workers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rescanning_a_slow_machine_does_not_delay_a_rebuild(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relocation, "INITIAL_BACKOFF", 0.0)
     workers.answers, finder = [NOTHING], DiskFinder()
     for _ in range(3):
@@ -57,7 +55,7 @@ def test_asking_a_slow_machine_again_does_not_delay_a_rebuild(
     assert (len(workers.tasks), finder.is_searching(1)) == (2, False)
 
 
-def test_machines_are_asked_for_once_for_each_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shards_share_one_autoscaler_request_per_lost_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
 
     def ask(request: MachineRequest, selectors: Sequence[dict[str, str]]) -> None:

@@ -28,7 +28,7 @@ from rayraft.storage.identity import new_cluster_id
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from tests.replica.support import Outbox, start_replica
 
-PATIENCE = 30.0  # the limit, in seconds, for what must happen; a test that passes never waits so long
+WAIT_TIMEOUT = 30.0  # the limit, in seconds, for what must happen; a test that passes never waits so long
 
 
 class Solo:
@@ -45,7 +45,7 @@ class Solo:
         self.sealed = ObjectMachine(machine).sealed
         self._machine = machine
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=(1,))), MemorySnapshotStore()
-        self._ahead = 0.0
+        self._ahead, self._real_time = 0.0, time.monotonic
         self._late: list[Callable[[], None]] | None = None  # calls that wait for their turn
         self.cluster_id = new_cluster_id()
         self.replica = self._start()
@@ -69,7 +69,7 @@ class Solo:
         return replica
 
     def now(self) -> float:
-        return time.monotonic() + self._ahead
+        return self._real_time() + self._ahead
 
     @property
     def object(self) -> Any:
@@ -80,6 +80,10 @@ class Solo:
 
     def pass_time(self, seconds: float) -> None:
         self._soon(lambda: setattr(self, "_ahead", self._ahead + seconds))
+
+    def stop_clock(self) -> None:
+        """Let time pass only through `pass_time`."""
+        self.do(lambda: setattr(self, "_real_time", itertools.repeat(time.monotonic()).__next__))
 
     def end_process(self, name: str) -> None:
         self._soon(lambda: self.replica.processes_ended([name]))
@@ -99,7 +103,7 @@ class Solo:
         done = threading.Event()
         found: list[Any] = []
         self._soon(lambda: (found.append(action()), done.set()))  # type: ignore[func-returns-value]
-        assert done.wait(PATIENCE)
+        assert done.wait(WAIT_TIMEOUT)
         return found[0]
 
     def be_silent(self) -> None:
@@ -116,7 +120,7 @@ class Solo:
         with self._news:
             self._ended = True
             self._news.notify()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT)
 
     # --- the interface of endpoints -----------------------------------------------------------------------------------
 
@@ -169,7 +173,7 @@ class Solo:
     def passed(self, config: ClientConfig) -> Any:
         raise NotImplementedError
 
-    def connect(self, timeout_s: float = PATIENCE) -> Handle:
+    def connect(self, timeout_s: float = WAIT_TIMEOUT) -> Handle:
         """Return a handle with a client of its own, as another process has it."""
         client = Client(self, ClientConfig(backoff=0.001, max_backoff=0.01))
         return Handle(ClientProvider(lambda _: (client, client.hold()), client.config), self, timeout_s)
@@ -205,7 +209,7 @@ class Processes:
 
 def until(condition: Callable[[], Any]) -> None:
     """Wait until ``condition`` holds. It asks the group, so each try takes a while."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while not condition():
         assert time.monotonic() < deadline, "it did not come to pass"
 
@@ -227,7 +231,7 @@ class Thread(threading.Thread):
             self._error = error
 
     def result(self) -> Any:
-        self.join(PATIENCE)
+        self.join(WAIT_TIMEOUT)
         assert not self.is_alive(), "the thread still waits"
         if self._error is not None:
             raise self._error

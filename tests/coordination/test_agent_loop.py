@@ -9,7 +9,7 @@ import pytest
 from rayraft import Flow, FlowStopped, step
 from rayraft.machine import digest
 from tests.coordination.support import Processes
-from tests.coordination.test_flows import anew, crash, do, log  # noqa: F401
+from tests.coordination.workflow_support import anew, crash, do, log  # noqa: F401
 
 STEPS = 150
 
@@ -32,7 +32,9 @@ def agent(edited_at: int = -1) -> list[dict[str, str]]:
     return messages
 
 
-def test_a_replay_hashes_each_message_a_few_times(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_of_a_growing_conversation_hashes_messages_in_linear_time(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, coord = processes.new()
     crash(run := Flow(coord, "agent", agent), before="end")
     hashed: list[Any] = []
@@ -49,7 +51,7 @@ def test_a_replay_hashes_each_message_a_few_times(processes: Processes, monkeypa
     assert hashed.count(dict) < 3 * STEPS
 
 
-def test_an_edit_of_an_old_message_stops_the_replay(processes: Processes) -> None:
+def test_changing_an_earlier_message_in_a_step_argument_stops_the_workflow_replay(processes: Processes) -> None:
     _, coord = processes.new()
     crash(Flow(coord, "agent", agent), before="end")
     with pytest.raises(FlowStopped, match="step 141 "):

@@ -47,7 +47,7 @@ def ticks(cron: Cron, after: int, count: int, until: float = float("inf")) -> li
     st.sampled_from(["UTC", "Asia/Kathmandu", "Pacific/Kiritimati"]),
     st.integers(NOW, NOW + 3000 * DAY),
 )
-def test_ticks_match_cronsim(expression: str, zone: str, after: int) -> None:
+def test_cron_fire_times_match_the_cronsim_library(expression: str, zone: str, after: int) -> None:
     expected = islice(cronsim.CronSim(expression, datetime.fromtimestamp(after, ZoneInfo(zone))), 8)
     assert ticks(compile_cron(expression, zone, NOW), after, 8) == [tick.timestamp() for tick in expected]
 
@@ -57,7 +57,9 @@ def test_ticks_match_cronsim(expression: str, zone: str, after: int) -> None:
     ("minutes", "hours"), [("30", "2"), ("0", "0"), ("0,15,45", "0-3,23"), ("*/20", "2"), ("15", "*"), ("*/10", "*")]
 )
 @pytest.mark.parametrize("seconds", ["", "0 "])
-def test_daylight_saving_rule(zone: str, minutes: str, hours: str, seconds: str) -> None:
+def test_cron_fires_correctly_across_daylight_saving_transitions(
+    zone: str, minutes: str, hours: str, seconds: str
+) -> None:
     expression, tz = f"{seconds}{minutes} {hours} * * *", ZoneInfo(zone)
     cron, is_fixed_time = compile_cron(expression, zone, NOW), "*" not in minutes + hours
     for transition in [*cron.transitions[4:6], *cron.transitions[-2:]]:
@@ -73,7 +75,7 @@ def test_daylight_saving_rule(zone: str, minutes: str, hours: str, seconds: str)
             assert ticks(cron, after, 200, times[-1]) == sorted(tick for tick in due if tick > after)
 
 
-def test_offset_table_matches_zoneinfo() -> None:
+def test_compiled_cron_utc_offsets_match_zoneinfo_at_every_transition() -> None:
     for zone in ZONES:
         cron = compile_cron("* * * * *", zone, NOW)
         for time, before, after in zip(cron.transitions, cron.offsets, cron.offsets[1:], strict=False):
@@ -82,7 +84,7 @@ def test_offset_table_matches_zoneinfo() -> None:
     assert compile_cron("@daily", "Europe/Berlin", NOW).transitions[-1] > NOW + 49 * 365 * DAY
 
 
-def test_rare_and_impossible_dates() -> None:
+def test_cron_finds_a_rare_date_and_returns_none_for_an_impossible_one() -> None:
     leap_monday = datetime(2044, 2, 29, tzinfo=timezone.utc).timestamp()
     assert compile_cron("0 0 * 2 MON#5", "UTC", NOW).next_tick(NOW) == leap_monday
     assert compile_cron("* * */31 2 MON#5", "Europe/Berlin", NOW).next_tick(NOW) is None
@@ -90,7 +92,7 @@ def test_rare_and_impossible_dates() -> None:
 
 @settings(derandomize=True, max_examples=60, deadline=None)
 @given(st.lists(st.integers(0, 40_000), min_size=1, max_size=8), st.sampled_from(["all", "latest", "skip"]))
-def test_each_tick_is_due_at_most_once(gaps: list[int], missed: str) -> None:
+def test_each_cron_tick_is_due_at_most_once_under_every_missed_tick_policy(gaps: list[int], missed: str) -> None:
     timetable, covered, now = Timetable([(NOW, compile_cron("*/5 * * * *", "UTC", NOW))]), 0, NOW
     for gap in gaps:
         passed, now, started = [*range(now // 300 * 300 + 300, now + gap + 1, 300)], now + gap, []
@@ -103,5 +105,5 @@ def test_each_tick_is_due_at_most_once(gaps: list[int], missed: str) -> None:
         assert started == {"all": passed, "latest": passed[-1:], "skip": [t for t in passed if t > now - 60]}[missed]
 
 
-def test_tick_name() -> None:
+def test_scheduled_run_name_is_the_schedule_name_plus_utc_timestamp() -> None:
     assert tick_name("report", NOW + 3723) == "report/2027-01-15T09:02:03Z"

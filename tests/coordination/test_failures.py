@@ -11,14 +11,20 @@ import pytest
 import rayraft
 from rayraft.coordination.tasks import TaskSource
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.machine.coordination import retries
 from rayraft.machine.coordination.ledgers import PATIENCE as ENOUGH
 from rayraft.machine.coordination.queues import Jobs
-from rayraft.machine.coordination.retries import AT_ONCE, FIRST_REST, LONGEST_REST, MANY
-from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
+from rayraft.machine.coordination.retries import AT_ONCE, LONGEST_REST, MANY
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, until
 
 
 def name_of(task: Any) -> Any:
     return task.key if isinstance(task, rayraft.Part) else task.value
+
+
+@pytest.fixture(autouse=True)
+def _only_the_test_ends_backoffs(group: Solo) -> None:
+    group.stop_clock()
 
 
 def work_off(group: Solo, tasks: TaskSource[Any], bad: set[Any], rests: float = 0.0, stop: int = 1000) -> list[Any]:
@@ -46,19 +52,20 @@ def work_off(group: Solo, tasks: TaskSource[Any], bad: set[Any], rests: float = 
     return begun
 
 
-def test_a_job_that_fails_steps_aside(group: Solo, processes: Processes) -> None:
+def test_repeatedly_failing_job_backs_off_so_that_other_jobs_run(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs")
     jobs.put_many(["bad", "a", "b"])
     assert work_off(group, jobs, {"bad"}) == ["bad", "bad", "bad", "a", "b"]
     assert (jobs.qsize(), jobs.taken()) == (0, 0)
     jobs.put("c")
-    group.pass_time(FIRST_REST)
+    group.pass_time(2 * retries.FIRST_REST)
     until(lambda: jobs.qsize() == 2)
-    assert [jobs.take().value, jobs.take().attempt] == ["c", 4]
+    first, second = jobs.take(), jobs.take()  # a dropped job would return to the queue
+    assert [first.value, second.attempt] == ["c", 4]
 
 
-def test_each_rest_is_longer(group: Solo, processes: Processes) -> None:
+def test_job_retry_backoff_grows_up_to_the_maximum(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs")
     jobs.put("bad")
@@ -77,7 +84,9 @@ def test_each_rest_is_longer(group: Solo, processes: Processes) -> None:
 
 
 @pytest.mark.parametrize("kind", [rayraft.Queue, rayraft.Progress])
-def test_what_has_failed_too_often_is_set_aside(group: Solo, processes: Processes, kind: Any) -> None:
+def test_task_is_dead_lettered_after_max_attempts_until_retried_or_cancelled(
+    group: Solo, processes: Processes, kind: Any
+) -> None:
     name, ann = processes.new()
     tasks = kind(ann, "work", attempts=2)
     tasks.put_many(["bad", "a"]) if kind is rayraft.Queue else tasks.plan(["bad", "a"])
@@ -98,7 +107,7 @@ def test_what_has_failed_too_often_is_set_aside(group: Solo, processes: Processe
 
 
 @pytest.mark.parametrize("kind", [rayraft.Queue, rayraft.Progress])
-def test_death_and_hanging_count_as_failures(group: Solo, processes: Processes, kind: Any) -> None:
+def test_worker_death_and_ttl_expiry_count_as_task_failures(group: Solo, processes: Processes, kind: Any) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     mine, others = (kind(handle, "work", ttl=60, attempts=1) for handle in (ann, bob))
     mine.put_many(["a", "b"]) if kind is rayraft.Queue else mine.plan(["a", "b"])
@@ -108,10 +117,10 @@ def test_death_and_hanging_count_as_failures(group: Solo, processes: Processes, 
     until(lambda: len(others.failed()) == 2)
     errors = {failure.value: failure.error for failure in others.failed()}
     assert errors == {"a": "its worker's process has ended", "b": "it was not done within its time to live"}
-    assert kept[1].lost.wait(PATIENCE)
+    assert kept[1].lost.wait(WAIT_TIMEOUT)
 
 
-def test_work_that_is_given_back_starves_no_other_work(processes: Processes) -> None:
+def test_requeued_task_does_not_starve_other_tasks(processes: Processes) -> None:
     _, ann = processes.new()
     jobs, parts = rayraft.Queue(ann, "jobs"), rayraft.Progress(ann, "parts", items="abc")
     for value in "abc":
@@ -128,7 +137,9 @@ def test_work_that_is_given_back_starves_no_other_work(processes: Processes) -> 
 
 @pytest.mark.parametrize("kind", [rayraft.Queue, rayraft.Progress])
 @pytest.mark.parametrize("method", ["requeue", "give_back"])
-def test_requeue_and_its_alias_move_a_task_to_the_back(processes: Processes, kind: Any, method: str) -> None:
+def test_requeue_method_and_its_alias_move_a_task_to_the_back_of_the_queue(
+    processes: Processes, kind: Any, method: str
+) -> None:
     tasks = kind(processes.new()[1], "work", attempts=1)
     tasks.put_many("ab") if kind is rayraft.Queue else tasks.plan("ab")
     getattr(tasks.take(), method)()
@@ -138,13 +149,13 @@ def test_requeue_and_its_alias_move_a_task_to_the_back(processes: Processes, kin
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1.5, None])
-def test_backoff_is_an_alias_that_adds_no_field(seconds: float | None) -> None:
+def test_failure_tuple_exposes_backoff_as_an_alias_without_adding_a_field(seconds: float | None) -> None:
     failure = pickle.loads(pickle.dumps(rayraft.Failure(1, "a", 3, "error", "worker", 0.0, seconds)))
     assert failure.backoff == failure.rests == seconds
     assert failure._fields == ("id", "value", "failures", "error", "worker", "at", "rests")
 
 
-def test_what_is_no_fault_of_the_job_is_no_failure(group: Solo, processes: Processes) -> None:
+def test_keyboard_interrupt_and_requeue_do_not_count_as_job_failures(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs", attempts=1)
     jobs.put("a")
@@ -158,7 +169,7 @@ def test_what_is_no_fault_of_the_job_is_no_failure(group: Solo, processes: Proce
     assert len(jobs.failed()) == 1
 
 
-def test_a_batch_ends_though_a_part_always_fails(group: Solo, processes: Processes) -> None:
+def test_progress_loop_ends_even_if_one_item_always_fails(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     work = rayraft.Progress(ann, "align", items=["bad", "a", "b"])
     begun = Thread(lambda: work_off(group, work, {"bad"}, rests=60)).result()
@@ -172,7 +183,9 @@ def test_a_batch_ends_though_a_part_always_fails(group: Solo, processes: Process
     assert work.counts() == {"todo": 0, "doing": 0, "done": 3}
 
 
-def test_a_loop_says_what_it_leaves(group: Solo, processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
+def test_progress_loop_logs_the_items_it_did_not_complete(
+    group: Solo, processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
     _, ann = processes.new()
     work = rayraft.Progress(ann, "align", items=["bad", "a"], attempts=1)
     for part in work:
@@ -186,7 +199,7 @@ def test_a_loop_says_what_it_leaves(group: Solo, processes: Processes, caplog: p
     assert work.counts() == {"todo": 0, "doing": 0, "done": 1, "failed": 1}
 
 
-def test_what_has_failed_on_another_list_is_not_counted(processes: Processes) -> None:
+def test_progress_tracker_does_not_count_failed_items_outside_its_own_item_list(processes: Processes) -> None:
     _, ann = processes.new()
     north = rayraft.Progress(ann, "align", items=["bad"], attempts=1)
     with pytest.raises(OSError, match="cut short"), north.take():  # type: ignore[union-attr]
@@ -195,7 +208,7 @@ def test_what_has_failed_on_another_list_is_not_counted(processes: Processes) ->
     assert rayraft.Progress(ann, "align", items=["a"]).counts() == {"todo": 1, "doing": 0, "done": 0}
 
 
-def test_a_job_with_an_id_is_put_once(group: Solo, processes: Processes) -> None:
+def test_queue_deduplicates_jobs_by_id(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs", maxsize=2)
     assert jobs.put("order 17", id="17")
@@ -219,18 +232,18 @@ def test_a_job_with_an_id_is_put_once(group: Solo, processes: Processes) -> None
     assert jobs.get() == "20"
 
 
-def test_cancelling_tells_who_works_on_it(group: Solo, processes: Processes) -> None:
+def test_cancelling_a_job_notifies_its_worker(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     jobs = rayraft.Queue(ann, "jobs")
     jobs.put("a", id="a")
     job = jobs.take()
     assert rayraft.Queue(bob, "jobs").cancel(job.id) == 1
-    assert job.lost.wait(PATIENCE)
+    assert job.lost.wait(WAIT_TIMEOUT)
     assert not job.done()
     assert (jobs.qsize(), jobs.taken()) == (0, 0)
 
 
-def test_a_job_begins_later(group: Solo, processes: Processes) -> None:
+def test_delayed_job_becomes_available_after_its_delay_or_on_retry(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs")
     jobs.put("remind", delay=3600, id="r")
@@ -244,10 +257,10 @@ def test_a_job_begins_later(group: Solo, processes: Processes) -> None:
     jobs.put("soon", delay=3600, id="s")
     assert jobs.failed() == []
     assert jobs.retry("s") == 1
-    assert jobs.get(timeout=PATIENCE) == "soon"
+    assert jobs.get(timeout=WAIT_TIMEOUT) == "soon"
 
 
-def test_wrong_arguments_are_refused(group: Solo, processes: Processes) -> None:
+def test_invalid_job_id_delay_or_attempts_is_rejected(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs")
     for wrong in ({"id": ""}, {"id": 7}, {"delay": -1}, {"delay": "soon"}):
@@ -262,7 +275,7 @@ def test_wrong_arguments_are_refused(group: Solo, processes: Processes) -> None:
 # --- lists ------------------------------------------------------------------------------------------------------------
 
 
-def test_only_what_is_on_the_list_is_done(group: Solo, processes: Processes) -> None:
+def test_progress_tracker_hands_out_only_items_from_its_current_item_list(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     first = rayraft.Progress(ann, "align", items=["a", "broken", "c"])
     assert work_off(group, first, {"broken"}, stop=2) == ["a", "broken"]
@@ -277,7 +290,7 @@ def test_only_what_is_on_the_list_is_done(group: Solo, processes: Processes) -> 
     assert work_off(group, third, set()) == ["broken"]
 
 
-def test_two_lists_at_a_time(group: Solo, processes: Processes) -> None:
+def test_overlapping_progress_lists_complete_a_shared_item_once(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     north, south = rayraft.Progress(ann, "w", items=[1, 2, 3]), rayraft.Progress(bob, "w", items=[3, 4])
     north.plan()
@@ -292,7 +305,7 @@ def test_two_lists_at_a_time(group: Solo, processes: Processes) -> None:
     assert work_off(group, south, set()) == [4]
 
 
-def test_parts_can_be_added_and_lists_without_a_common_part_stay(group: Solo, processes: Processes) -> None:
+def test_progress_tracker_keeps_earlier_items_when_unrelated_items_are_added(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     everything = rayraft.Progress(ann, "w")
     everything.plan(["x"])
@@ -307,7 +320,7 @@ def test_parts_can_be_added_and_lists_without_a_common_part_stay(group: Solo, pr
     assert work_off(group, everything, set()) == ["a", "b", "c", "x"]
 
 
-def test_a_part_is_done_anew(group: Solo, processes: Processes) -> None:
+def test_progress_retry_makes_a_completed_item_pending_again(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     work = rayraft.Progress(ann, "w", items=["a", "b"])
     assert work_off(group, work, set()) == ["a", "b"]
@@ -316,7 +329,9 @@ def test_a_part_is_done_anew(group: Solo, processes: Processes) -> None:
     assert work_off(group, work, set()) == ["b"]
 
 
-def test_a_group_of_an_earlier_version(group: Solo, processes: Processes) -> None:
+def test_older_coordinator_rejects_job_ids_and_failure_listing_but_still_retries_jobs(
+    group: Solo, processes: Processes
+) -> None:
     _, ann = processes.new()
     later = {"counts", "drop", "fail", "failed", "put_back", "retry"}
     ann._group.commands = frozenset(group.commands - later)  # type: ignore[misc]
@@ -333,7 +348,7 @@ def test_a_group_of_an_earlier_version(group: Solo, processes: Processes) -> Non
         work.failed()
 
 
-def test_many_errors_do_not_fill_the_state() -> None:
+def test_stored_tracebacks_are_shortened_when_many_jobs_fail() -> None:
     jobs, desk = Jobs(), Desk()
     jobs.put("m/1/a#0", [*range(2 * MANY)], False, desk)
     error = "Traceback\n" + 100 * "far down\n" + "OSError: it broke\n"

@@ -22,9 +22,8 @@ from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.flows import FIRST_INDEX_FIELD
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.workflows import Submission
-from tests.coordination.support import PATIENCE, Solo, Thread, until
-from tests.coordination.test_flow_lifecycle import coord, drain, flow  # noqa: F401
-from tests.coordination.test_flows import anew, do, kept, log, serve  # noqa: F401
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, until
+from tests.coordination.workflow_support import anew, coord, do, drain, flow, kept, log, serve  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -71,14 +70,16 @@ def take(coord: Handle, name: str) -> str:
         ({"is_cleanup": False, "detached": True}, "waiting"),
     ],
 )
-def test_a_child_that_races_with_a_cancellation_is_cancelled(coord: Handle, options: Any, state: str) -> None:
+def test_child_workflow_started_just_after_its_parent_is_cancelled_is_also_cancelled(
+    coord: Handle, options: Any, state: str
+) -> None:
     ticket = take(coord, "parent")
     coord.cancel_run("parent", True)
     coord.begin_run("child", b"code", 0.0, 0.0, "", [*Submission(submitter=ticket, **options)])
     assert states(coord)["child"] == state
 
 
-def test_a_cleanup_can_start_a_child(coord: Handle) -> None:
+def test_cleanup_of_a_cancelled_run_can_start_a_child(coord: Handle) -> None:
     def main() -> None:
         try:
             receive()
@@ -92,7 +93,7 @@ def test_a_cleanup_can_start_a_child(coord: Handle) -> None:
     assert (log, states(coord)) == (["refund"], {"main": "cancelled", "refund": "done"})
 
 
-def test_cancellation_and_retry_reach_through_a_finished_child(coord: Handle) -> None:
+def test_cancelling_or_retrying_a_run_reaches_its_grandchild_even_if_the_child_is_done(coord: Handle) -> None:
     def main() -> Any:
         flow("child", lambda: flow("grandchild", approval).start() and None).start().result()
         return receive()
@@ -108,9 +109,9 @@ def test_cancellation_and_retry_reach_through_a_finished_child(coord: Handle) ->
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-def test_a_function_that_returns_is_done(coord: Handle, is_remote: bool) -> None:
+def test_cancelled_run_ends_as_done_if_its_function_returns(coord: Handle, is_remote: bool) -> None:
     cancelled = threading.Event()
-    charge = step(lambda: log.do("charge") and cancelled.wait(PATIENCE))
+    charge = step(lambda: log.do("charge") and cancelled.wait(WAIT_TIMEOUT))
     booking = Thread(Flow(coord, "main", lambda: (charge.remote() if is_remote else charge()) and "booked").result)
     until(lambda: log)
     assert Flow(coord, "main").cancel()
@@ -119,7 +120,7 @@ def test_a_function_that_returns_is_done(coord: Handle, is_remote: bool) -> None
 
 
 @pytest.mark.parametrize("cleanup", [True, False], ids=["cancel", "terminate"])
-def test_cancelling_takes_linear_time(group: Solo, coord: Handle, cleanup: bool) -> None:
+def test_cancelling_a_parent_is_linear_in_the_number_of_children(group: Solo, coord: Handle, cleanup: bool) -> None:
     def lines_executed(name: str, count: int) -> int:
         parent, lines = take(coord, name), [0]
         with coord.batch() as batch:
@@ -183,7 +184,9 @@ def test_a_suspended_parent_is_cancelled_with_its_child(coord: Handle, how: str)
     assert not any(status["cleaning_up"] for _, status in Flows(coord).list())
 
 
-def test_a_timeout_keeps_its_deadline_across_suspensions(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_as_completed_timeout_keeps_its_deadline_when_the_parent_run_is_suspended(
+    coord: Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def main() -> Any:
         with suppress(TimeoutError):
             for each in rayraft.as_completed([flow(name, approval).start() for name in "ab"], timeout=3600):
@@ -199,7 +202,7 @@ def test_a_timeout_keeps_its_deadline_across_suspensions(coord: Handle, monkeypa
     ahead[0] = 3000
     Flow(coord, "a").send(1)
     drain(coord)
-    assert run.status()["until"] == pytest.approx(deadline, abs=PATIENCE)
+    assert run.status()["until"] == pytest.approx(deadline, abs=WAIT_TIMEOUT)
     ahead[0] = 3700
     serve(coord)
     drain(coord)
@@ -207,7 +210,7 @@ def test_a_timeout_keeps_its_deadline_across_suspensions(coord: Handle, monkeypa
 
 
 @pytest.mark.parametrize("is_legacy", [False, True], ids=["", "earlier coordinator"])
-def test_a_window_records_one_result_per_child(group: Solo, coord: Handle, is_legacy: bool) -> None:
+def test_sliding_window_of_children_records_each_result_once(group: Solo, coord: Handle, is_legacy: bool) -> None:
     group.commands -= {"delete_run"} if is_legacy else set()
 
     def main() -> Any:
@@ -231,7 +234,9 @@ def test_a_window_records_one_result_per_child(group: Solo, coord: Handle, is_le
 
 
 @pytest.mark.parametrize("is_legacy", [False, True], ids=["", "earlier coordinator"])
-def test_waiting_on_an_old_handle_keeps_the_new_code(group: Solo, coord: Handle, is_legacy: bool) -> None:
+def test_waiting_on_an_old_flow_handle_does_not_revert_the_run_to_its_old_code(
+    group: Solo, coord: Handle, is_legacy: bool
+) -> None:
     group.commands -= {"delete_run"} if is_legacy else set()
     old = Flow(coord, "main", lambda: receive() * 100).start()
     drain(coord)
@@ -278,7 +283,7 @@ def test_a_child_is_kept_until_its_parent_is_done(
     until(lambda: not states(coord))
 
 
-def test_a_parent_can_forget_its_child_and_reuse_the_name(coord: Handle) -> None:
+def test_parent_workflow_can_delete_a_finished_child_and_reuse_its_name(coord: Handle) -> None:
     def main() -> Any:
         return [((child := flow("child", do, each)).result(), child.forget()) for each in (1, 2)]
 
@@ -295,7 +300,7 @@ def add_message(number: int) -> int:
     return number + receive()
 
 
-def test_an_edit_cannot_change_the_arguments_of_a_suspended_inline_child(
+def test_edited_parent_raises_if_it_passes_different_arguments_to_a_suspended_child(
     coord: Handle, kept: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
@@ -315,7 +320,7 @@ def test_an_edit_cannot_change_the_arguments_of_a_suspended_inline_child(
 
 
 @pytest.mark.parametrize("is_started", [False, True])
-def test_a_name_reused_with_other_arguments_raises(coord: Handle, is_started: bool) -> None:
+def test_reusing_a_child_name_with_different_arguments_raises(coord: Handle, is_started: bool) -> None:
     Flow(coord, "child", do, 1).result()
     with pytest.raises(BadCall, match="'child' already exists with different arguments"):
         Flow(
@@ -323,7 +328,7 @@ def test_a_name_reused_with_other_arguments_raises(coord: Handle, is_started: bo
         ).result()
 
 
-def test_an_edit_of_a_childs_arguments_is_a_mismatch(coord: Handle) -> None:
+def test_editing_the_arguments_of_a_started_child_stops_the_replay(coord: Handle) -> None:
     def version(amount: int) -> Any:
         return lambda: (flow("child", do, amount).start().result(), receive())
 
@@ -337,7 +342,7 @@ def test_an_edit_of_a_childs_arguments_is_a_mismatch(coord: Handle) -> None:
 
 
 @pytest.mark.parametrize("detached", [False, True])
-def test_a_rewind_deletes_the_later_children(coord: Handle, detached: bool) -> None:
+def test_rewind_deletes_children_started_after_the_target_step(coord: Handle, detached: bool) -> None:
     read = step(lambda: len(log))
 
     def tax(amount: int) -> int:
@@ -371,7 +376,9 @@ def program(divisor: int, *, is_started: bool = True) -> Any:
 
 @pytest.mark.parametrize("is_started", [False, True], ids=["inline children", "started children"])
 @pytest.mark.parametrize("on_worker", [False, True], ids=["inline parent", "started parent"])
-def test_a_rerun_retries_descendants_with_the_fixed_code(coord: Handle, on_worker: bool, is_started: bool) -> None:
+def test_rerunning_a_failed_parent_retries_its_descendants_with_the_fixed_code(
+    coord: Handle, on_worker: bool, is_started: bool
+) -> None:
     def rerun(divisor: int) -> Any:
         run = Flow(coord, "main", program(divisor, is_started=is_started))
         waiting = Thread((run.start() if on_worker else run).result)
@@ -384,7 +391,7 @@ def test_a_rerun_retries_descendants_with_the_fixed_code(coord: Handle, on_worke
     assert (rerun(2), log) == (3, ["before", 0, 2])
 
 
-def test_a_parents_replay_keeps_the_newer_code_of_its_child(coord: Handle) -> None:
+def test_replaying_a_parent_does_not_revert_its_child_to_older_code(coord: Handle) -> None:
     run = Flow(coord, "main", lambda: flow("child", lambda: receive() * 100).start().result()).start()
     drain(coord)
     Flow(coord, "child", lambda: receive() / receive()).start().send(6)
@@ -394,7 +401,7 @@ def test_a_parents_replay_keeps_the_newer_code_of_its_child(coord: Handle) -> No
 
 
 @pytest.mark.parametrize("cause", ["timeout", "operator"])
-def test_a_retry_reaches_a_cancelled_child(group: Solo, coord: Handle, cause: str) -> None:
+def test_retrying_a_parent_resumes_its_cancelled_or_timed_out_child(group: Solo, coord: Handle, cause: str) -> None:
     run = Flow(coord, "main", lambda: flow("child", approval).options(timeout=100).start().result()).start()
     drain(coord)
     pass_time(group, coord, 150) if cause == "timeout" else Flow(coord, "child").cancel()
@@ -407,7 +414,7 @@ def test_a_retry_reaches_a_cancelled_child(group: Solo, coord: Handle, cause: st
     assert run.result(0) == 42
 
 
-def test_the_indexes_of_earlier_versions_are_rebuilt(group: Solo, coord: Handle) -> None:
+def test_child_indexes_are_rebuilt_when_loading_an_older_snapshot(group: Solo, coord: Handle) -> None:
     parent = take(coord, "parent")
     coord.record_step(parent, ":1", "step()", b"", True, b"data")
     coord.begin_run("child", b"code", 0.0, 0.0, "", [*Submission(submitter=parent)])
@@ -441,7 +448,9 @@ def deploy_mismatch(coord: Handle) -> Flow:
 
 
 @pytest.mark.parametrize(("label", "effects"), [("book", ["book"]), ("edited", ["book", "edited"])])
-def test_retry_repeats_steps_only_if_the_code_still_differs(coord: Handle, label: str, effects: list[str]) -> None:
+def test_retry_after_a_replay_mismatch_repeats_steps_only_if_the_code_still_mismatches(
+    coord: Handle, label: str, effects: list[str]
+) -> None:
     run = deploy_mismatch(coord)
     run.send("go")
     drain(coord)
@@ -452,7 +461,7 @@ def test_retry_repeats_steps_only_if_the_code_still_differs(coord: Handle, label
     assert (run.result(), log) == ("go", [*effects, "release"])
 
 
-def test_a_retry_does_not_cover_a_later_mismatch(coord: Handle) -> None:
+def test_earlier_retry_does_not_suppress_a_later_replay_mismatch(coord: Handle) -> None:
     run = Flow(coord, "book", booking("book")).start()
     drain(coord)
     for label in ("edited", "book", "edited"):
@@ -464,7 +473,7 @@ def test_a_retry_does_not_cover_a_later_mismatch(coord: Handle) -> None:
     assert (states(coord), log) == ({"book": "failed"}, ["book"])
 
 
-def test_cancel_retries_a_cleanup_that_a_mismatch_stopped(coord: Handle) -> None:
+def test_cancelling_again_reruns_a_cleanup_that_failed_on_a_replay_mismatch(coord: Handle) -> None:
     run = deploy_mismatch(coord)
     assert run.cancel()
     drain(coord)
@@ -517,7 +526,7 @@ def delegating() -> Any:
 
 
 @pytest.mark.parametrize(("child", "resumes"), [(approval, False), (delegating, False), (releasing, True)])
-def test_a_rerun_resumes_a_timed_out_child_unless_it_compensated(
+def test_rerunning_a_parent_resumes_a_timed_out_child_that_ran_no_compensation_steps(
     group: Solo, coord: Handle, child: Any, resumes: bool
 ) -> None:
     def parent() -> Any:

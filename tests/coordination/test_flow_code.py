@@ -72,7 +72,7 @@ def import_flows(root: Path, file: str, resource: str, statement: str, name: str
         ("oven", "lock", "from oven import resource", "resource"),
     ],
 )
-def test_the_worker_imports_what_cannot_be_pickled(
+def test_worker_imports_unpicklable_globals_from_the_shipped_modules(
     root: Path, module: str, resource: str, statement: str, name: str, is_local: bool
 ) -> None:
     file = "bakery/__init__.py" if module == "bakery" else f"{module.replace('.', '/')}.py"
@@ -87,7 +87,7 @@ def test_the_worker_imports_what_cannot_be_pickled(
     assert currency == ("NOK" if module == "oven" or is_local else "EUR"), "only a copy has state set after import"
 
 
-def test_an_unpicklable_argument_is_refused_even_if_it_is_a_global(root: Path) -> None:
+def test_unpicklable_workflow_argument_is_rejected_even_if_it_is_a_module_global(root: Path) -> None:
     flows = import_flows(root, "bakery/context.py", "lock", "from .context import resource", "resource")
     with pytest.raises(TypeError, match="cannot pickle"):
         pack_code((flows.main, (flows.resource,), {}))

@@ -9,9 +9,7 @@ import pytest
 
 from rayraft import Flow, FlowStopped, patched, receive, sleep
 from rayraft.client.handle import Handle
-from tests.coordination.test_flow_edits import pay
-from tests.coordination.test_flow_lifecycle import coord, drain, flow  # noqa: F401
-from tests.coordination.test_flows import anew, do, kept, log, serve  # noqa: F401
+from tests.coordination.workflow_support import anew, coord, do, drain, flow, kept, log, pay, serve  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -38,7 +36,7 @@ def order(added: str) -> Any:
 
 
 @pytest.mark.parametrize("added", ADDED)
-def test_an_added_call_has_no_effect_before_the_run_stops(coord: Handle, added: str) -> None:
+def test_call_added_by_an_edit_stops_the_replay_without_side_effects(coord: Handle, added: str) -> None:
     Flow(coord, "sink", receive).start()
     run = Flow(coord, "main", order("")).start()
     drain(coord)
@@ -51,7 +49,9 @@ def test_an_added_call_has_no_effect_before_the_run_stops(coord: Handle, added: 
 
 
 @pytest.mark.parametrize("wait", ["receive", "child"])
-def test_patched_is_false_before_a_pending_wait(coord: Handle, wait: str) -> None:
+def test_patch_check_is_false_before_the_wait_an_old_run_is_suspended_in_and_true_after(
+    coord: Handle, wait: str
+) -> None:
     def version(is_new: bool) -> Any:
         def main() -> Any:
             child = flow("child", receive).start() if wait == "child" else None

@@ -14,18 +14,25 @@ from rayraft import Flow, FlowStopped, continue_as_new, patched, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.replay import gate
 from rayraft.errors import BadCall
-from tests.coordination.support import PATIENCE, Thread
-from tests.coordination.test_flow_engine import call
-from tests.coordination.test_flow_lifecycle import coord, drain, flow  # noqa: F401
-from tests.coordination.test_flows import anew, crash, do, do_async, kept, log, serve  # noqa: F401
+from tests.coordination.support import WAIT_TIMEOUT, Thread
+from tests.coordination.workflow_support import (  # noqa: F401
+    anew,
+    call,
+    coord,
+    crash,
+    do,
+    do_async,
+    drain,
+    flow,
+    kept,
+    log,
+    pay,
+    serve,
+)
 
 # ruff: noqa: F811
 
 HOW = pytest.mark.parametrize("how", ["async", "sync", "thread", "remote"])
-
-
-async def pay(how: str, cards: tuple[str, ...] = ("visa", "gift")) -> None:
-    await asyncio.gather(*(call(how, card) for card in cards))
 
 
 async def adds_a_step(how: str) -> None:
@@ -81,7 +88,7 @@ def test_an_edit_stops_the_run_before_any_side_effect(coord: Handle, how: str, e
     assert log == ["end"]
 
 
-def test_a_finished_event_loop_is_not_a_stall(coord: Handle) -> None:
+def test_replay_continues_with_later_steps_after_a_busy_asyncio_loop_finishes(coord: Handle) -> None:
     async def ping_pong() -> None:
         queue = asyncio.Queue[int](1)
 
@@ -109,7 +116,9 @@ def in_thread(function: Callable[[], Any]) -> Thread:
     return Thread(lambda: context.run(function))
 
 
-def test_a_step_that_moves_out_of_a_thread_is_not_repeated(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_moving_a_completed_step_out_of_its_thread_stops_the_run_instead_of_repeating_it(
+    coord: Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(gate, "STALL_SECONDS", 0.0)
     monkeypatch.setattr(gate, "MISMATCH_SECONDS", 0.01)
     crash(Flow(coord, "main", lambda: (in_thread(lambda: do("visa")).result(), do("end"))), before="end")
@@ -118,7 +127,7 @@ def test_a_step_that_moves_out_of_a_thread_is_not_repeated(coord: Handle, monkey
     assert log == ["visa"]
 
 
-def test_a_remote_step_in_flight_at_a_crash_starts_after_the_replay(coord: Handle) -> None:
+def test_remote_step_interrupted_by_a_crash_restarts_only_after_the_replay_succeeds(coord: Handle) -> None:
     crashed = threading.Event()
     started = threading.Event()
 
@@ -127,11 +136,11 @@ def test_a_remote_step_in_flight_at_a_crash_starts_after_the_replay(coord: Handl
         if started.is_set():
             return log.do("slow")
         started.set()
-        return crashed.wait(PATIENCE)
+        return crashed.wait(WAIT_TIMEOUT)
 
     def main(last: str) -> Any:
         future = slow.remote()
-        started.wait(PATIENCE)
+        started.wait(WAIT_TIMEOUT)
         do("first"), do(last), do("end")
         return future.result()
 
@@ -144,7 +153,7 @@ def test_a_remote_step_in_flight_at_a_crash_starts_after_the_replay(coord: Handl
 
 
 @HOW
-def test_a_retry_repeats_a_step_that_other_tasks_wait_for(coord: Handle, how: str) -> None:
+def test_rerun_repeats_a_failed_step_that_holds_an_asyncio_lock_other_tasks_need(coord: Handle, how: str) -> None:
     async def job(lock: asyncio.Lock, name: str) -> None:
         async with lock:
             await call(how, name)
@@ -171,7 +180,7 @@ def test_a_retry_repeats_a_step_that_other_tasks_wait_for(coord: Handle, how: st
 # --- patched ----------------------------------------------------------------------------------------------------------
 
 
-def test_patched_is_false_only_where_the_run_has_passed(coord: Handle) -> None:
+def test_patch_check_returns_false_only_at_points_an_old_run_has_already_passed(coord: Handle) -> None:
     def new() -> Any:
         answers = [patched("early") and do("early"), do("a"), patched("late") and do("late"), patched("early")]
         return [*answers, do("b")]
@@ -182,7 +191,7 @@ def test_patched_is_false_only_where_the_run_has_passed(coord: Handle) -> None:
     assert Flow(coord, "new", new).result() == ["early", "a", "late", True, "b"]
 
 
-def test_the_call_of_patched_can_be_removed(coord: Handle) -> None:
+def test_removing_a_patch_check_from_the_workflow_code_does_not_break_replay(coord: Handle) -> None:
     async def main(is_removed: bool) -> None:
         if is_removed or patched("pay"):
             await pay("async")
@@ -193,7 +202,7 @@ def test_the_call_of_patched_can_be_removed(coord: Handle) -> None:
     assert sorted(log) == ["end", "gift", "visa"]
 
 
-def test_patched_starts_afresh_after_continue_as_new(coord: Handle) -> None:
+def test_patch_check_that_was_false_becomes_true_after_continue_as_new(coord: Handle) -> None:
     def new(*answers: bool) -> Any:
         answers += (patched("change"),)
         do("a")
@@ -203,7 +212,7 @@ def test_patched_starts_afresh_after_continue_as_new(coord: Handle) -> None:
     assert Flow(coord, "main", new).result() == (False, True)
 
 
-def test_patched_outside_a_workflow_function(coord: Handle) -> None:
+def test_patch_check_is_true_outside_a_workflow_and_raises_in_a_step_or_without_a_name(coord: Handle) -> None:
     assert patched("change")
     with pytest.raises(BadCall, match="not in a step"):
         Flow(coord, "main", lambda: step(lambda: patched("change"))()).result()

@@ -15,9 +15,8 @@ from rayraft import Flow, FlowStopped, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.replay import execution
 from rayraft.coordination.replay.runtime import workflow_runtime
-from tests.coordination.support import PATIENCE, until
-from tests.coordination.test_flow_lifecycle import coord, flow  # noqa: F401
-from tests.coordination.test_flows import anew, crash, do, do_async, kept, log, serve  # noqa: F401
+from tests.coordination.support import WAIT_TIMEOUT, until
+from tests.coordination.workflow_support import anew, call, coord, crash, do, do_async, flow, kept, log, serve  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -42,24 +41,14 @@ def after_cancellation() -> list[Any]:
     return log[log.index("cancelled") + 1 :]
 
 
-async def call(how: str, what: Any) -> None:
-    if how == "sync":
-        do(what)
-        await asyncio.sleep(0)
-    elif how == "thread":
-        await asyncio.to_thread(do, what)
-    elif how == "remote":
-        await do.remote(what)
-    else:
-        await do_async(what)
-
-
 # --- cancellation -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_shielded", [False, True], ids=["", "shielded"])
 @pytest.mark.parametrize("how", ["async", "sync", "thread", "remote"])
-def test_busy_tasks_start_only_cleanup(coord: Handle, how: str, is_shielded: bool) -> None:
+def test_busy_async_tasks_start_only_cleanup_steps_after_cancellation(
+    coord: Handle, how: str, is_shielded: bool
+) -> None:
     async def lane(number: int) -> None:
         try:
             for turn in range(100):
@@ -87,7 +76,7 @@ def test_busy_tasks_start_only_cleanup(coord: Handle, how: str, is_shielded: boo
     assert sorted(each for each in late if each != "work") == [*(f"lane {n} cleans up" for n in range(4)), "refund"]
 
 
-def test_busy_timers_do_not_delay_a_cancellation(coord: Handle) -> None:
+def test_workflow_is_cancelled_even_while_its_tasks_loop_on_short_sleeps(coord: Handle) -> None:
     async def poll() -> None:
         while True:
             await asyncio.sleep(1e-6)
@@ -120,11 +109,13 @@ def test_a_step_is_not_retried_after_a_cancellation(coord: Handle, how: str) -> 
 
 
 @pytest.mark.parametrize("returns", [False, True])
-def test_a_dependent_remote_step_starts_only_if_the_function_returns(coord: Handle, returns: bool) -> None:
+def test_cancelled_run_starts_a_queued_remote_step_only_if_its_function_returns_normally(
+    coord: Handle, returns: bool
+) -> None:
     submitted = threading.Event()
 
     def main() -> None:
-        first = step(lambda: cancel_now() if submitted.wait(PATIENCE) else None).remote()
+        first = step(lambda: cancel_now() if submitted.wait(WAIT_TIMEOUT) else None).remote()
         second = step(lambda _: log.do("second")).remote(first)
         submitted.set()
         run = executing_run()
@@ -137,7 +128,7 @@ def test_a_dependent_remote_step_starts_only_if_the_function_returns(coord: Hand
     assert after_cancellation() == ["second"] * returns
 
 
-def test_a_task_sends_nothing_after_a_cancellation(coord: Handle) -> None:
+def test_async_task_in_a_cancelled_run_cannot_send_a_message_to_another_run(coord: Handle) -> None:
     async def task() -> None:
         cancel()
         await flow("sink").send.remote("late")
@@ -170,7 +161,7 @@ def test_an_async_finally_block_that_begins_after_a_cancellation_finishes(coord:
     assert after_cancellation() == ["unlock", "close"]
 
 
-def test_a_step_cannot_hide_the_cancellation(coord: Handle) -> None:
+def test_step_that_swallows_cancelled_error_does_not_stop_the_cancellation(coord: Handle) -> None:
     @step
     async def charge() -> None:
         cancel_now()
@@ -192,10 +183,12 @@ def test_a_step_cannot_hide_the_cancellation(coord: Handle) -> None:
 # --- timers and attempts ----------------------------------------------------------------------------------------------
 
 
-def test_a_replayed_timer_does_not_advance_the_timers_of_steps(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_forwarding_a_workflow_sleep_does_not_time_out_a_running_step(
+    coord: Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     expired = threading.Event()
 
-    @step(timeout=PATIENCE)
+    @step(timeout=WAIT_TIMEOUT)
     async def upload() -> str:
         log.do("uploading")
         while not expired.is_set():
@@ -204,7 +197,7 @@ def test_a_replayed_timer_does_not_advance_the_timers_of_steps(coord: Handle, mo
         return "uploaded"
 
     async def reply() -> None:
-        await asyncio.sleep(10 * PATIENCE)
+        await asyncio.sleep(10 * WAIT_TIMEOUT)
         expired.set()
 
     async def main() -> Any:
@@ -215,7 +208,7 @@ def test_a_replayed_timer_does_not_advance_the_timers_of_steps(coord: Handle, mo
     assert Flow(coord, "main", main).result() == ["uploaded", None]
 
 
-def test_attempts_are_kept_only_for_retried_steps(coord: Handle) -> None:
+def test_attempt_counts_are_recorded_only_for_retried_steps(coord: Handle) -> None:
     def main() -> Any:
         do("plain")
         step(lambda: 1 / (rayraft.this_step().attempt - 1), retries=1)()
@@ -227,7 +220,7 @@ def test_attempts_are_kept_only_for_retried_steps(coord: Handle) -> None:
 # --- the history limit ------------------------------------------------------------------------------------------------
 
 
-def test_a_full_history_stops_the_run_until_it_continues_as_new(
+def test_run_over_the_history_size_limit_stops_until_its_code_calls_continue_as_new(
     coord: Handle, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(execution, "HISTORY_WARNING_BYTES", 15_000)

@@ -18,7 +18,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Handle
 from rayraft.coordination.outcomes import COMMAND_OVERHEAD_BYTES, pack_error, unpack
 from tests.coordination.support import Processes
-from tests.coordination.test_flows import anew, crash, do, kept, log, serve  # noqa: F401
+from tests.coordination.workflow_support import anew, crash, do, kept, log, serve  # noqa: F401
 
 LIMIT = ClientConfig().max_call_bytes
 GROUP: Any = getattr(builtins, "ExceptionGroup", None)
@@ -85,14 +85,14 @@ def crashed_after(coord: Handle, call: Callable[[], Any]) -> Flow:
 
 @pytest.mark.parametrize("size", [100_000, 3 << 20])
 @pytest.mark.parametrize("kind", [*STEP_KINDS, "child"])
-def test_a_large_error_is_replayed_whole(processes: Processes, kind: str, size: int) -> None:
+def test_large_exception_is_replayed_without_truncation(processes: Processes, kind: str, size: int) -> None:
     _, coord = processes.new()
     crashed_after(coord, call_failing(kind, coord, size)).result()
     assert log == ["fail", ("StatusError", size), ("StatusError", size), "end"]
 
 
 @pytest.mark.parametrize("kind", [*STEP_KINDS, "child"])
-def test_an_error_above_the_command_limit_stops_the_replay(processes: Processes, kind: str) -> None:
+def test_exception_larger_than_the_command_size_limit_stops_the_replay(processes: Processes, kind: str) -> None:
     _, coord = processes.new()
     run = crashed_after(coord, call_failing(kind, coord, LIMIT))
     with pytest.raises(FlowStopped, match=r"takes \d+ bytes, but the limit is .*spill_dir"):
@@ -101,7 +101,9 @@ def test_an_error_above_the_command_limit_stops_the_replay(processes: Processes,
 
 
 @pytest.mark.parametrize("kind", STEP_KINDS)
-def test_an_error_above_the_command_limit_is_spilled(processes: Processes, tmp_path: Path, kind: str) -> None:
+def test_step_error_above_the_command_size_limit_is_stored_in_spill_dir(
+    processes: Processes, tmp_path: Path, kind: str
+) -> None:
     _, coord = processes.new()
     run = crashed_after(coord, call_failing(kind, coord, LIMIT, tmp_path))
     assert len([*tmp_path.iterdir()]) == 1
@@ -111,7 +113,9 @@ def test_an_error_above_the_command_limit_is_spilled(processes: Processes, tmp_p
 
 
 @pytest.mark.parametrize("kind", STEP_KINDS)
-def test_an_error_that_cannot_be_spilled_stops_the_replay(processes: Processes, tmp_path: Path, kind: str) -> None:
+def test_oversized_exception_stops_the_replay_if_the_spill_directory_is_unwritable(
+    processes: Processes, tmp_path: Path, kind: str
+) -> None:
     _, coord = processes.new()
     (tmp_path / "file").touch()
     run = crashed_after(coord, call_failing(kind, coord, LIMIT, tmp_path / "file" / "results"))
@@ -122,7 +126,9 @@ def test_an_error_that_cannot_be_spilled_stops_the_replay(processes: Processes, 
 
 @pytest.mark.parametrize("margin", [200, 300, 400])
 @pytest.mark.parametrize("kind", ["local", "mutating", "child"])
-def test_an_error_near_the_command_limit_is_never_altered(processes: Processes, kind: str, margin: int) -> None:
+def test_exception_just_under_the_command_size_limit_is_never_replayed_truncated(
+    processes: Processes, kind: str, margin: int
+) -> None:
     _, coord = processes.new()
     run = crashed_after(coord, call_failing(kind, coord, size := LIMIT - COMMAND_OVERHEAD_BYTES - margin))
     with suppress(FlowStopped):
@@ -132,7 +138,7 @@ def test_an_error_near_the_command_limit_is_never_altered(processes: Processes, 
 
 
 @pytest.mark.usefixtures("kept")
-def test_a_run_stores_its_own_error_whole_or_names_it(processes: Processes) -> None:
+def test_run_error_is_stored_whole_or_reported_as_too_large(processes: Processes) -> None:
     _, coord = processes.new()
     large, too_large = (Flow(coord, str(size), fail, size).start() for size in (3 << 20, LIMIT))
     serve(coord)
@@ -155,7 +161,7 @@ def test_every_error_in_a_chain_or_group_is_stored_whole() -> None:
     assert (len(copy.__cause__.args[0]), len(copy.__notes__[0])) == (2 << 20, 100_000)
 
 
-def test_only_unpicklable_attributes_are_lost() -> None:
+def test_stored_error_loses_only_its_unpicklable_attributes() -> None:
     error = RuntimeError(inner := status_error(100_000), "x" * 100_000)
     vars(error).update(lock=threading.Lock())
     vars(inner).update(outer=error)
@@ -173,12 +179,14 @@ class Declined(Exception):
         return Declined, ()
 
 
-def test_an_attribute_that_pickle_resets_is_kept() -> None:
+def test_stored_error_keeps_an_attribute_that_pickle_would_reset() -> None:
     assert unpack(pack_error(Declined(51))).code == 51
 
 
 @pytest.mark.parametrize("place", ["cause", pytest.param("member", marks=needs_groups), "child"])
-def test_an_error_that_cannot_be_recreated_stops_the_replay_wherever_it_is(processes: Processes, place: str) -> None:
+def test_replay_stops_if_a_nested_exception_or_a_child_runs_exception_is_unpicklable(
+    processes: Processes, place: str
+) -> None:
     class Unique(Exception):
         lock = threading.Lock()
 

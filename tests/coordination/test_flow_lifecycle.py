@@ -17,35 +17,11 @@ import rayraft
 from rayraft import Flow, Flows, receive, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
-from rayraft.coordination.replay import execution, suspension, worker
-from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, BadConfiguration
-from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
-from tests.coordination.test_flows import anew, do, do_async, kept, log, serve  # noqa: F401
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, until
+from tests.coordination.workflow_support import anew, coord, do, do_async, drain, flow, kept, log, serve  # noqa: F401
 
-
-@pytest.fixture
-def coord(processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch) -> Handle:  # noqa: F811
-    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
-    monkeypatch.setattr(workflow_runtime.backend, "restore_workers", lambda _: None)
-    return processes.new()[1]
-
-
-def flow(name: str, *call: Any) -> Flow:
-    """Return a run of the coordinator of the current workflow: handles of this group cannot be pickled."""
-    return Flow(execution.current_branch().run.coordinator, name, *call)
-
-
-def drain(coord: Handle) -> None:
-    """Execute runs side by side until none waits for a worker."""
-    threads: list[Thread] = []
-    while (
-        (run := worker.take_run_from_shared_pool(coord, 0.02))
-        or any(each.is_alive() for each in threads)
-        or Flows(coord).counts().get("waiting")
-    ):
-        if run:
-            threads.append(Thread(lambda run=run: worker.execute_run(run)))
+__all__ = ["coord"]  # fixtures
 
 
 def payment(amount: int) -> Any:
@@ -58,7 +34,7 @@ def payment(amount: int) -> Any:
 
 @pytest.mark.parametrize("is_earlier", [False, True], ids=["", "earlier coordinator"])
 @pytest.mark.parametrize("again", [Flow.start, Flow.result], ids=["start", "result"])
-def test_a_started_run_keeps_its_arguments(
+def test_resubmitting_a_started_run_keeps_its_original_arguments(
     group: Solo, coord: Handle, again: Any, is_earlier: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     group.commands -= {"cancel_run"} if is_earlier else set()
@@ -72,7 +48,7 @@ def test_a_started_run_keeps_its_arguments(
     assert run.result() == 10
 
 
-def test_a_failed_run_refuses_other_arguments(coord: Handle) -> None:
+def test_resubmitting_a_failed_run_with_different_arguments_is_rejected(coord: Handle) -> None:
     run = Flow(coord, "pay", payment, 10).start()
     run.send(False)
     drain(coord)
@@ -81,7 +57,7 @@ def test_a_failed_run_refuses_other_arguments(coord: Handle) -> None:
     assert run.status()["state"] == "failed"
 
 
-def test_the_self_of_a_workflow_is_an_argument(coord: Handle) -> None:
+def test_resubmitting_a_bound_method_workflow_keeps_the_original_instance(coord: Handle) -> None:
     class Payment:
         def __init__(self, amount: int) -> None:
             self.amount = amount
@@ -98,7 +74,7 @@ def test_the_self_of_a_workflow_is_an_argument(coord: Handle) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"timeout_s": 1}, "did you mean timeout="),
+        ({"time_out": 1}, "did you mean timeout="),
         ({"timeout": -1}, "timeout= must be a number"),
         ({"max_attempts": 0}, "integer of at least 1"),
         ({"retries": 1, "max_attempts": 3}, "not both"),
@@ -106,13 +82,13 @@ def test_the_self_of_a_workflow_is_an_argument(coord: Handle) -> None:
         ({"backoff_rate": 0.5}, "from 1"),
     ],
 )
-def test_a_wrong_option_is_refused(options: dict[str, Any], message: str) -> None:
+def test_invalid_step_option_is_rejected(options: dict[str, Any], message: str) -> None:
     for use in (lambda: step(**options), lambda: do.options(**options)):
         with pytest.raises(BadCall, match=message):
             use()
 
 
-def test_an_earlier_coordinator_names_what_it_lacks(group: Solo, coord: Handle) -> None:
+def test_older_coordinator_rejects_run_timeouts_and_retention_but_can_cancel(group: Solo, coord: Handle) -> None:
     group.commands -= {"cancel_run"}
     for use in (lambda: Flow(coord, "x").options(timeout=1), lambda: Flows(coord).set_retention(60)):
         with pytest.raises(BadConfiguration, match="upgrade"):
@@ -125,7 +101,9 @@ def test_an_earlier_coordinator_names_what_it_lacks(group: Solo, coord: Handle) 
 # --- retries ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_compensated_failure_is_retried_only_on_request(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_run_that_ran_compensation_steps_resumes_only_after_an_explicit_retry(
+    coord: Handle, caplog: pytest.LogCaptureFixture
+) -> None:
     stock: list[int] = []
     ship = step(lambda: stock.pop())
 
@@ -148,7 +126,7 @@ def test_a_compensated_failure_is_retried_only_on_request(coord: Handle, caplog:
     assert log == ["charge", "refund"]
 
 
-def test_a_compensation_with_other_arguments_is_not_repeated_silently(coord: Handle) -> None:
+def test_retried_run_stops_rather_than_repeat_a_compensation_step_with_new_arguments(coord: Handle) -> None:
     reasons = ["second", "first"]
 
     @step
@@ -171,12 +149,12 @@ def test_a_compensation_with_other_arguments_is_not_repeated_silently(coord: Han
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_timeout_that_failed_the_run_is_retried(coord: Handle, is_async: bool) -> None:
-    limits, finish = [PATIENCE, 0.001], threading.Event()
+def test_rerun_retries_the_timed_out_wait_that_failed_the_run(coord: Handle, is_async: bool) -> None:
+    limits, finish = [WAIT_TIMEOUT, 0.001], threading.Event()
 
     @step
     def slow() -> bool:
-        return finish.wait(PATIENCE)
+        return finish.wait(WAIT_TIMEOUT)
 
     def main() -> Any:
         try:
@@ -197,14 +175,14 @@ def test_a_timeout_that_failed_the_run_is_retried(coord: Handle, is_async: bool)
 
 
 @pytest.mark.parametrize("how", ["in place", "async", "remote"])
-def test_each_attempt_has_the_timeout(coord: Handle, how: str) -> None:
+def test_step_timeout_applies_to_each_attempt(coord: Handle, how: str) -> None:
     never = threading.Event()
 
     def hang() -> None:
-        never.wait(PATIENCE)
+        never.wait(WAIT_TIMEOUT)
 
     async def hang_later() -> None:
-        await asyncio.sleep(PATIENCE)
+        await asyncio.sleep(WAIT_TIMEOUT)
 
     slow = step(timeout=0.01, max_attempts=2, interval_seconds=0.001)(hang_later if how == "async" else hang)
     with pytest.raises(rayraft.StepTimeout, match="attempt 2 of"):
@@ -276,7 +254,7 @@ def test_terminate_skips_the_cleanup_and_spares_detached_children(coord: Handle)
     assert not log
 
 
-def test_a_run_is_retried_or_forgotten_while_its_cleanup_is_pending(coord: Handle) -> None:
+def test_cancelled_run_can_be_retried_or_deleted_while_cleanup_is_pending(coord: Handle) -> None:
     retried, forgotten = (Flow(coord, name, member, name, 0).start() for name in "ab")
     drain(coord)
     assert retried.cancel() and retried.retry()  # noqa: PT018
@@ -286,7 +264,7 @@ def test_a_run_is_retried_or_forgotten_while_its_cleanup_is_pending(coord: Handl
     assert retried.result() == ("go", [])
 
 
-def test_a_run_that_is_suspended_before_its_first_step_cleans_up(coord: Handle) -> None:
+def test_cancel_runs_the_cleanup_of_a_run_suspended_before_its_first_step(coord: Handle) -> None:
     def main() -> None:
         try:
             receive()
@@ -300,13 +278,13 @@ def test_a_run_that_is_suspended_before_its_first_step_cleans_up(coord: Handle) 
     assert log == ["clean up"]
 
 
-def test_a_workflow_lists_runs_only_in_a_step(coord: Handle) -> None:
+def test_listing_runs_from_a_workflow_is_allowed_only_inside_a_step(coord: Handle) -> None:
     with pytest.raises(BadCall, match="inside a step"):
         Flow(coord, "a", lambda: Flows(coord).counts()).result()
     assert Flow(coord, "b", step(lambda: Flows(coord).counts())).result() == {"failed": 1, "working": 1}
 
 
-def test_a_finally_block_that_has_begun_is_not_interrupted(coord: Handle) -> None:
+def test_cancellation_does_not_interrupt_a_running_finally_block(coord: Handle) -> None:
     cancel = step(lambda: Flow(coord, "main").cancel())
 
     def main() -> None:
@@ -323,7 +301,7 @@ def test_a_finally_block_that_has_begun_is_not_interrupted(coord: Handle) -> Non
 
 def test_a_cancelled_run_frees_its_slot_while_its_step_hangs(coord: Handle) -> None:
     freed = threading.Event()
-    hang = step(lambda: log.do("hangs") and freed.wait(PATIENCE))
+    hang = step(lambda: log.do("hangs") and freed.wait(WAIT_TIMEOUT))
     works = Thread(
         lambda: (
             RELEASE_WORKER_SLOT.set(freed.set),
@@ -340,7 +318,7 @@ def test_a_cancelled_run_frees_its_slot_while_its_step_hangs(coord: Handle) -> N
     assert freed.is_set()
 
 
-def test_result_does_not_wait_for_ever_for_a_cleanup(
+def test_waiting_for_a_cancelled_run_raises_if_its_cleanup_takes_too_long(
     group: Solo, coord: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rayraft.coordination.flow.CANCEL_CLEANUP_WAIT_SECONDS", 0.01)
@@ -354,7 +332,7 @@ def test_result_does_not_wait_for_ever_for_a_cleanup(
             result()
 
 
-def test_a_workflow_that_has_lost_its_run_begins_no_child(coord: Handle) -> None:
+def test_worker_that_has_lost_its_run_cannot_start_a_child(coord: Handle) -> None:
     code = cloudpickle.dumps((len, ("abc",), {}))
     assert coord.begin_run("child", code, time.time(), 0.0, "", [b"", False, 0.0, "m/1/a#1+"]) == "stale"
     assert not Flows(coord).counts()
@@ -362,11 +340,9 @@ def test_a_workflow_that_has_lost_its_run_begins_no_child(coord: Handle) -> None
 
 def test_retrying_a_parent_retries_the_child_that_failed_it(coord: Handle) -> None:
     run = Flow(coord, "parent", lambda: flow("child", payment, 10).start().result()).start()
-    works = Thread(lambda: serve(coord))
-    until(lambda: Flow(coord, "child").status()["state"] == "waiting")
+    serve(coord)
     Flow(coord, "child").send(False)
     drain(coord)
-    works.result()
     with pytest.raises(ZeroDivisionError):
         run.result()
     assert run.retry()
@@ -398,7 +374,7 @@ def test_an_asyncio_timeout_expires_while_the_run_is_suspended(coord: Handle, mo
     assert run.result() == "no answer"
 
 
-def test_continue_as_new_keeps_unread_messages_and_no_history(coord: Handle) -> None:
+def test_continue_as_new_keeps_unread_messages_and_clears_the_history(coord: Handle) -> None:
     def add(total: int) -> int:
         if (number := receive()) is not None:
             rayraft.continue_as_new(total + do(number))
@@ -417,7 +393,7 @@ def test_continue_as_new_keeps_unread_messages_and_no_history(coord: Handle) -> 
 # --- listing and retention --------------------------------------------------------------------------------------------
 
 
-def test_runs_are_listed_in_pages_and_forgotten_in_bulk(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_are_listed_in_pages_and_deleted_in_bulk(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rayraft.coordination.flows.PAGE_SIZE", 2)
     for number in (4, 0, 3, 1, 2, 5):
         with contextlib.suppress(ZeroDivisionError):
@@ -434,7 +410,9 @@ def test_runs_are_listed_in_pages_and_forgotten_in_bulk(coord: Handle, monkeypat
         runs.forget(state="waiting")
 
 
-def test_finished_runs_expire_but_not_a_child_that_may_be_needed(group: Solo, coord: Handle) -> None:
+def test_retention_period_deletes_finished_runs_unless_their_parent_is_still_running(
+    group: Solo, coord: Handle
+) -> None:
     runs = Flows(coord)
     Flow(coord, "old", len, "x").result()
     runs.set_retention(timedelta(hours=1))
@@ -467,7 +445,7 @@ def test_wait_reads_finished_runs_in_batches(coord: Handle, monkeypatch: pytest.
     assert awaited == ["run/39"]
 
 
-def test_wait_raises_an_error_without_waiting_for_later_runs(coord: Handle) -> None:
+def test_waiting_on_several_runs_raises_the_first_runs_error_without_waiting_for_the_rest(coord: Handle) -> None:
     runs = [Flow(coord, "bad", int, "x").start(), Flow(coord, "later", do, 1).start(delay=3600)]
     serve(coord)
     with pytest.raises(ValueError, match="invalid literal"):

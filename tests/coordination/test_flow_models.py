@@ -328,11 +328,11 @@ class Lifecycle(RuleBasedStateMachine):
         assert restored(Coordinator, saved(self.machine)).digest() == self.machine.digest()
 
 
-def test_the_lifecycle_keeps_its_invariants() -> None:
+def test_random_run_lifecycle_commands_keep_the_coordinator_invariants() -> None:
     run_machine(Lifecycle, examples=60, steps=50)
 
 
-def test_runs_do_what_the_model_says() -> None:
+def test_run_scheduling_matches_the_reference_model() -> None:
     run_machine(Model, examples=30, steps=50)
 
 
@@ -354,7 +354,9 @@ def a_sleeper_is_not_woken(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("plant", [a_run_of_the_dead_is_forgotten, the_dead_add_steps, a_sleeper_is_not_woken])
-def test_a_planted_bug_is_found(plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_scheduling_model_detects_a_planted_bug(
+    plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        run_machine(Model, examples=500, steps=40)
+        run_machine(Model, examples=2000, steps=40)

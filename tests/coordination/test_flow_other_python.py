@@ -18,8 +18,11 @@ from rayraft.coordination.replay import worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
 from rayraft.machine.code.portable import find_code
-from tests.client.test_other_python import BOTH_VERSIONS, Color, Order, local_instance, no_code_is_built, outside
-from tests.coordination.support import PATIENCE, Solo
+from tests.client.other_python import BOTH_VERSIONS, no_code_is_built, outside
+
+# These stay in their test module: its tests match its name in errors, and pickle its classes by value.
+from tests.client.test_other_python import Color, Order, local_instance
+from tests.coordination.support import WAIT_TIMEOUT, Solo
 
 WORKER_THREAD = "cluster worker"
 
@@ -69,29 +72,31 @@ def coord(group: Solo, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     thread.start()
     yield outside(group)
     inside.close()
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("function", [process, fill])
 @pytest.mark.parametrize("is_started", [True, False])
-def test_an_importable_workflow_runs_on_the_workers(coord: Any, function: Callable[..., Any], is_started: bool) -> None:
+def test_importable_workflow_from_another_python_version_runs_on_the_workers(
+    coord: Any, function: Callable[..., Any], is_started: bool
+) -> None:
     run = Flow(coord, "order", function, Order(Color.RED))
     with no_code_is_built():
-        assert (run.start() if is_started else run).result(PATIENCE) == Order(Color.RED, WORKER_THREAD)
+        assert (run.start() if is_started else run).result(WAIT_TIMEOUT) == Order(Color.RED, WORKER_THREAD)
 
 
-def test_a_workflow_is_stored_as_source(coord: Any, group: Solo) -> None:
+def test_workflow_from_another_python_version_is_stored_as_source_not_bytecode(coord: Any, group: Solo) -> None:
     run = Flow(coord, "relay", relay).start()
     assert not find_code(coord.run("relay", sys.maxsize)[0])
     assert __name__ in run._code[0].modules.overlay().sources  # type: ignore[index]
     with pytest.raises(BadCall, match=f"the message was not sent.*{BOTH_VERSIONS}"):
         run.send(local_instance())
     run.send(Order(Color.RED))
-    assert run.result(PATIENCE) == Order(Color.RED)
+    assert run.result(WAIT_TIMEOUT) == Order(Color.RED)
 
 
 @pytest.mark.parametrize("call", [(lambda: 1,), (process, local_instance())])
-def test_code_by_value_creates_no_run(coord: Any, call: tuple[Any, ...]) -> None:
+def test_workflow_pickled_by_value_is_rejected_and_creates_no_run(coord: Any, call: tuple[Any, ...]) -> None:
     run = Flow(coord, "run", *call)
     for submit in (run.start, run.result):
         with pytest.raises(BadCall, match=f"the workflow .* was not sent.*{BOTH_VERSIONS}"):
@@ -107,7 +112,9 @@ def test_schedules_need_an_importable_workflow(coord: Any) -> None:
     assert f"{Schedule(coord, 'yearly', '0 0 1 1 *', relay).start().next_run():%m-%d}" == "01-01"
 
 
-def test_a_waiting_client_never_executes_stored_bytecode(group: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_on_another_python_version_does_not_take_over_an_abandoned_run(
+    group: Solo, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def interrupted() -> None:
         raise KeyboardInterrupt
 
@@ -117,26 +124,26 @@ def test_a_waiting_client_never_executes_stored_bytecode(group: Solo, monkeypatc
     assert inside.status()["state"] == "left"
     monkeypatch.setattr(Flow, "_execute_here", lambda *_: pytest.fail("the client took the run"))
     run = Flow(outside(group), "left")
-    with pytest.raises(TimeoutError, match="state: left"):
+    with pytest.raises(TimeoutError, match="state: abandoned"):
         run.result(0.05)
     with pytest.raises(BadCall, match=BOTH_VERSIONS):
         Flows(run._coordinator).upgrade(process)
 
 
-def test_the_outcomes_of_runs_from_inside_the_cluster(coord: Any, group: Solo) -> None:
+def test_client_reads_results_and_errors_unless_they_contain_bytecode(coord: Any, group: Solo) -> None:
     for function, *args in ((process, Order(Color.RED)), (return_code,), (fail,)):
         Flow(group.connect(), function.__name__, function, *args).start()
     with no_code_is_built():
-        assert Flow(coord, "process").result(PATIENCE) == Order(Color.RED, WORKER_THREAD)
+        assert Flow(coord, "process").result(WAIT_TIMEOUT) == Order(Color.RED, WORKER_THREAD)
         with pytest.raises(Unreadable, match=f"'return_code' is done, but its result .*Point.*{BOTH_VERSIONS}"):
-            Flow(coord, "return_code").result(PATIENCE)
+            Flow(coord, "return_code").result(WAIT_TIMEOUT)
         with pytest.raises(Rejected, match="order 7") as raised:
-            Flow(coord, "fail").result(PATIENCE)
+            Flow(coord, "fail").result(WAIT_TIMEOUT)
     assert repr(raised.value.__cause__) == repr(CommandFailed("Declined: no funds"))
 
 
 @pytest.mark.parametrize("starts_outside", [True, False])
-def test_a_repeated_start_compares_arguments_that_hash_differently(
+def test_repeated_start_compares_arguments_by_value_across_python_versions(
     coord: Any, group: Solo, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, starts_outside: bool
 ) -> None:
     first, second = (coord, group.connect()) if starts_outside else (group.connect(), coord)

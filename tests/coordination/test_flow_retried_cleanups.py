@@ -12,7 +12,7 @@ import pytest
 import rayraft
 from rayraft.coordination.replay import worker
 from rayraft.testing import Sandbox
-from tests.coordination.support import PATIENCE, until
+from tests.coordination.support import WAIT_TIMEOUT, until
 
 
 class World:
@@ -59,7 +59,7 @@ async def reserve() -> None:
 
 @pytest.mark.parametrize("is_in_step", [False, True])
 @pytest.mark.parametrize("is_cancelled_by_hand", [False, True])
-def test_a_retry_resumes_a_task_that_the_failure_cancelled(
+def test_retrying_a_failed_run_resumes_the_async_task_that_its_failure_cancelled(
     coord: Any, is_in_step: bool, is_cancelled_by_hand: bool
 ) -> None:
     async def ship() -> None:
@@ -87,16 +87,16 @@ def test_a_retry_resumes_a_task_that_the_failure_cancelled(
 
     run = rayraft.Flow(coord, "main", main).start()
     with pytest.raises(ConnectionError):
-        run.result(PATIENCE)
+        run.result(WAIT_TIMEOUT)
     world.is_broken = False
     assert run.retry()
     if not is_in_step:
         run.send("ready")
-    run.result(PATIENCE)
+    run.result(WAIT_TIMEOUT)
     assert world.log == ["reserving", "released", *["reserving"] * is_in_step, "shipped"]
 
 
-def test_a_retry_resumes_all_tasks_that_a_timeout_cancelled(coord: Any) -> None:
+def test_retrying_a_run_resumes_all_async_tasks_that_an_asyncio_timeout_cancelled(coord: Any) -> None:
     async def ship(item: str) -> None:
         try:
             await reserve()
@@ -110,10 +110,10 @@ def test_a_retry_resumes_all_tasks_that_a_timeout_cancelled(coord: Any) -> None:
 
     run = rayraft.Flow(coord, "main", main).start()
     with pytest.raises(asyncio.TimeoutError):
-        run.result(PATIENCE)
+        run.result(WAIT_TIMEOUT)
     world.is_broken = False
     assert run.retry()
-    run.result(PATIENCE)
+    run.result(WAIT_TIMEOUT)
     events = sorted(each for each in world.log if each != "reserving")
     assert events == ["released a", "released b", "shipped a", "shipped b"]
 
@@ -121,11 +121,11 @@ def test_a_retry_resumes_all_tasks_that_a_timeout_cancelled(coord: Any) -> None:
 @rayraft.step
 def slow_cleanup() -> None:
     world.log.append("child cleanup")
-    assert world.may_clean_up.wait(PATIENCE)
+    assert world.may_clean_up.wait(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("is_started", [False, True])
-def test_a_cancelled_parent_does_not_wait_for_a_resumed_child(
+def test_retry_during_a_childs_cleanup_does_not_block_the_cancelled_parents_cleanup(
     coord: Any, is_started: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def child() -> Any:
@@ -162,4 +162,4 @@ def test_a_cancelled_parent_does_not_wait_for_a_resumed_child(
     world.may_clean_up.set()
     until(lambda: "parent cleanup" in world.log)
     rayraft.Flow(coord, "child").send(7)
-    assert run.result(PATIENCE) == 7
+    assert run.result(WAIT_TIMEOUT) == 7

@@ -17,7 +17,7 @@ import pytest
 from rayraft import Flow, FlowStopped, step
 from rayraft.coordination.replay.failures import is_cleaning_up
 from tests.coordination.support import Processes, Thread
-from tests.coordination.test_flows import anew, crash, do, log  # noqa: F401
+from tests.coordination.workflow_support import anew, crash, do, log  # noqa: F401
 
 
 def replayed(processes: Processes, main: Any) -> Any:
@@ -49,7 +49,7 @@ class Slotted:
         (lambda: (number for number in range(3)), sum, list),
     ],
 )
-def test_a_change_to_an_argument_is_replayed(processes: Processes, make: Any, change: Any, show: Any) -> None:
+def test_step_mutation_of_its_argument_is_replayed(processes: Processes, make: Any, change: Any, show: Any) -> None:
     changing = step(lambda value: (log.do("changed"), change(value))[1])
 
     def main(changing: Any = changing) -> Any:
@@ -59,7 +59,7 @@ def test_a_change_to_an_argument_is_replayed(processes: Processes, make: Any, ch
     assert log == ["changed", "end"]
 
 
-def test_a_change_that_cannot_be_replayed_stops_the_run(processes: Processes) -> None:
+def test_partly_consumed_generator_argument_stops_the_replay(processes: Processes) -> None:
     def main() -> Any:
         numbers = (number for number in range(3))
         return step(lambda numbers: next(numbers))(numbers), next(numbers)
@@ -68,7 +68,7 @@ def test_a_change_that_cannot_be_replayed_stops_the_run(processes: Processes) ->
         replayed(processes, main)
 
 
-def test_a_step_freezes_a_variable_that_differs_on_replay(processes: Processes) -> None:
+def test_replay_returns_the_recorded_result_when_a_captured_variable_differs(processes: Processes) -> None:
     versions = [["later"], ["first"]]
 
     def main() -> Any:
@@ -88,12 +88,12 @@ class Client:
         return log.do(self.account)  # type: ignore[no-any-return]
 
 
-def test_self_counts_by_its_data_and_not_by_its_connections(processes: Processes) -> None:
+def test_method_step_replays_on_a_new_instance_that_differs_only_in_its_connections(processes: Processes) -> None:
     assert replayed(processes, lambda: [(client := Client(1)).balance(), client.balance()]) == [1, 1]
     assert log == [1, 1, "end"]
 
 
-def test_another_self_stops_the_run(processes: Processes) -> None:
+def test_method_step_on_an_instance_with_different_data_stops_the_replay(processes: Processes) -> None:
     accounts = [2, 1]
     with pytest.raises(FlowStopped, match="on an object with different attributes"):
         replayed(processes, lambda: Client(accounts.pop()).balance())
@@ -106,7 +106,7 @@ def test_a_replay_that_skips_a_completed_step_stops_the_run(processes: Processes
         Flow(coord, "main", lambda: "free").result()
 
 
-def test_no_step_runs_after_ctrl_c(processes: Processes) -> None:
+def test_steps_in_a_finally_block_are_not_executed_when_ctrl_c_interrupts_the_run(processes: Processes) -> None:
     def main() -> None:
         try:
             do("work")
@@ -119,7 +119,7 @@ def test_no_step_runs_after_ctrl_c(processes: Processes) -> None:
     assert log == ["work", "clean up"]
 
 
-def test_a_finally_block_is_told_from_a_loop_and_from_what_follows_it() -> None:
+def test_is_cleaning_up_returns_true_only_inside_a_finally_block() -> None:
     def call_here() -> list[bool]:
         def main() -> list[bool]:
             found = []
@@ -141,7 +141,7 @@ def in_threads(*calls: Any) -> list[Any]:
     return [Thread(partial(contextvars.copy_context().run, call)).result() for call in calls]
 
 
-def test_threads_are_told_apart_by_what_their_steps_can_see(processes: Processes) -> None:
+def test_replay_tells_concurrent_threads_apart_by_the_closure_variables_of_their_steps(processes: Processes) -> None:
     orders = [(2, 1), (1, 2)]
 
     def main() -> Any:
@@ -152,7 +152,7 @@ def test_threads_are_told_apart_by_what_their_steps_can_see(processes: Processes
     assert replayed(processes, main) == {1: 1, 2: 2}
 
 
-def test_a_thread_whose_first_call_has_changed_repeats_nothing(
+def test_changed_first_step_of_a_thread_stops_the_replay_without_rerunning(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rayraft.coordination.replay.execution.THREAD_WAIT_SECONDS", 0.01)
@@ -162,7 +162,7 @@ def test_a_thread_whose_first_call_has_changed_repeats_nothing(
     assert log == ["first"]
 
 
-def test_a_change_through_a_callback_is_replayed(processes: Processes) -> None:
+def test_step_mutation_through_a_callback_is_replayed(processes: Processes) -> None:
     crawl = step(lambda visit: visit(log.do(1)))
 
     def main() -> Any:
@@ -176,7 +176,7 @@ def test_a_change_through_a_callback_is_replayed(processes: Processes) -> None:
 
 
 @pytest.mark.parametrize("fail", [lambda: pydantic.TypeAdapter(int).validate_python("x"), lambda: None.missing])
-def test_an_error_of_an_extension_keeps_its_class(processes: Processes, fail: Any) -> None:
+def test_error_from_native_code_keeps_its_class_on_replay(processes: Processes, fail: Any) -> None:
     failing = step(lambda: fail())
 
     def main(failing: Any = failing) -> Any:
@@ -189,7 +189,7 @@ def test_an_error_of_an_extension_keeps_its_class(processes: Processes, fail: An
     assert replayed(processes, main) == main(fail)
 
 
-def test_an_error_that_cannot_be_recreated_stops_the_replay(processes: Processes) -> None:
+def test_unpicklable_step_error_stops_the_replay(processes: Processes) -> None:
     class Unique(Exception):
         lock = threading.Lock()
 
@@ -205,7 +205,7 @@ def test_an_error_that_cannot_be_recreated_stops_the_replay(processes: Processes
         replayed(processes, main)
 
 
-def test_concurrent_steps_append_to_one_list(processes: Processes) -> None:
+def test_concurrent_appends_to_a_shared_list_replay_in_the_original_order(processes: Processes) -> None:
     @step
     async def add(results: list[int], number: int) -> None:
         results.append(log.do(number))
@@ -224,7 +224,7 @@ def test_concurrent_steps_append_to_one_list(processes: Processes) -> None:
     assert [*replayed(processes, lambda: asyncio.run(main())), "end"] == log
 
 
-def test_a_wrapped_async_step_sets_an_event(processes: Processes) -> None:
+def test_replaying_a_wrapped_async_step_sets_the_asyncio_event_that_it_originally_set(processes: Processes) -> None:
     async def prepare(ready: asyncio.Event) -> int:
         ready.set()
         return 1
@@ -237,7 +237,7 @@ def test_a_wrapped_async_step_sets_an_event(processes: Processes) -> None:
     assert replayed(processes, lambda: asyncio.run(main())) == [True, 1]
 
 
-def test_a_cancel_scope_of_anyio_ends_a_step(processes: Processes) -> None:
+def test_anyio_cancel_scope_cancels_a_hanging_step(processes: Processes) -> None:
     anyio = pytest.importorskip("anyio")
 
     @step
@@ -245,7 +245,7 @@ def test_a_cancel_scope_of_anyio_ends_a_step(processes: Processes) -> None:
         await asyncio.Future()
 
     async def main() -> bool:
-        with anyio.move_on_after(0.01) as scope:
+        with anyio.move_on_after(0.5) as scope:  # if it expired before it is entered, anyio would set no timer
             await hang()
         return bool(scope.cancelled_caught)
 

@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 
-from rayraft.client.handle import Handle
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.coordination.pauses import receive, sleep
@@ -25,79 +24,16 @@ from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.steps import step, this_step, wait
 from rayraft.errors import BadCall, BadConfiguration, FlowStopped
 from tests.coordination.support import Processes, Solo, Thread, until
+from tests.coordination.workflow_support import anew, crash, do, do_async, drain, kept, log, serve, sizes
 
-
-class Crash(KeyboardInterrupt):
-    """The process ends here."""
-
-
-class Log(list[Any]):
-    """What was really done. ``crash`` says before what it is to crash, once."""
-
-    crash: Any = None
-
-    def __reduce__(self) -> str:
-        return "log"  # kept functions use this one, not a copy
-
-    def do(self, what: Any) -> Any:
-        if self.crash is not None and what == self.crash:
-            self.crash = None
-            raise Crash
-        self.append(what)
-        return what
-
-    def take(self) -> list[Any]:
-        found = [*self]
-        self.clear()
-        return found
-
-
-log = Log()
-
-
-@step
-def do(what: Any) -> Any:
-    return log.do(what)
-
-
-@step
-async def do_async(what: Any) -> Any:
-    await asyncio.sleep(0)
-    return log.do(what)
-
-
-@pytest.fixture(autouse=True)
-def anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    log.clear()
-    log.crash = None
-    monkeypatch.setattr(workflow_runtime.backend, "has_cluster", lambda: False)  # also if other tests have started Ray
-
-
-@pytest.fixture
-def kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let `serve` do what the workers do that Ray keeps."""
-    monkeypatch.setattr(workflow_runtime.backend, "ensure_workers", lambda *_: "")
-
-
-def serve(coord: Handle) -> None:
-    """Do the next run that waits, until it ends or is put down."""
-    run = worker.take_run_from_shared_pool(coord, 30)
-    assert run is not None
-    worker.execute_run(run)
+__all__ = ["anew", "kept"]  # fixtures
 
 
 def count(to: int) -> int:
     return sum([do(number) for number in range(to)])
 
 
-def crash(run: Flow, before: Any) -> None:
-    """Work on a run until just before something is done."""
-    log.crash = before
-    with pytest.raises(Crash):
-        run.result()
-
-
-def test_a_step_is_done_once(processes: Processes) -> None:
+def test_completed_run_returns_its_result_without_repeating_steps(processes: Processes) -> None:
     _, first = processes.new()
     assert Flow(first, "count", count, 4).result() == 6
     _, other = processes.new()
@@ -107,7 +43,7 @@ def test_a_step_is_done_once(processes: Processes) -> None:
     assert Flow(first, "count").status()["state"] == "done"
 
 
-def test_results_come_in_several_pages(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_reads_a_history_that_spans_several_pages(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rayraft.machine.coordination.runs.PAGE", 10)
     _, coord = processes.new()
     crash(Flow(coord, "count", count, 9), before=7)
@@ -115,7 +51,7 @@ def test_results_come_in_several_pages(processes: Processes, monkeypatch: pytest
     assert log == [*range(9)]
 
 
-def test_another_process_goes_on(processes: Processes) -> None:
+def test_another_process_resumes_a_crashed_run_without_repeating_steps(processes: Processes) -> None:
     _, first = processes.new()
     crash(Flow(first, "count", count, 4), before=2)
     assert Flow(first, "count").status()["state"] == "left"
@@ -123,7 +59,7 @@ def test_another_process_goes_on(processes: Processes) -> None:
     assert log == [0, 1, 2, 3]
 
 
-def test_who_waits_takes_over_from_the_dead(group: Solo, processes: Processes) -> None:
+def test_waiting_process_takes_over_the_run_of_a_dead_worker(group: Solo, processes: Processes) -> None:
     hangs, late, attempts = threading.Event(), threading.Event(), []
 
     @step
@@ -152,7 +88,7 @@ def test_who_waits_takes_over_from_the_dead(group: Solo, processes: Processes) -
     assert dead.result() == "done!"
 
 
-def test_who_was_taken_for_dead_keeps_nothing(group: Solo, processes: Processes) -> None:
+def test_late_step_result_of_a_worker_declared_dead_is_discarded(group: Solo, processes: Processes) -> None:
     stands, goes_on = threading.Event(), threading.Event()
 
     @step
@@ -173,7 +109,9 @@ def test_who_was_taken_for_dead_keeps_nothing(group: Solo, processes: Processes)
     assert log == ["!"]
 
 
-def test_what_was_done_while_the_group_was_away_is_kept(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_that_finishes_while_the_lease_is_expired_is_not_repeated_after_renewal(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.coordination.lease.RENEWAL_GRACE_SECONDS", 0.01)
     _, coord = processes.new()
 
@@ -207,7 +145,7 @@ def test_a_step_can_be_a_method(processes: Processes) -> None:
 # --- side by side -----------------------------------------------------------------------------------------------------
 
 
-def test_steps_run_side_by_side(processes: Processes) -> None:
+def test_remote_steps_run_concurrently(processes: Processes) -> None:
     meeting = threading.Barrier(3)
 
     @step
@@ -220,7 +158,7 @@ def test_steps_run_side_by_side(processes: Processes) -> None:
     assert run.result() == [0, 1, 2]
 
 
-def test_a_step_can_take_what_another_one_will_return(processes: Processes) -> None:
+def test_remote_step_accepts_the_future_of_another_step_as_an_argument(processes: Processes) -> None:
     _, coord = processes.new()
 
     def main() -> Any:
@@ -231,7 +169,7 @@ def test_a_step_can_take_what_another_one_will_return(processes: Processes) -> N
     assert log == ["a", "a", "b"]
 
 
-def test_a_step_is_known_again_although_its_arguments_lie_elsewhere(processes: Processes) -> None:
+def test_replay_matches_a_step_whose_arguments_have_new_memory_addresses(processes: Processes) -> None:
     class Plain:
         """Is shown with its address."""
 
@@ -247,7 +185,7 @@ def test_a_step_is_known_again_although_its_arguments_lie_elsewhere(processes: P
     assert log == ["a", 1]
 
 
-def test_steps_beside_a_cancelled_run_are_cancelled(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancelling_a_run_cancels_its_remote_steps(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     async def launch(*_: Any) -> None:
         try:
             log.do("begun")
@@ -265,7 +203,7 @@ def test_steps_beside_a_cancelled_run_are_cancelled(processes: Processes, monkey
     until(lambda: log.count("cancelled") == 2)
 
 
-def test_a_step_that_begins_while_its_run_is_lost_is_not_launched(
+def test_remote_step_is_not_launched_after_its_run_is_terminated(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, coord = processes.new()
@@ -294,7 +232,7 @@ async def branch(name: str, pause: float) -> str:
     return found
 
 
-def test_each_task_has_an_order_of_its_own(processes: Processes) -> None:
+def test_async_tasks_replay_correctly_when_their_interleaving_changes(processes: Processes) -> None:
     """After the crash the tasks go on at another pace."""
     _, coord = processes.new()
 
@@ -304,13 +242,14 @@ def test_each_task_has_an_order_of_its_own(processes: Processes) -> None:
 
     for before, pace in (("b1", (0.01, 0, 0.02)), ("a2", (0, 0.02, 0.01)), ("end", (0.01, 0.02, 0))):
         crash(Flow(coord, "branches", main, *pace), before=before)
+        until(lambda: Flow(coord, "branches").status()["state"] != "working")  # an entry may still be in flight
         recorded = [entry[0] for _, entry in coord.run("branches", 0)[-1]]
         log[:] = [each for each in log if f"do_async({each!r})" in recorded]  # the others were in flight
     assert Flow(coord, "branches", main, 0, 0, 0).result() == ["a0a1a2", "b0b1b2", "c0c1c2", "end"]
     assert sorted(log) == sorted([f"{name}{number}" for name in "abc" for number in range(3)] + ["end"])
 
 
-def test_threads_get_the_run_with_their_context(processes: Processes) -> None:
+def test_step_called_from_a_thread_without_the_workflow_context_raises(processes: Processes) -> None:
     _, coord = processes.new()
 
     async def main() -> list[Any]:
@@ -335,7 +274,9 @@ def test_a_coroutine_can_wait_for_a_run(processes: Processes) -> None:
     assert asyncio.run(main()) == [0, 0, 1, 3]
 
 
-def test_each_step_that_may_have_been_begun_says_so(group: Solo, processes: Processes) -> None:
+def test_steps_that_may_have_been_running_at_a_crash_are_rerun_as_attempt_two(
+    group: Solo, processes: Processes
+) -> None:
     """Nobody knows which ones were under way when the worker died. What comes after a new result was not."""
     attempts: dict[int, int] = {}
 
@@ -362,7 +303,7 @@ def test_each_step_that_may_have_been_begun_says_so(group: Solo, processes: Proc
 # --- errors -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_step_is_tried_again_and_its_error_is_kept(processes: Processes) -> None:
+def test_step_is_retried_and_its_final_error_is_replayed(processes: Processes) -> None:
     _, coord = processes.new()
     attempts = []
 
@@ -383,7 +324,7 @@ def test_a_step_is_tried_again_and_its_error_is_kept(processes: Processes) -> No
     assert attempts == [1, 2, 3]
 
 
-def test_a_run_that_failed_goes_on_at_the_step_that_failed(processes: Processes) -> None:
+def test_failed_run_resumes_at_the_failed_step(processes: Processes) -> None:
     _, coord = processes.new()
     away = ["first", "second"]
 
@@ -412,7 +353,7 @@ def test_a_run_that_failed_goes_on_at_the_step_that_failed(processes: Processes)
     assert log == ["before", "clean up", "after"]
 
 
-def test_an_error_spares_what_was_done_beside_it(processes: Processes) -> None:
+def test_rerun_repeats_only_the_concurrent_steps_that_failed(processes: Processes) -> None:
     _, coord = processes.new()
     wrong = {3, 5, 6}
 
@@ -449,7 +390,7 @@ class Refused(Exception):
         lambda: FileNotFoundError(2, "No such file", "data.csv"),
     ],
 )
-def test_an_error_is_the_same_when_the_function_runs_again(processes: Processes, make: Any) -> None:
+def test_replayed_step_error_keeps_its_type_message_and_attributes(processes: Processes, make: Any) -> None:
     _, coord = processes.new()
     seen = []
 
@@ -474,13 +415,13 @@ def refuse() -> None:
     raise Refused(log.do(500))
 
 
-def test_an_error_that_nobody_asks_for_ends_the_run(processes: Processes) -> None:
+def test_unretrieved_remote_step_error_fails_the_run(processes: Processes) -> None:
     _, coord = processes.new()
     with pytest.raises(Refused):
         Flow(coord, "main", lambda: until(refuse.remote().done)).result()
 
 
-def test_to_ask_for_an_error_does_not_repeat_its_step(processes: Processes, kept: None) -> None:
+def test_reading_the_error_of_a_failed_run_does_not_repeat_its_step(processes: Processes, kept: None) -> None:
     _, coord = processes.new()
     run = Flow(coord, "main", lambda: refuse()).start()
     serve(coord)
@@ -495,7 +436,9 @@ def test_to_ask_for_an_error_does_not_repeat_its_step(processes: Processes, kept
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, asyncio.CancelledError])
-def test_no_exception_sends_a_run_from_worker_to_worker(processes: Processes, kept: None, kind: type) -> None:
+def test_base_exception_on_a_worker_fails_the_run_instead_of_requeueing_it(
+    processes: Processes, kept: None, kind: type
+) -> None:
     def main() -> None:
         raise kind
 
@@ -507,7 +450,7 @@ def test_no_exception_sends_a_run_from_worker_to_worker(processes: Processes, ke
     assert run.status()["state"] == "failed"
 
 
-def test_who_waits_gets_the_error_too(group: Solo, processes: Processes) -> None:
+def test_run_error_is_raised_in_every_waiting_caller(group: Solo, processes: Processes) -> None:
     _, first = processes.new()
     goes_on = threading.Event()
 
@@ -527,7 +470,7 @@ def test_who_waits_gets_the_error_too(group: Solo, processes: Processes) -> None
 
 
 @pytest.mark.parametrize("make", [threading.Lock, lambda: bytes(17 << 20), lambda: (number for number in ())])
-def test_what_cannot_be_kept_is_refused(processes: Processes, make: Any) -> None:
+def test_unpicklable_or_oversized_step_result_is_rejected(processes: Processes, make: Any) -> None:
     _, coord = processes.new()
     with pytest.raises(BadCall, match=r"the result of .* takes|returned a .* cannot be stored"):
         Flow(coord, "main", lambda: step(lambda: make())() and None).result()
@@ -536,22 +479,7 @@ def test_what_cannot_be_kept_is_refused(processes: Processes, make: Any) -> None
 # --- large results ----------------------------------------------------------------------------------------------------
 
 
-@step
-def large(size: int) -> bytes:
-    return bytes(log.do(size))
-
-
-def sizes(directory: Path) -> Any:
-    spilled = large.options(spill_dir=directory)
-    try:
-        found = [spilled(17 << 20), spilled.remote(1 << 20).result(), spilled(5)]
-    except Exception:
-        return "a lost file is no error of the step"
-    do("end")
-    return [len(each) for each in found]
-
-
-def test_large_results_lie_in_files_as_long_as_they_are_needed(processes: Processes, tmp_path: Path) -> None:
+def test_large_step_results_are_spilled_to_files_until_the_run_is_done(processes: Processes, tmp_path: Path) -> None:
     _, coord = processes.new()
     run = Flow(coord, "sizes", sizes, tmp_path)
     crash(run, before="end")
@@ -566,7 +494,9 @@ def test_large_results_lie_in_files_as_long_as_they_are_needed(processes: Proces
 
 
 @pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(b"other")])
-def test_a_lost_file_stops_the_run(processes: Processes, tmp_path: Path, harm: Any) -> None:
+def test_missing_or_corrupt_spill_file_stops_the_run_until_retried(
+    processes: Processes, tmp_path: Path, harm: Any
+) -> None:
     _, coord = processes.new()
     crash(Flow(coord, "sizes", sizes, tmp_path), before="end")
     harm(path := min(tmp_path.iterdir(), key=lambda path: path.stat().st_size))
@@ -590,7 +520,7 @@ def new() -> str:
     return do("a") + do("x") + do("c") + do("d")  # type: ignore[no-any-return]
 
 
-def test_code_that_does_not_fit_stops_the_run(processes: Processes) -> None:
+def test_code_that_does_not_match_the_history_stops_the_run(processes: Processes) -> None:
     _, coord = processes.new()
     for name in ("back", "on", "old"):
         crash(Flow(coord, name, old), before="d")
@@ -607,7 +537,7 @@ def test_code_that_does_not_fit_stops_the_run(processes: Processes) -> None:
     assert log.take() == ["x", "c", "d"]
 
 
-def test_a_run_goes_back_to_a_step_or_begins_anew(processes: Processes) -> None:
+def test_run_can_be_rewound_to_a_step_or_deleted_and_restarted(processes: Processes) -> None:
     _, coord = processes.new()
     run = Flow(coord, "run", old)
     crash(run, before="d")
@@ -636,13 +566,13 @@ def rise() -> str:
     return do("get up")  # type: ignore[no-any-return]
 
 
-def test_a_run_sleeps_without_a_process(group: Solo, processes: Processes, kept: None) -> None:
+def test_sleeping_run_is_suspended_and_resumes_when_due(group: Solo, processes: Processes, kept: None) -> None:
     _, coord = processes.new()
     run = Flow(coord, "sleep", rise).start()
     serve(coord)
     assert run.status()["state"] == "resting"
     assert run.status()["until"] == pytest.approx(time.time() + 3 * 86400, abs=600)
-    with pytest.raises(TimeoutError, match="state: resting"):
+    with pytest.raises(TimeoutError, match="state: suspended"):
         run.result(timeout=0.01)
     with pytest.MonkeyPatch.context() as patch:
         clock = time.time
@@ -653,7 +583,7 @@ def test_a_run_sleeps_without_a_process(group: Solo, processes: Processes, kept:
     assert log == ["lie down", "get up"]
 
 
-def test_a_sleep_ends_in_time_although_the_group_was_down(processes: Processes, kept: None) -> None:
+def test_sleep_ends_on_time_after_coordinator_downtime(processes: Processes, kept: None) -> None:
     """The time of the log has stood still meanwhile. Who asks says what time it is."""
     _, coord = processes.new()
     run = Flow(coord, "sleep", rise).start()
@@ -665,11 +595,11 @@ def test_a_sleep_ends_in_time_although_the_group_was_down(processes: Processes, 
     assert run.result() == "get up"
 
 
-@pytest.mark.parametrize("patience", [0.0, 30.0])
-def test_a_run_waits_for_a_message(
-    processes: Processes, kept: None, patience: float, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("suspend_after", [0.0, 30.0])
+def test_run_waits_for_messages_and_receives_them_in_order(
+    processes: Processes, kept: None, suspend_after: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", patience)
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", suspend_after)
     _, coord = processes.new()
 
     def main() -> str:
@@ -681,19 +611,19 @@ def test_a_run_waits_for_a_message(
     run.start()
     serving = Thread(lambda: serve(coord))
     until(lambda: run.status()["steps"] == 1)
-    if not patience:
+    if not suspend_after:
         serving.result()
         assert run.status()["state"] == "resting"
     run.send("yes")
     run.send({"by": "ann"})
     serving.result()
-    while run.status()["state"] != "done":  # without patience it may be suspended again before it has its message
+    while run.status()["state"] != "done":  # with no delay, it may be suspended again before it has its message
         serve(coord)
     assert run.result() == "ask: yes {'by': 'ann'}"
     assert log == ["ask"]
 
 
-def test_a_run_is_put_down_when_nothing_else_goes_on_in_it(
+def test_waiting_run_is_suspended_only_after_its_remote_steps_finish(
     processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.001)
@@ -712,11 +642,11 @@ def test_a_run_is_put_down_when_nothing_else_goes_on_in_it(
     Thread(lambda: (RELEASE_WORKER_SLOT.set(lambda: log.do("slot")), serve(coord))).result()
     assert (run.status()["state"], run.status()["steps"]) == ("resting", 8)
     run.send("yes")
-    serve(coord)
+    drain(coord)  # the run may be suspended again before it has read the message
     assert run.result() == ("yes", 1)
 
 
-def test_the_step_after_a_sleep_is_a_first_attempt(group: Solo, processes: Processes, kept: None) -> None:
+def test_step_after_a_suspended_sleep_has_attempt_number_one(group: Solo, processes: Processes, kept: None) -> None:
     _, coord = processes.new()
 
     def main() -> int:
@@ -741,7 +671,7 @@ def test_a_run_that_waits_for_a_message_can_be_cancelled(group: Solo, processes:
         works.result()
 
 
-def test_the_work_goes_on_after_a_timeout(processes: Processes) -> None:
+def test_run_keeps_executing_after_a_caller_times_out_waiting_for_its_result(processes: Processes) -> None:
     _, coord = processes.new()
     assert Flow(coord, "count", count, 3).result(timeout=30) == 3
     run = Flow(coord, "main", lambda: receive())
@@ -752,7 +682,7 @@ def test_the_work_goes_on_after_a_timeout(processes: Processes) -> None:
     assert run.result(timeout=0) == "late"
 
 
-def test_a_message_may_not_come(processes: Processes) -> None:
+def test_receive_timeout_is_replayed_even_if_the_message_arrives_later(processes: Processes) -> None:
     _, coord = processes.new()
 
     def main() -> str:
@@ -769,7 +699,7 @@ def test_a_message_may_not_come(processes: Processes) -> None:
 # --- others -----------------------------------------------------------------------------------------------------------
 
 
-def test_workers_go_on_with_the_function_that_was_kept(processes: Processes, kept: None) -> None:
+def test_worker_executes_a_started_run_from_its_stored_function(processes: Processes, kept: None) -> None:
     _, coord = processes.new()
     run = Flow(coord, "count", count, 4).start()
     assert run.status()["state"] == "waiting"
@@ -779,7 +709,7 @@ def test_workers_go_on_with_the_function_that_was_kept(processes: Processes, kep
     assert worker.take_run_from_shared_pool(other, 0.0) is None
 
 
-def test_modules_beside_the_program_travel_with_it(processes: Processes, kept: None, tmp_path: Path) -> None:
+def test_local_modules_are_shipped_to_the_worker_with_the_run(processes: Processes, kept: None, tmp_path: Path) -> None:
     (tmp_path / "beside_a_run.py").write_text("def double(number): return 2 * number")
     _, coord = processes.new()
     with pytest.MonkeyPatch.context() as patch:
@@ -791,7 +721,7 @@ def test_modules_beside_the_program_travel_with_it(processes: Processes, kept: N
     assert run.result() == 4
 
 
-def test_one_sees_which_step_takes_long(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_status_shows_a_long_running_step(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "LONG_STEP_SECONDS", 0.01)
     _, coord = processes.new()
     goes_on = threading.Event()
@@ -840,14 +770,14 @@ def test_outside_of_a_run_a_step_is_an_ordinary_function() -> None:
         this_step()
 
 
-def test_an_earlier_coordinator_is_to_be_upgraded(group: Solo, processes: Processes) -> None:
+def test_coordinator_without_workflow_support_raises_with_an_upgrade_hint(group: Solo, processes: Processes) -> None:
     _, coord = processes.new()
     group.commands -= {"join_run"}
     with pytest.raises(BadConfiguration, match=r"does not support runs: call handle\.cluster\.upgrade"):
         Flow(coord, "x", count, 1)
 
 
-def test_a_wrong_call_says_what_to_write(processes: Processes) -> None:
+def test_workflow_api_misuse_raises_with_a_suggested_fix(processes: Processes) -> None:
     _, coord = processes.new()
 
     def generate() -> Any:

@@ -62,7 +62,7 @@ def flows(*arguments: str) -> Result:
     return CliRunner().invoke(app, ["flows", *arguments], env={"COLUMNS": "150"})
 
 
-def test_a_run_that_failed_is_shown_and_goes_on(coord: rayraft.Handle) -> None:
+def test_failed_run_is_listed_with_its_error_and_can_be_retried(coord: rayraft.Handle) -> None:
     assert flows("list", "coord").output == "coord has no runs\n"
     run = rayraft.Flow(coord, "nightly/1", nightly, "monday")
     with pytest.raises(OSError, match="red"):
@@ -84,14 +84,14 @@ def test_a_run_that_failed_is_shown_and_goes_on(coord: rayraft.Handle) -> None:
     assert "its history was discarded" in flows("steps", "coord", "nightly/1").output
 
 
-def test_a_run_goes_back_to_a_step(coord: rayraft.Handle) -> None:
+def test_retry_with_the_step_option_rewinds_the_run(coord: rayraft.Handle) -> None:
     with pytest.raises(OSError, match="red"):
         rayraft.Flow(coord, "nightly/1", nightly, "monday").result()
     assert flows("retry", "coord", "nightly/1", "--step", "1").exit_code == 0
     assert "no completed steps" in flows("steps", "coord", "nightly/1").output
 
 
-def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle) -> None:
+def test_cli_can_send_a_message_to_a_run_and_cancel_a_run(coord: rayraft.Handle) -> None:
     runs = [rayraft.Flow(coord, name, approved).start() for name in ("a", "b")]
     assert flows("send", "coord", "a", "yes").exit_code == 0
     taken = worker.take_run_from_shared_pool(coord, 30)
@@ -105,11 +105,11 @@ def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle) -> None:
 
 
 @pytest.mark.parametrize("order", ["steps", "retry", "cancel"])
-def test_an_unknown_run_is_said(coord: rayraft.Handle, order: str) -> None:
+def test_unknown_run_name_exits_with_status_2(coord: rayraft.Handle, order: str) -> None:
     assert flows(order, "coord", "nobody").exit_code == 2
 
 
-def test_a_list_says_what_it_leaves_out_and_shows_failures(coord: rayraft.Handle) -> None:
+def test_truncated_list_shows_failed_runs_and_counts_the_omitted_ones(coord: rayraft.Handle) -> None:
     with pytest.raises(OSError, match="red"):
         rayraft.Flow(coord, "payroll", nightly, "monday").result()
     for number in range(5):
@@ -122,6 +122,35 @@ def test_a_list_says_what_it_leaves_out_and_shows_failures(coord: rayraft.Handle
     assert flows("list", "coord", "--state", "broken").exit_code != 0
     assert flows("forget", "coord", "").output == "5 deleted\n"
     assert [*json.loads(flows("list", "coord", "--limit", "0", "--json").output)] == ["payroll"]
+
+
+@pytest.mark.parametrize(("value", "label"), [("left", "abandoned"), ("resting", "suspended")])
+def test_cli_shows_run_states_as_abandoned_or_suspended_while_json_keeps_the_raw_values(
+    coord: rayraft.Handle, value: str, label: str
+) -> None:
+    with pytest.raises(OSError, match="red"):
+        rayraft.Flow(coord, "left", nightly, "monday").result()
+    rayraft.Flow(coord, "left").retry()
+    rayraft.Flow(coord, "resting", approved).start(3600)
+    rayraft.Flow(coord, "newest", load, "x").result()
+    rayraft.Latch(coord, "loaded", 3).count_down()
+
+    for name in (value, label):
+        assert f" {label} " in flows("list", "coord", "--state", name).output
+        listing = json.loads(flows("list", "coord", "--state", name, "--json").output)
+        assert [status["state"] for status in listing.values()] == [value]
+        assert [status["state"] for _, status in rayraft.Flows(coord).list(state=name)] == [value]
+    assert f"state: {label}," in flows("steps", "coord", value).output
+    assert f"1 {label}" in flows("list", "coord", "--limit", "1").output
+    assert label in flows("list", "coord", "--state", "broken").output
+
+    table = CliRunner().invoke(app, ["locks", "coord"], env={"COLUMNS": "150"}).output
+    assert f"{label} 1" in table
+    assert "left 2" in table, "a latch's count is not a run state"
+    assert json.loads(CliRunner().invoke(app, ["locks", "coord", "--json"]).output)["flow/runs"][value] == 1
+    ui = _fetch_coordinator_state(coord)
+    assert ui["places"]["flow/runs"][label] == 1
+    assert {row["run"]: row["state"] for row in ui["runs"]}[value] == label
 
 
 # --- why a run is stuck -----------------------------------------------------------------------------------------------
@@ -167,7 +196,7 @@ def waits_for(run: str) -> list[str]:
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_steps_show_their_outcomes_without_unpickling(
+def test_steps_command_shows_step_results_and_errors_without_unpickling_them(
     coord: rayraft.Handle, group: Solo, tmp_path: Path, is_old: bool
 ) -> None:
     @rayraft.step
@@ -216,7 +245,7 @@ def test_the_ui_does_not_unpickle_failed_jobs(coord: rayraft.Handle) -> None:
     assert unpickled == []
 
 
-def test_control_characters_and_markup_stay_text(coord: rayraft.Handle) -> None:
+def test_control_characters_and_markup_are_escaped_in_the_output(coord: rayraft.Handle) -> None:
     @rayraft.step
     def fail() -> None:
         raise ValueError(f"first\n{HOSTILE}last\x07")
@@ -244,7 +273,7 @@ def test_a_step_that_backs_off_shows_its_attempt_and_next_retry(coord: rayraft.H
     assert (run.status()["state"], waits_for("run")) == ("cancelled", [])
 
 
-def test_a_run_that_is_not_suspended_shows_its_child_and_its_timer(coord: rayraft.Handle) -> None:
+def test_steps_command_shows_the_child_or_timer_an_active_run_waits_for(coord: rayraft.Handle) -> None:
     due = datetime.fromtimestamp(int(time.time()) + 3600)
     parent = rayraft.Flow(coord, "parent", lambda: rayraft.Flow(coord, "child", rayraft.sleep, due).result())
     working = Thread(parent.result)
@@ -255,7 +284,9 @@ def test_a_run_that_is_not_suspended_shows_its_child_and_its_timer(coord: rayraf
         working.result()
 
 
-def test_a_suspended_run_shows_what_resumes_it(coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_steps_command_shows_what_a_suspended_run_waits_for(
+    coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.coordination.replay.suspension.SUSPEND_AFTER_SECONDS", 0.0)
     rayraft.Flow(coord, "message", approved).start()
     assert waits_for("message") == ["a worker"]
@@ -266,7 +297,7 @@ def test_a_suspended_run_shows_what_resumes_it(coord: rayraft.Handle, monkeypatc
     expected = {"message": ["a message"], "parent": ["run 'message'"], "delayed": [f"a timer at {format_time(due)}"]}
     assert {name: waits_for(name) for name in expected} == expected
     states = {row["run"]: row["state"] for row in find_runs(coord, RunsQuery("coord", unfinished=True))["runs"]}
-    assert states == {"message": "waiting for a message", "parent": "resting", "delayed": "resting"}
+    assert states == {"message": "waiting for a message", "parent": "suspended", "delayed": "suspended"}
 
     assert cancel_run(coord, CancelAction("coord", '"message"')) == "'message' cancelled"
     assert waits_for("message") == ["its cleanup"]
@@ -276,7 +307,9 @@ def test_a_suspended_run_shows_what_resumes_it(coord: rayraft.Handle, monkeypatc
             cancel_run(coord, CancelAction("coord", id))
 
 
-def test_a_large_history_gets_a_warning(coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_suggests_continue_as_new_for_a_run_with_a_large_history(
+    coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(OSError, match="red"):
         rayraft.Flow(coord, "run", nightly, "x" * 5000).result()
     assert "continue_as_new" not in flows("list", "coord").output
@@ -286,7 +319,9 @@ def test_a_large_history_gets_a_warning(coord: rayraft.Handle, monkeypatch: pyte
     assert "continue_as_new" in _fetch_coordinator_state(coord)["runs"][0]["warning"]
 
 
-def test_a_long_history_is_read_in_pages(coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_steps_command_reads_a_long_run_history_in_pages(
+    coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.cli.run_report.STEPS_PER_QUERY", 7)
     with pytest.raises(OSError, match="red"):
         rayraft.Flow(coord, "run", lambda: [*map(load, map(str, range(2, 61))), publish("")]).result()
@@ -296,7 +331,7 @@ def test_a_long_history_is_read_in_pages(coord: rayraft.Handle, monkeypatch: pyt
         assert [row["number"] for row in page["completed"]] == [*numbers]
 
 
-def test_forget_says_which_children_it_kept(coord: rayraft.Handle) -> None:
+def test_forget_command_reports_child_runs_that_it_kept_because_a_parent_needs_them(coord: rayraft.Handle) -> None:
     with pytest.raises(OSError, match="red"):
         rayraft.Flow(coord, "parent", lambda: publish(rayraft.Flow(coord, "child", load, "x").result())).result()
     assert flows("forget", "coord", "").output.splitlines() == [

@@ -18,7 +18,7 @@ from rayraft.coordination import run_upgrade
 from rayraft.coordination.replay.code import flag_as_archived, is_flagged_as_archived, modules_digest, pack_code
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.testing import Sandbox
-from tests.coordination.support import PATIENCE, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, solo, until
 
 SHOP = """
 import dataclasses, rayraft
@@ -92,7 +92,7 @@ class Deployment:
             self.sandbox.advance(hours=1)
         if run.status()["state"] != "done":
             run.send("go")
-        return run.result(PATIENCE)
+        return run.result(WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deployment]
         yield Deployment(sandbox, tmp_path, monkeypatch)
 
 
-def test_runs_keep_their_arguments_and_history(app: Deployment) -> None:
+def test_upgraded_runs_keep_their_arguments_and_history(app: Deployment) -> None:
     old = app.module("v1")
     app.suspend("a/1", old.order, "tea", count=2)
     app.suspend("a/other function", old.reorder, "tea")
@@ -116,7 +116,7 @@ def test_runs_keep_their_arguments_and_history(app: Deployment) -> None:
     assert app.runs.upgrade(new.order) == 0
 
 
-def test_patched_lets_upgraded_runs_skip_a_step_that_they_have_passed(app: Deployment) -> None:
+def test_upgraded_run_skips_a_new_patch_guarded_step_if_it_is_already_past_that_point(app: Deployment) -> None:
     source = SHOP + "def ship(): return CHECK, note('pack'), rayraft.receive(), rayraft.patched('later')"
     old = app.module("v1", source.replace("CHECK", "None").replace("rayraft.patched('later')", "False"))
     app.suspend("passed", old.ship)
@@ -127,7 +127,9 @@ def test_patched_lets_upgraded_runs_skip_a_step_that_they_have_passed(app: Deplo
     assert app.finish("not begun") == (("v2", "check"), ("v2", "pack"), "go", True)
 
 
-def test_an_executing_run_gets_the_code_at_its_next_replay(app: Deployment, tmp_path: Path) -> None:
+def test_run_upgraded_while_executing_switches_to_the_new_code_at_its_next_replay(
+    app: Deployment, tmp_path: Path
+) -> None:
     source = SHOP + (
         "import os, time\n@rayraft.step\ndef hold(path):\n    open(path + '.held', 'w').close()\n"
         "    while not os.path.exists(path): time.sleep(0.01)\n"
@@ -141,50 +143,50 @@ def test_an_executing_run_gets_the_code_at_its_next_replay(app: Deployment, tmp_
     assert app.finish("run") == (None, ("v1", 1), "go", ("v2", 2))
 
 
-def test_timers_and_messages_are_kept(app: Deployment) -> None:
+def test_upgraded_run_keeps_its_timers_and_messages(app: Deployment) -> None:
     app.postpone("run", app.module("v1").reorder, "tea")
     (run := Flow(app.coord, "run")).send("early")
     due = run.status()["until"]
     assert app.runs.upgrade(app.module("v2").reorder) == 1
     assert run.status()["until"] == due
     app.sandbox.advance(hours=1)
-    assert run.result(PATIENCE) == ("early", ("v2", "tea"))
+    assert run.result(WAIT_TIMEOUT) == ("early", ("v2", "tea"))
 
 
-def test_a_failed_run_is_moved_but_not_retried(app: Deployment) -> None:
+def test_failed_run_is_upgraded_but_not_retried(app: Deployment) -> None:
     app.suspend("run", app.module("v1").check, "tea")
     assert app.runs.upgrade(app.module("v2").check) == 1
     assert (run := Flow(app.coord, "run")).status()["state"] == "failed"
     assert run.retry()
-    assert run.result(PATIENCE) == "tea"
+    assert run.result(WAIT_TIMEOUT) == "tea"
 
 
-def test_arguments_and_recorded_results_get_the_current_classes(app: Deployment) -> None:
+def test_upgraded_run_loads_its_arguments_and_step_results_with_the_new_class_definitions(app: Deployment) -> None:
     old = app.module("v1")
     app.suspend("run", old.label, old.Item("tea"))
     assert app.runs.upgrade(app.module("v2").label) == 1
     assert app.finish("run") == ("v2 tea", "v2 tea", True)
 
 
-def test_a_continued_run_keeps_its_latest_arguments(app: Deployment) -> None:
+def test_upgrade_keeps_the_arguments_of_the_latest_continue_as_new(app: Deployment) -> None:
     app.suspend("run", app.module("v1").count_down, 3)
     assert app.runs.upgrade(app.module("v2").count_down) == 1
     assert app.finish("run") == ("go", ("v2", 0))
 
 
-def test_a_continued_run_is_checked_against_its_latest_arguments(app: Deployment) -> None:
+def test_upgrade_checks_the_signature_against_continue_as_new_arguments(app: Deployment) -> None:
     source = "import rayraft\ndef loop(state=None): return rayraft.receive() if state else rayraft.continue_as_new(1)"
     app.suspend("run", app.module("v1", source).loop)
     assert app.runs.upgrade(app.module("v2", "def loop(): pass").loop) == 0
     assert app.runs.upgrade(app.module("v2", "def loop(state): pass").loop) == 1
 
 
-def test_a_parent_does_not_revert_its_upgraded_child(app: Deployment) -> None:
+def test_upgraded_child_run_keeps_its_new_code_while_its_parent_runs_the_old_code(app: Deployment) -> None:
     app.suspend("parent", app.module("v1").parent, app.coord)
     until(lambda: app.sandbox.advance(2) or app.runs.counts() == {"resting": 2})
     assert app.runs.upgrade(app.module("v2").reorder) == 1
     assert app.finish("child") == ("go", ("v2", "tea"))
-    assert Flow(app.coord, "parent").result(PATIENCE)[1] == ("v1", "parent")
+    assert Flow(app.coord, "parent").result(WAIT_TIMEOUT)[1] == ("v1", "parent")
 
 
 @pytest.mark.parametrize(
@@ -197,24 +199,30 @@ def test_a_parent_does_not_revert_its_upgraded_child(app: Deployment) -> None:
     ],
     ids=["method", "instance", "partial", "classmethod"],
 )
-def test_a_run_keeps_its_bound_arguments(app: Deployment, choose: Any, owner: str) -> None:
+def test_upgraded_run_keeps_the_arguments_bound_to_its_original_function(
+    app: Deployment, choose: Any, owner: str
+) -> None:
     app.postpone("run", choose(app.module("v1"), "Rome"), "tea")
     assert app.runs.upgrade(choose(app.module("v2"), "Oslo")) == 1
     app.sandbox.advance(hours=1)
-    assert Flow(app.coord, "run").result(PATIENCE) == ("v2", owner, "tea")
+    assert Flow(app.coord, "run").result(WAIT_TIMEOUT) == ("v2", owner, "tea")
 
 
-def test_closures_of_one_factory_are_told_apart(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+def test_upgrade_skips_a_closure_that_captures_different_values(
+    app: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
     old = app.module("v1")
     for customer in ("ann", "bob"):
         app.postpone(customer, old.make(customer))
     assert app.runs.upgrade(app.module("v2").make("ann")) == 1
     assert "('bob'): its make.<locals>.serve captures another value of 'customer'" in caplog.text
     app.sandbox.advance(hours=1)
-    assert [Flow(app.coord, name).result(PATIENCE) for name in ("ann", "bob")] == [("v2", "ann"), ("v1", "bob")]
+    assert [Flow(app.coord, name).result(WAIT_TIMEOUT) for name in ("ann", "bob")] == [("v2", "ann"), ("v1", "bob")]
 
 
-def test_another_script_needs_a_prefix(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+def test_upgrading_runs_from_another_script_requires_a_name_prefix(
+    app: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
     app.suspend("shop/1", app.script("v1", "/old/shop.py").order, "tea")
     app.suspend("depot/1", app.script("v1", "/old/depot.py").order, "tea")
     new = app.script("v2", "/new/shop.py")
@@ -224,7 +232,9 @@ def test_another_script_needs_a_prefix(app: Deployment, caplog: pytest.LogCaptur
     assert app.finish("shop/1")[-1] == app.finish("depot/1")[-1] == ("v2", 1)
 
 
-def test_a_function_moves_from_a_script_into_a_module(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+def test_upgrade_follows_a_function_moved_from_a_script_to_a_module(
+    app: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
     old = app.script("v1", "app.py")
     app.suspend("plain", old.order, "tea")
     app.suspend("with history", old.label, old.Item("tea"))
@@ -240,7 +250,7 @@ def test_a_function_moves_from_a_script_into_a_module(app: Deployment, caplog: p
     assert app.finish("without history") == ("v2 tea", "v2 tea", True)
 
 
-def test_modules_are_shipped_as_source_and_the_archive_flag_is_kept(app: Deployment) -> None:
+def test_upgrade_stores_the_new_module_source_and_keeps_each_runs_archived_flag(app: Deployment) -> None:
     source = "import threading\nLOCK = threading.Lock()\ndef work(item):\n    with LOCK: return 'VERSION', item\n"
     old = pack_code((app.module("v1", source).work, ("tea",), {}))
     submission = [b"", False, 0.0, "", False, *old.modules]
@@ -252,7 +262,9 @@ def test_modules_are_shipped_as_source_and_the_archive_flag_is_kept(app: Deploym
     assert "'v2'" in unpack_sources(app.coord.run_modules(modules_digest(codes[0])))["upgraded_shop"].text
 
 
-def test_runs_that_cannot_be_moved_are_reported(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+def test_runs_that_cannot_be_upgraded_are_logged_with_the_reason(
+    app: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
     app.coord.begin_run("damaged", b"order", app.sandbox.now(), 3600.0)
     app.postpone("fits", app.module("v1").order, "tea")
     app.postpone("too many", app.module("v1").order, "tea", 2)
@@ -261,7 +273,9 @@ def test_runs_that_cannot_be_moved_are_reported(app: Deployment, caplog: pytest.
     assert "('too many'): the function does not accept its arguments" in caplog.text
 
 
-def test_the_old_function_may_use_what_has_been_removed(app: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_works_when_the_old_code_imports_a_removed_name(
+    app: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source = "from shlex import quote\ndef work(item): return quote(item)"
     old = app.module("v1", source)
     app.postpone("plain", old.work, "tea")
@@ -270,7 +284,9 @@ def test_the_old_function_may_use_what_has_been_removed(app: Deployment, monkeyp
     assert app.runs.upgrade(app.module("v2", "def work(item): pass").work) == 1
 
 
-def test_a_concurrent_start_does_not_lose_the_upgrade(app: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_is_upgraded_even_if_it_is_concurrently_resubmitted_with_other_code(
+    app: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     app.postpone("run", app.module("v1").check, "tea")
     rivals, replace = [app.module("v1", SHOP.replace("ValueError", "KeyError")).check], run_upgrade.RunUpgrade._replace
 
@@ -282,30 +298,30 @@ def test_a_concurrent_start_does_not_lose_the_upgrade(app: Deployment, monkeypat
     monkeypatch.setattr(run_upgrade.RunUpgrade, "_replace", race)
     assert app.runs.upgrade(app.module("v2").check) == 1
     app.sandbox.advance(hours=1)
-    assert Flow(app.coord, "run").result(PATIENCE) == "tea"
+    assert Flow(app.coord, "run").result(WAIT_TIMEOUT) == "tea"
 
 
-def test_schedules_are_left_alone(app: Deployment) -> None:
+def test_upgrade_skips_schedules(app: Deployment) -> None:
     app.postpone("schedule:report", app.module("v1").order, "tea")
     assert app.runs.upgrade(app.module("v2").order) == 0
 
 
-def test_more_runs_than_a_batch(app: Deployment) -> None:
+def test_upgrade_covers_all_runs_when_they_span_several_batches(app: Deployment) -> None:
     old = app.module("v1")
     for number in range(count := 2 * run_upgrade.BATCH_SIZE + 1):
         app.postpone(str(number), old.check, number)
     assert app.runs.upgrade(app.module("v2").check) == count
     app.sandbox.advance(hours=1)
-    assert [Flow(app.coord, str(number)).result(PATIENCE) for number in range(count)] == [*range(count)]
+    assert [Flow(app.coord, str(number)).result(WAIT_TIMEOUT) for number in range(count)] == [*range(count)]
 
 
 @pytest.mark.parametrize("arguments", [(None,), ("order",), (len, 1), (lambda: None,)])
-def test_bad_arguments_are_rejected(app: Deployment, arguments: Any) -> None:
+def test_workflow_upgrade_rejects_invalid_arguments(app: Deployment, arguments: Any) -> None:
     with pytest.raises(BadCall):
         app.runs.upgrade(*arguments)
 
 
-def test_an_earlier_coordinator_is_rejected() -> None:
+def test_workflow_upgrade_raises_if_the_coordinator_version_is_too_old() -> None:
     with solo() as group:
         group.commands -= {"delete_run"}
         with group.connect() as coord, pytest.raises(rayraft.BadConfiguration, match="earlier version"):

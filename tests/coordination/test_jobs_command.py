@@ -34,7 +34,7 @@ def fail(tasks: Any) -> None:
     wait_for_pending_commands("the test")  # the failure is sent in the background, and a query could overtake it
 
 
-def test_failed_jobs_are_shown_tried_again_and_dropped(queue: rayraft.Queue) -> None:
+def test_failed_jobs_can_be_listed_retried_and_cancelled(queue: rayraft.Queue) -> None:
     assert "coord has no failed jobs" in jobs("failed", "coord").output
     queue.put("first", id="order 17")
     queue.put("second")
@@ -53,7 +53,7 @@ def test_failed_jobs_are_shown_tried_again_and_dropped(queue: rayraft.Queue) -> 
     assert queue.empty()
 
 
-def test_parts_are_named_as_they_are_shown(queue: rayraft.Queue) -> None:
+def test_retry_accepts_progress_item_keys_in_their_displayed_form(queue: rayraft.Queue) -> None:
     parts = rayraft.Progress(queue._coordinator, "embed", items=[("a", 1), 2], attempts=1)
     fail(parts)
     fail(parts)
@@ -63,7 +63,7 @@ def test_parts_are_named_as_they_are_shown(queue: rayraft.Queue) -> None:
     assert jobs("retry", "coord", "progress/embed").output == "progress/embed: 1 requeued\n"
 
 
-def test_the_buttons_of_the_page_do_the_same(queue: rayraft.Queue) -> None:
+def test_web_ui_actions_retry_and_drop_failed_jobs(queue: rayraft.Queue) -> None:
     for item in ("a", "b", "c"):
         queue.put(item, id=item if item != "b" else None)
         fail(queue)
@@ -79,7 +79,7 @@ def test_the_buttons_of_the_page_do_the_same(queue: rayraft.Queue) -> None:
 
 
 @pytest.mark.parametrize("wrong", [("retry", "coord", "mail"), ("cancel", "coord", "queue/mail", "7", "nobody")])
-def test_what_is_not_there_is_said(queue: rayraft.Queue, wrong: tuple[str, ...]) -> None:
+def test_unknown_queue_or_job_exits_with_status_2(queue: rayraft.Queue, wrong: tuple[str, ...]) -> None:
     found = jobs(*wrong)
     assert found.exit_code == 2
     assert found.output == "" or "queue/" in found.output

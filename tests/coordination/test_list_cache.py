@@ -135,16 +135,16 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 200), marks=pytest.mark.slow)])
-def test_hashes_and_replays_match_those_without_the_cache(seeds: range) -> None:
+def test_list_cache_does_not_change_step_argument_hashes_or_replay_results(seeds: range) -> None:
     for seed in seeds:
         compare_with_uncached(seed)
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_the_comparison_finds_a_missed_mutation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_comparison_with_uncached_hashing_detects_a_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Block, "is_unchanged", lambda _: True)
     with pytest.raises(AssertionError):
-        test_hashes_and_replays_match_those_without_the_cache(range(20))
+        test_list_cache_does_not_change_step_argument_hashes_or_replay_results(range(20))
 
 
 def conversation(length: int, make: Any = dict) -> list[Any]:
@@ -173,7 +173,7 @@ def warm_cache(messages: list[Any]) -> ListCache:
         ([[]], lambda item: item.append(item)),
     ],
 )
-def test_a_subtle_mutation_is_detected(items: list[Any], change: Any) -> None:
+def test_editing_an_item_of_a_cached_step_argument_changes_its_hash(items: list[Any], change: Any) -> None:
     cache = warm_cache(messages := [*conversation(20), *items])
     before, tracker = track((messages,), [], cache)
     change(*items)
@@ -181,7 +181,7 @@ def test_a_subtle_mutation_is_detected(items: list[Any], change: Any) -> None:
     assert before != track((messages,), [], cache)[0] == track((messages,), [], None)[0]
 
 
-def test_a_mutation_before_an_async_step_starts_is_not_attributed_to_it() -> None:
+def test_argument_mutation_made_before_an_async_step_starts_is_not_attributed_to_the_step() -> None:
     cache = warm_cache(messages := conversation(20))
     hashed = call_hash("ask", (messages,), {}, lists=cache).hashed_arguments
     messages[0]["content"] = "edited"
@@ -192,7 +192,7 @@ def test_a_mutation_before_an_async_step_starts_is_not_attributed_to_it() -> Non
     assert asyncio.run(start()) == []
 
 
-def test_steps_that_share_a_cached_item_are_recognized() -> None:
+def test_object_shared_by_two_steps_is_detected_even_inside_a_cached_list() -> None:
     cache, inputs = warm_cache(messages := conversation(20)), ImplicitStepInputs()
     whole, part, unrelated = (track((each,), [], cache)[1] for each in (messages, messages[3], {"role": "user"}))
     for first, second in ((whole, part), (part, whole)):
@@ -212,7 +212,7 @@ def test_the_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("make", [dict, Message, Slotted, Frozen])
-def test_old_items_cost_no_python_calls(make: Any) -> None:
+def test_cached_list_items_add_no_per_item_python_calls(make: Any) -> None:
     def calls(length: int) -> int:
         cache, events = warm_cache(messages := conversation(length, make)), []
         messages += conversation(1, make)

@@ -14,10 +14,10 @@ from rayraft.client.uptime import uptime
 from rayraft.coordination.mailbox import Mailbox, release_all_holdings
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, LockLost, NoSuchGroup, StaleFence, WrongGroup
 from rayraft.machine.keyvalue import KeyValue
-from tests.coordination.support import PATIENCE, Processes, Solo, Thread, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, solo, until
 
 
-def test_the_next_in_line_gets_the_lock(group: Solo, processes: Processes) -> None:
+def test_lock_is_granted_in_fifo_order_with_increasing_tokens(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob), (name, cid) = (processes.new() for _ in range(3))
     lock = rayraft.Lock(ann, "nightly")
     with lock as held:
@@ -35,7 +35,7 @@ def test_the_next_in_line_gets_the_lock(group: Solo, processes: Processes) -> No
     assert lock.holders()[0].process == name
 
 
-def test_who_gives_up_leaves_the_line(group: Solo, processes: Processes) -> None:
+def test_timed_out_or_cancelled_acquire_leaves_the_wait_queue(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     lock, other = rayraft.Lock(ann, "nightly"), rayraft.Lock(bob, "nightly")
     held = lock.acquire()
@@ -55,10 +55,10 @@ def test_who_gives_up_leaves_the_line(group: Solo, processes: Processes) -> None
     asyncio.run(cancelled())
     until(lambda: lock.waiting() == [])
     held.release()
-    assert other.acquire(timeout=PATIENCE) is not None
+    assert other.acquire(timeout=WAIT_TIMEOUT) is not None
 
 
-def test_the_end_of_a_process_gives_all_back(group: Solo, processes: Processes) -> None:
+def test_process_exit_releases_all_its_locks(group: Solo, processes: Processes) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     held = [rayraft.Lock(ann, each).acquire() for each in ("a", "b")]
     waiting = Thread(rayraft.Lock(bob, "b").acquire)
@@ -68,7 +68,9 @@ def test_the_end_of_a_process_gives_all_back(group: Solo, processes: Processes) 
     assert not rayraft.Lock(bob, "a").locked()
 
 
-def test_a_process_that_waits_and_holds_does_not_inherit_from_itself(group: Solo, processes: Processes) -> None:
+def test_lock_freed_by_a_dead_process_is_not_granted_to_a_waiter_in_that_same_process(
+    group: Solo, processes: Processes
+) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     mine = rayraft.Lock(ann, "a").acquire()
     assert mine is not None
@@ -79,7 +81,7 @@ def test_a_process_that_waits_and_holds_does_not_inherit_from_itself(group: Solo
     assert again.is_alive()  # this process is only taken for dead: nobody tells it anything any more
 
 
-def test_a_lock_that_nobody_refers_to_is_given_back(group: Solo, processes: Processes) -> None:
+def test_garbage_collected_lock_is_released(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     lock = rayraft.Lock(ann, "nightly")
     held = lock.acquire()
@@ -89,7 +91,7 @@ def test_a_lock_that_nobody_refers_to_is_given_back(group: Solo, processes: Proc
     until(lambda: not lock.locked())
 
 
-def test_it_is_lost_when_its_time_is_over(group: Solo, processes: Processes) -> None:
+def test_lock_is_lost_when_its_ttl_expires(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     held = rayraft.Lock(ann, "nightly", ttl=60).acquire()
     assert held is not None
@@ -99,9 +101,9 @@ def test_it_is_lost_when_its_time_is_over(group: Solo, processes: Processes) -> 
     group.pass_time(50)
     assert rayraft.Lock(bob, "nightly").acquire(blocking=False) is None
     group.pass_time(11)
-    new = rayraft.Lock(bob, "nightly").acquire(timeout=PATIENCE)
+    new = rayraft.Lock(bob, "nightly").acquire(timeout=WAIT_TIMEOUT)
     assert new is not None
-    assert held.lost.wait(PATIENCE)
+    assert held.lost.wait(WAIT_TIMEOUT)
     with pytest.raises(LockLost):
         held.check()
     with pytest.raises(LockLost):
@@ -110,7 +112,7 @@ def test_it_is_lost_when_its_time_is_over(group: Solo, processes: Processes) -> 
     assert rayraft.Lock(bob, "nightly").holders()[0].token == new.token
 
 
-def test_a_holder_that_is_cut_off_knows_when_its_time_is_over(
+def test_holder_detects_ttl_expiry_by_its_local_clock(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = [1000.0]
@@ -125,7 +127,7 @@ def test_a_holder_that_is_cut_off_knows_when_its_time_is_over(
     assert held.lost.wait(0)
 
 
-def test_a_thread_does_not_wait_for_itself(group: Solo, processes: Processes) -> None:
+def test_reacquiring_a_lock_in_the_same_thread_raises_instead_of_deadlocking(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     lock = rayraft.Lock(ann, "nightly")
     with lock, pytest.raises(BadCall, match="would deadlock"), lock:
@@ -134,7 +136,7 @@ def test_a_thread_does_not_wait_for_itself(group: Solo, processes: Processes) ->
         pass
 
 
-def test_its_block_may_end_in_another_task(group: Solo, processes: Processes) -> None:
+def test_async_lock_can_be_released_by_another_task(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     lock = rayraft.Lock(ann, "nightly")
 
@@ -147,7 +149,7 @@ def test_its_block_may_end_in_another_task(group: Solo, processes: Processes) ->
     assert not lock.locked()
 
 
-def test_it_works_in_coroutines(group: Solo, processes: Processes) -> None:
+def test_lock_provides_mutual_exclusion_between_coroutines(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     lock = rayraft.Lock(ann, "nightly")
     inside: list[int] = []
@@ -166,7 +168,7 @@ def test_it_works_in_coroutines(group: Solo, processes: Processes) -> None:
     assert sorted(inside) == list(range(10))
 
 
-def test_a_large_request_is_not_starved(group: Solo, processes: Processes) -> None:
+def test_large_semaphore_request_is_not_starved_by_small_ones(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     gpus, others = rayraft.Semaphore(ann, "gpus", 4), rayraft.Semaphore(bob, "gpus", 4)
     one, two = gpus.acquire(), gpus.acquire(2)
@@ -194,14 +196,14 @@ def test_a_semaphore_can_be_resized_while_it_is_in_use(group: Solo, processes: P
     until(gpus.waiting)
     gpus.resize(6)
     late = waiting.result()  # those who were made for 2 go on with 6
-    large = rayraft.Semaphore(bob, "gpus", 6).acquire(3, timeout=PATIENCE)
+    large = rayraft.Semaphore(bob, "gpus", 6).acquire(3, timeout=WAIT_TIMEOUT)
     assert large is not None
     gpus.resize(1)
     for held in (*had, late):
         held.release()  # type: ignore[union-attr]
         assert others.acquire(blocking=False) is None
     large.release()
-    with others.acquire(timeout=PATIENCE):  # type: ignore[union-attr]
+    with others.acquire(timeout=WAIT_TIMEOUT):  # type: ignore[union-attr]
         assert gpus.acquire(blocking=False) is None
     with pytest.raises(BadCall, match="has 1 permits"):
         gpus.acquire(2)
@@ -211,22 +213,22 @@ def test_a_semaphore_can_be_resized_while_it_is_in_use(group: Solo, processes: P
         gpus.resize(0)
 
 
-def test_an_election_names_its_leader_and_tells_of_changes(group: Solo, processes: Processes) -> None:
+def test_election_reports_its_leader_and_streams_leader_changes(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     election, other = rayraft.Election(ann, "scheduler"), rayraft.Election(bob, "scheduler")
     assert election.leader() is None
     changes = election.changes()
     with other.lead(value="10.0.0.7") as held:
         assert election.leader() == ("10.0.0.7", held.token)
-        assert changes.next(PATIENCE).value == ("10.0.0.7", held.token)
+        assert changes.next(WAIT_TIMEOUT).value == ("10.0.0.7", held.token)
         next_one = Thread(lambda: election.lead(value="10.0.0.8"))
         until(lambda: election.waiting())
-    assert changes.next(PATIENCE).value[0] == "10.0.0.8"
+    assert changes.next(WAIT_TIMEOUT).value[0] == "10.0.0.8"
     next_one.result().release()
-    assert changes.next(PATIENCE).kind == "delete"
+    assert changes.next(WAIT_TIMEOUT).kind == "delete"
 
 
-def test_a_fence_keeps_out_who_has_lost_the_lock(group: Solo, processes: Processes) -> None:
+def test_write_with_a_stale_fencing_token_is_rejected(group: Solo, processes: Processes) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     with solo(KeyValue, "ledger") as store:
         ledger = store.connect()
@@ -247,7 +249,7 @@ def test_a_fence_keeps_out_who_has_lost_the_lock(group: Solo, processes: Process
             ledger.options(fence="nightly")
 
 
-def test_tokens_grow_over_restarts_and_recoveries(group: Solo, processes: Processes) -> None:
+def test_fencing_tokens_increase_across_restarts_and_recoveries(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     lock = rayraft.Lock(ann, "nightly")
     tokens = []
@@ -263,13 +265,13 @@ def test_tokens_grow_over_restarts_and_recoveries(group: Solo, processes: Proces
     assert tokens[2] - tokens[1] > 1000  # what was lost in between cannot have had so many
 
 
-def test_locks_can_be_passed_on_but_what_is_held_cannot() -> None:
+def test_lock_object_can_be_pickled() -> None:
     handle: Any = "a handle"
     lock = pickle.loads(pickle.dumps(rayraft.Lock(handle, "nightly")))
     assert lock.name == "nightly"
 
 
-def test_slips_are_explained(group: Solo) -> None:
+def test_invalid_lock_arguments_raise_with_an_explanation(group: Solo) -> None:
     with pytest.raises(BadCall, match=r"start one for all your locks"):
         rayraft.Lock("coord", "nightly").acquire()  # type: ignore[arg-type]
     with pytest.raises(BadCall, match="a non-empty string"):
@@ -280,7 +282,7 @@ def test_slips_are_explained(group: Solo) -> None:
         rayraft.Lock(group.connect(), "a", ttl=0)
 
 
-def test_a_name_without_its_kind_is_refused(group: Solo, processes: Processes) -> None:
+def test_coordinator_rejects_a_name_without_the_right_type_prefix(group: Solo, processes: Processes) -> None:
     """A snapshot could not tell what such a place was."""
     _, ann = processes.new()
     with pytest.raises(
@@ -307,7 +309,7 @@ class Apart:
         return uptime() + self.ahead
 
 
-def test_a_holder_that_hears_nothing_of_the_group_knows_it(
+def test_holder_considers_its_lock_lost_when_its_lease_expires(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apart = Apart(monkeypatch)
@@ -322,14 +324,16 @@ def test_a_holder_that_hears_nothing_of_the_group_knows_it(
     with pytest.raises(LockLost):
         held.check()
     assert waiting.result()
-    assert rayraft.Lock(bob, "nightly").acquire(timeout=PATIENCE) is not None  # whoever was told so has given it back
+    assert (
+        rayraft.Lock(bob, "nightly").acquire(timeout=WAIT_TIMEOUT) is not None
+    )  # whoever was told so has given it back
 
 
-def test_a_holder_that_stood_still_first_asks_what_it_still_has(
+def test_paused_holder_rechecks_its_locks_before_reporting_them_lost(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apart = Apart(monkeypatch)
-    monkeypatch.setattr("rayraft.coordination.lease.RENEWAL_GRACE_SECONDS", PATIENCE)
+    monkeypatch.setattr("rayraft.coordination.lease.RENEWAL_GRACE_SECONDS", WAIT_TIMEOUT)
     (name, ann), (_, bob) = processes.new(), processes.new()
     kept, lost = rayraft.Lock(ann, "kept").acquire(), rayraft.Lock(ann, "lost").acquire()
     assert kept is not None
@@ -343,7 +347,7 @@ def test_a_holder_that_stood_still_first_asks_what_it_still_has(
     assert [holder.process for holder in rayraft.Lock(bob, "kept").holders()] == [name]
 
 
-def test_a_process_that_shows_no_sign_is_given_up(
+def test_process_without_keepalives_loses_its_lock_after_the_timeout(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
@@ -361,7 +365,7 @@ def test_a_process_that_shows_no_sign_is_given_up(
     assert held is not None
 
 
-def test_a_program_that_nobody_can_ask_gives_all_back_at_its_end(group: Solo, processes: Processes) -> None:
+def test_exit_hook_releases_all_locks_and_cancels_waiters(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     held = rayraft.Lock(ann, "nightly").acquire()
     assert held is not None
@@ -374,7 +378,7 @@ def test_a_program_that_nobody_can_ask_gives_all_back_at_its_end(group: Solo, pr
     until(lambda: not rayraft.Lock(bob, "nightly").locked())
 
 
-def test_a_holder_hears_of_a_group_that_is_started_again(
+def test_holder_learns_which_locks_it_still_holds_after_a_group_restart(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rayraft.coordination.mailbox.RECONNECT_SECONDS", 0.0)
@@ -390,7 +394,7 @@ def test_a_holder_hears_of_a_group_that_is_started_again(
     kept.check()
 
 
-def test_a_lock_is_lost_when_another_group_takes_the_name(processes: Processes) -> None:
+def test_lock_is_lost_when_another_group_takes_the_coordinator_name(processes: Processes) -> None:
     _, ann = processes.new()
     held = rayraft.Lock(ann, "nightly").acquire()
     Mailbox.for_handle(ann)._on_poll_response(WrongGroup("the name belongs to another group"))

@@ -33,7 +33,7 @@ PROCESSES = ("m/1/a", "m/2/b", "m/3/c")
 SIZE = 3
 
 
-class Lines(RuleBasedStateMachine):
+class SemaphoreModel(RuleBasedStateMachine):
     """A semaphore and those who wait for it. The model is a list that is read from the beginning each time."""
 
     def __init__(self) -> None:
@@ -291,12 +291,12 @@ class Coroutines(Programs):
     way = in_coroutine
 
 
-TestLines = Lines.TestCase
-TestLines.settings = settings(max_examples=60, stateful_step_count=30, deadline=None, derandomize=True)
+TestSemaphoreModel = SemaphoreModel.TestCase
+TestSemaphoreModel.settings = settings(max_examples=60, stateful_step_count=30, deadline=None, derandomize=True)
 
 
 @pytest.mark.parametrize("kind", [Programs, Coroutines])
-def test_programs_see_what_the_model_says(kind: type[Programs], group: Solo) -> None:
+def test_queue_progress_and_lock_clients_match_the_reference_model(kind: type[Programs], group: Solo) -> None:
     kind.group = group
     run_machine(kind, examples=25, steps=25)
 
@@ -358,17 +358,17 @@ def a_part_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "plant", [small_ones_overtake, the_dead_inherit, nobody_comes_in_when_it_grows, a_smaller_one_has_more]
 )
-def test_the_model_of_lines_finds_a_planted_bug(plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_semaphore_model_detects_a_planted_bug(plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        run_machine(Lines, examples=300, steps=30)
+        run_machine(SemaphoreModel, examples=3000, steps=30)
 
 
 @pytest.mark.parametrize("plant", [a_declined_job_keeps_its_place, a_part_is_forgotten])
-def test_the_model_of_programs_finds_a_planted_bug(
+def test_queue_and_progress_client_model_detects_a_planted_bug(
     plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch, group: Solo
 ) -> None:
     plant(monkeypatch)
     Programs.group = group
     with pytest.raises(AssertionError):
-        run_machine(Programs, examples=200, steps=30)
+        run_machine(Programs, examples=2000, steps=30)

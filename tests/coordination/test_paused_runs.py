@@ -21,7 +21,7 @@ from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, PAUSE_RUNS, RESUME_RUNS, describe_pause
 from rayraft.testing import Sandbox
-from tests.coordination.support import PATIENCE, until
+from tests.coordination.support import WAIT_TIMEOUT, until
 from tests.machine.support import ask, run
 from tests.releases.support import StoredGroup, samples
 
@@ -86,24 +86,26 @@ def report(tick: Any, kv: Any) -> int:
     return charge(kv)
 
 
-def test_no_timer_message_or_submission_ends_a_pause(sandbox: Sandbox, coord: Any, kv: Any) -> None:
+def test_paused_run_is_not_resumed_by_timers_messages_or_resubmission(sandbox: Sandbox, coord: Any, kv: Any) -> None:
     timed = suspended(Flow(coord, "timed", order, kv).options(timeout=2 * DAY).start())
     waiting = suspended(Flow(coord, "waiting", approval, kv).start())
     pause(coord)
     waiting.send("yes")
     Flow(coord, "timed", order, kv).start()
     sandbox.advance(3 * DAY)
-    assert Flow(coord, "new", sum, [1, 2]).start().result(PATIENCE) == 3
+    assert Flow(coord, "new", sum, [1, 2]).start().result(WAIT_TIMEOUT) == 3
     assert (paused(coord), kv.get("charges")) == (["timed", "waiting"], None)
 
     assert waiting.retry()
-    assert waiting.result(PATIENCE) == ("yes", 1)
+    assert waiting.result(WAIT_TIMEOUT) == ("yes", 1)
     assert paused(coord) == ["timed"]
     assert (Flows(coord).resume(), Flows(coord).resume()) == (1, 0)
-    assert timed.result(PATIENCE) == 2
+    assert timed.result(WAIT_TIMEOUT) == 2
 
 
-def test_a_paused_run_says_why(coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paused_run_reports_the_reason_in_its_error_and_status(
+    coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(flow, "PAUSE_CHECK_SECONDS", 0.01)
     suspended(Flow(coord, "order", order, kv).start())
     pause(coord)
@@ -113,7 +115,7 @@ def test_a_paused_run_says_why(coord: Any, kv: Any, monkeypatch: pytest.MonkeyPa
     assert (row.state, row.who) == ("paused", Flow(coord, "order").status()["paused"])
 
 
-def test_the_pause_check_does_not_shorten_the_wait_for_a_slow_group(
+def test_waiting_for_a_run_result_keeps_the_reply_timeout_configured_on_the_handle(
     coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reply_timeouts = list[float]()
@@ -127,7 +129,7 @@ def test_the_pause_check_does_not_shorten_the_wait_for_a_slow_group(
     assert reply_timeouts[0] == 25.0
 
 
-def test_a_delayed_start_keeps_its_time(coord: Any, kv: Any) -> None:
+def test_delayed_run_keeps_its_start_time_across_pause_and_resume(coord: Any, kv: Any) -> None:
     due = (delayed := Flow(coord, "delayed", report, None, kv).start(DAY)).status()["until"]
     pause(coord)
     assert delayed.retry()
@@ -163,7 +165,7 @@ def test_a_schedule_stays_paused_when_it_is_started_again(sandbox: Sandbox, coor
     until(lambda: kv.get("charges"))
 
 
-def test_the_originals_workers_get_no_run() -> None:
+def test_pausing_all_runs_revokes_worker_assignments_and_hands_out_no_more_runs() -> None:
     machine = ObjectMachine(rayraft.Coordinator)
     for name in ("taken", "queued"):
         run(machine, "begin_run", name, b"code", 0.0)
@@ -177,7 +179,7 @@ def test_the_originals_workers_get_no_run() -> None:
     assert run(machine, "join_run", RUNS, "m/2/b#1", "", 0.0) is None
 
 
-def test_other_classes_are_unchanged() -> None:
+def test_pause_command_has_no_effect_on_a_non_coordinator_class() -> None:
     machine = ObjectMachine(rayraft.KeyValue)
     before = machine.digest()
     run(machine, PAUSE_RUNS)
@@ -195,7 +197,7 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ObjectMac
     classes.load_first_working_pickle.cache_clear()
 
 
-def test_the_coordinator_of_every_release_can_be_paused(stored: ObjectMachine) -> None:
+def test_runs_in_coordinator_state_from_every_release_can_be_paused_and_resumed(stored: ObjectMachine) -> None:
     def paused_runs() -> set[str]:
         return {name for name, status in ask(stored, "runs").items() if "paused" in describe_pause(status)}
 

@@ -14,7 +14,7 @@ from rayraft.coordination.replay import worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.pools import CLOSED, DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
-from tests.coordination.support import PATIENCE, Processes, Solo
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def test_a_worker_gets_only_runs_of_its_pool(coord: Handle) -> None:
     assert take(coord, "m/3/a#1", "a", live) == "live"
 
 
-def test_an_earlier_program_is_told_to_create_the_shared_workers(coord: Handle) -> None:
+def test_run_from_an_older_client_goes_to_the_shared_pool_even_if_other_pools_are_open(coord: Handle) -> None:
     generation = submit(coord, "new", "a")
     take(coord, "m/1/a#1", "a", generation)
     take(coord, "m/1/a#2", "a", generation)
@@ -72,7 +72,7 @@ def test_a_pool_closes_only_when_idle(group: Solo, coord: Handle) -> None:
     assert coord.open_pool("a", time.time()) != generation
 
 
-def test_the_dispatcher_stays_while_a_run_can_be_retried(coord: Handle) -> None:
+def test_dispatcher_pool_cannot_close_until_a_cancelled_run_is_deleted(coord: Handle) -> None:
     generation, dispatcher = submit(coord, "run", "a"), coord.open_pool(DISPATCHER, time.time())
     rayraft.Flow(coord, "run").cancel()
     assert coord.close_pool("a", generation)
@@ -82,7 +82,7 @@ def test_the_dispatcher_stays_while_a_run_can_be_retried(coord: Handle) -> None:
     assert coord.look(RUNS) is None
 
 
-def test_the_environment_changes_only_with_the_code(coord: Handle) -> None:
+def test_resubmitting_a_run_with_code_moves_it_to_the_new_pool_unless_it_is_executing(coord: Handle) -> None:
     submit(coord, "run", "a")
     submit(coord, "run", "b", code=b"")
     assert pool_of(coord, "run") == ("a", False)
@@ -92,7 +92,7 @@ def test_the_environment_changes_only_with_the_code(coord: Handle) -> None:
     assert pool_of(coord, "run") == ("b", False), "a worker has it"
 
 
-def test_displaced_runs_are_marked_and_move_back(coord: Handle) -> None:
+def test_run_moved_to_a_replacement_pool_returns_when_its_original_pool_reopens(coord: Handle) -> None:
     submit(coord, "run", "a")
     coord.begin_run("old", b"code", time.time())
     coord.open_pool("b", time.time(), ["a", SHARED_POOL])
@@ -115,7 +115,9 @@ def test_runs_that_fail_for_lack_of_workers_can_be_retried(coord: Handle, monkey
     assert take(coord, "m/1/a#1", "a", generation) == "run"
 
 
-def test_start_reopens_a_pool_that_has_closed(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_starting_a_run_reopens_its_worker_pool_if_the_pool_has_just_closed(
+    coord: Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     generations: list[int] = []
 
     def ensure_workers(coordinator: Handle, modules: str) -> str:
@@ -126,7 +128,7 @@ def test_start_reopens_a_pool_that_has_closed(coord: Handle, monkeypatch: pytest
 
     monkeypatch.setattr(workflow_runtime.backend, "ensure_workers", ensure_workers)
     run = rayraft.Flow(coord, "run", len, "four").start()
-    taken = worker.take_run_from_pool(coord, PATIENCE, "a", generations[-1])
+    taken = worker.take_run_from_pool(coord, WAIT_TIMEOUT, "a", generations[-1])
     assert taken is not None
     worker.execute_run(taken)
     assert run.result() == 4

@@ -17,7 +17,7 @@ def succeed_on(attempt: int) -> None:
 
 
 @pytest.mark.parametrize(("last", "state", "attempts"), [(9, "failed", [2, 3]), (1, "resting", [2])])
-def test_attempts_are_reported_when_a_run_ends_between_two_reports(
+def test_step_attempts_are_reported_before_a_run_fails_or_is_suspended(
     processes: Processes, group: Solo, monkeypatch: pytest.MonkeyPatch, last: int, state: str, attempts: list[int]
 ) -> None:
     monkeypatch.setattr(runtime.workflow_runtime.backend, "ensure_workers", lambda *_: "")

@@ -12,10 +12,10 @@ import pytest
 import rayraft
 from rayraft.coordination import tasks
 from rayraft.errors import BadCall
-from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, until
 
 
-def test_a_job_comes_back_to_its_place(group: Solo, processes: Processes) -> None:
+def test_job_returns_to_its_queue_position_after_an_error_or_worker_death(group: Solo, processes: Processes) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     jobs, others = rayraft.Queue(ann, "jobs"), rayraft.Queue(bob, "jobs")
     jobs.put_many(["a", "b", "c"])
@@ -31,7 +31,7 @@ def test_a_job_comes_back_to_its_place(group: Solo, processes: Processes) -> Non
     assert others.empty()
 
 
-def test_it_behaves_as_a_queue(group: Solo, processes: Processes) -> None:
+def test_queue_blocks_and_raises_like_the_standard_library_queue(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs", maxsize=2)
     with pytest.raises(queue.Empty):
@@ -54,14 +54,14 @@ def test_it_behaves_as_a_queue(group: Solo, processes: Processes) -> None:
         jobs.task_done()
 
 
-def test_a_job_is_acknowledged_once(group: Solo, processes: Processes) -> None:
+def test_only_the_current_holder_of_a_job_can_acknowledge_it_and_only_once(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs", ttl=60)
     jobs.put("a")
     slow = jobs.take()
     group.pass_time(61)
     quick = jobs.take()
-    assert slow.lost.wait(PATIENCE)
+    assert slow.lost.wait(WAIT_TIMEOUT)
     assert not slow.done()
     assert quick.done()
     assert not quick.done()
@@ -107,7 +107,7 @@ def test_a_thread_never_gets_the_job_that_was_prefetched_for_another(
     assert jobs.take().value == "b"
 
 
-def test_what_is_done_stays_done(group: Solo, processes: Processes) -> None:
+def test_progress_keeps_completed_items_and_reassigns_unfinished_ones(group: Solo, processes: Processes) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     work = rayraft.Progress(ann, "embed", items=["a", "b", "c"])
     with work.take():  # type: ignore[union-attr]
@@ -137,7 +137,7 @@ def test_what_is_done_stays_done(group: Solo, processes: Processes) -> None:
     assert again.counts() == {"todo": 0, "doing": 0, "done": 0}
 
 
-def test_all_meet_at_a_barrier_or_none(group: Solo, processes: Processes) -> None:
+def test_barrier_releases_all_parties_or_breaks_on_exit_or_timeout(group: Solo, processes: Processes) -> None:
     everybody = [processes.new() for _ in range(3)]
     barriers = [rayraft.Barrier(handle, "epoch", 3) for _, handle in everybody]
     waiting = [Thread(barrier.wait) for barrier in barriers]
@@ -152,7 +152,7 @@ def test_all_meet_at_a_barrier_or_none(group: Solo, processes: Processes) -> Non
     assert barriers[1].n_waiting() == 0
 
 
-def test_a_latch_opens_once_and_for_good(group: Solo, processes: Processes) -> None:
+def test_latch_opens_at_zero_and_stays_open(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     loaded = rayraft.Latch(ann, "loaded", 2)
     assert not loaded.wait(timeout=0.01)

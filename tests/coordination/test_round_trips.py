@@ -13,7 +13,7 @@ from rayraft.coordination import mailbox, tasks
 from rayraft.machine.feed import decode_poll, encode
 from rayraft.machine.spare_polls import decode_any_poll
 from rayraft.replica import watching
-from tests.coordination.support import PATIENCE, Solo, Thread, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo, until
 from tests.planted import caught_by
 
 WORKERS = 4
@@ -40,7 +40,9 @@ def block_workers(group: Solo, patch: pytest.MonkeyPatch) -> tuple[rayraft.Queue
     return jobs, workers
 
 
-def test_a_grant_does_not_wait_for_the_poll_after_the_previous_grant(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_workers_in_one_process_receive_jobs_without_an_extra_round_trip(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with solo() as group:
         jobs, workers = block_workers(group, monkeypatch)
         assert spare_polls(group) == WORKERS - 1
@@ -59,7 +61,9 @@ def test_a_grant_does_not_wait_for_the_poll_after_the_previous_grant(monkeypatch
         group.do(group.replica._watch_handler.check)
 
 
-def test_an_older_node_delivers_every_grant_through_the_regular_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_still_receive_jobs_from_an_older_node_that_ignores_extra_long_polls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with solo() as group:
         poll = group.poll
 
@@ -73,7 +77,7 @@ def test_an_older_node_delivers_every_grant_through_the_regular_poll(monkeypatch
         assert [worker.result().value for worker in workers] == list(range(WORKERS))
 
 
-def test_a_long_round_trip_does_not_expire_a_prefetched_job(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_network_round_trip_does_not_expire_a_prefetched_job(monkeypatch: pytest.MonkeyPatch) -> None:
     now, request = 0.0, mailbox.request
 
     def slow_request(*args: Any, **kwargs: Any) -> Any:
@@ -87,7 +91,7 @@ def test_a_long_round_trip_does_not_expire_a_prefetched_job(monkeypatch: pytest.
     with solo() as group:
         jobs = rayraft.Queue(group.connect(), "jobs")
         jobs.put_many("ab")
-        with jobs.take(timeout=PATIENCE):
+        with jobs.take(timeout=WAIT_TIMEOUT):
             pass
         jobs._expire_prefetched()
         assert len(jobs._prefetched) == 1
@@ -102,6 +106,8 @@ def spare_polls_are_answered_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("plant", [no_spare_polls, spare_polls_are_answered_at_once])
-def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_delivery_round_trip_test_detects_a_planted_bug(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
-    caught_by(test_a_grant_does_not_wait_for_the_poll_after_the_previous_grant, monkeypatch)
+    caught_by(test_waiting_workers_in_one_process_receive_jobs_without_an_extra_round_trip, monkeypatch)

@@ -25,7 +25,7 @@ from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.schedules import CATCH_UP_TICKS, HOLD, MAX_HOLD, _pickled_call
 from rayraft.machine.paused_runs import PAUSE_RUNS
 from rayraft.testing import Sandbox
-from tests.coordination.support import PATIENCE, Processes, Solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, until
 
 pytest.importorskip("cronsim")
 START = 1_800_000_060  # 2027-01-15T08:01:00Z
@@ -82,7 +82,7 @@ class World:
 
     def results(self) -> list[Any]:
         self.work()
-        return [Flow(self.coord, name).result(PATIENCE) for name, _ in Flows(self.coord).list("report/")]
+        return [Flow(self.coord, name).result(WAIT_TIMEOUT) for name, _ in Flows(self.coord).list("report/")]
 
     def start(self, cron: str = "0 * * * *", topic: str = "sales", **options: Any) -> Schedule:
         return Schedule(self.coord, "report", cron, report, topic).start(**options)
@@ -107,7 +107,7 @@ def world(group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch) ->
 # --- ticks ------------------------------------------------------------------------------------------------------------
 
 
-def test_each_tick_gets_a_run_without_workers(world: World) -> None:
+def test_schedule_creates_a_run_per_tick_even_without_workers(world: World) -> None:
     schedule = world.start(timezone="Asia/Tokyo")
     assert schedule.next_run() == datetime(2027, 1, 15, 9, tzinfo=timezone.utc)
     world.advance(3 * HOUR)
@@ -119,7 +119,7 @@ def test_each_tick_gets_a_run_without_workers(world: World) -> None:
     assert (schedule.next_run(), schedule.delete(), len(world.ticks())) == (None, False, 3)
 
 
-def test_a_tick_is_an_ordinary_run(world: World) -> None:
+def test_scheduled_run_supports_continue_as_new_and_resubmission(world: World) -> None:
     Schedule(world.coord, "report", "0 * * * *", counter, 2).start()
     world.advance(2 * HOUR)
     tick = datetime(2027, 1, 15, 10, tzinfo=ZoneInfo("UTC"))
@@ -136,14 +136,16 @@ def test_a_tick_is_an_ordinary_run(world: World) -> None:
         ("skip", 3 * HOUR - 50, ["11:00"]),
     ],
 )
-def test_missed_applies_from_creation(world: World, missed: str, down: int, expected: list[str]) -> None:
+def test_missed_tick_policy_applies_to_downtime_before_the_first_tick(
+    world: World, missed: str, down: int, expected: list[str]
+) -> None:
     world.start(missed=missed)
     world.group.restart()
     world.go_down(down)
     assert world.ticks() == expected
 
 
-def test_catch_up_is_bounded_per_command(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missed_ticks_are_started_in_bounded_batches(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     world.start("* * * * *", missed="all")
     sizes, wake = [0], type(world.group.object._places[RUNS]).wake
 
@@ -158,14 +160,14 @@ def test_catch_up_is_bounded_per_command(world: World, monkeypatch: pytest.Monke
     assert world.ticks()[:250] == [f"{minute // 60:02}:{minute % 60:02}" for minute in range(482, 732)]
 
 
-def test_overlap_and_timeout(world: World) -> None:
+def test_schedule_skips_overlapping_ticks_and_times_out_its_runs(world: World) -> None:
     world.start(overlap="skip", timeout=1.5 * HOUR)
     world.advance(4 * HOUR, step=HOUR / 4)
     assert world.ticks() == ["09:00", "11:00"]
     assert next(Flows(world.coord).list("report/"))[1]["cancelled_by"] == "timeout"
 
 
-def test_ticks_use_the_pool_and_modules_of_their_schedule(world: World) -> None:
+def test_scheduled_runs_use_the_worker_pool_and_modules_of_their_schedule(world: World) -> None:
     coord, cron = world.coord, compile_cron("0 * * * *", "UTC", START)
     definition = [[*cron], b"head", b"tail", "latest", "allow", [b"", False, 0.0, "", True, "digest"]]
     arguments = "schedule:report", b"options", world.now(), "pool", definition, b"sources", []
@@ -181,7 +183,7 @@ def test_ticks_use_the_pool_and_modules_of_their_schedule(world: World) -> None:
     assert coord.run_modules("digest") == b"sources"
 
 
-def test_state_survives_a_snapshot() -> None:
+def test_schedule_keeps_firing_after_a_restart_from_a_snapshot() -> None:
     with Sandbox() as sandbox:
         coord = sandbox.start(rayraft.Coordinator)
         coord._group.should_verify_replay = True
@@ -207,7 +209,7 @@ def test_no_tick_repeats_when_the_clock_goes_back(world: World) -> None:
     assert world.ticks() == ["11:00"]
 
 
-def test_a_clients_clock_does_not_move_schedules(world: World) -> None:
+def test_client_with_a_fast_clock_does_not_make_schedules_fire_early(world: World) -> None:
     world.start(missed="all")
     world.coord.begin_run("other", b"code", world.now() + DAY)
     world.advance(HOUR)
@@ -215,7 +217,9 @@ def test_a_clients_clock_does_not_move_schedules(world: World) -> None:
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
-def test_ticks_wait_for_a_worker_to_confirm_downtime(world: World, is_confirmed: bool) -> None:
+def test_schedule_delays_ticks_after_suspected_downtime_until_a_worker_reports_the_time(
+    world: World, is_confirmed: bool
+) -> None:
     def schedule() -> Any:
         return world.group.do(lambda: world.group.object._places[RUNS].schedules["schedule:report"])
 
@@ -233,14 +237,14 @@ def test_ticks_wait_for_a_worker_to_confirm_downtime(world: World, is_confirmed:
     assert len(world.ticks()) >= MAX_HOLD // 5
 
 
-def test_a_delayed_report_does_not_set_the_clock_back(world: World) -> None:
+def test_stale_clock_report_does_not_set_the_schedule_clock_back(world: World) -> None:
     world.start()
     world.coord.report_clock(world.now() - DAY)
     world.advance(HOUR)
     assert world.ticks() == ["09:00"]
 
 
-def test_workers_correct_the_clock_of_the_creator(world: World) -> None:
+def test_worker_clock_reports_correct_the_skewed_clock_of_a_schedule_creator(world: World) -> None:
     world.offset += DAY
     world.start()
     world.go_down(-DAY)
@@ -252,7 +256,7 @@ def test_workers_correct_the_clock_of_the_creator(world: World) -> None:
 # --- updates ----------------------------------------------------------------------------------------------------------
 
 
-def test_an_update_applies_from_its_time(world: World) -> None:
+def test_schedule_update_affects_only_later_ticks(world: World) -> None:
     world.start()
     world.advance(HOUR)
     world.advance(40 * 60)
@@ -263,7 +267,7 @@ def test_an_update_applies_from_its_time(world: World) -> None:
 
 
 @pytest.mark.parametrize("cron", ["0 * * * *", "30 * * * *"])
-def test_an_update_keeps_the_ticks_of_an_unreported_outage(world: World, cron: str) -> None:
+def test_updating_a_schedule_right_after_an_outage_does_not_lose_the_missed_ticks(world: World, cron: str) -> None:
     world.start(missed="all")
     world.offset += 2 * HOUR
     world.start(cron, missed="all")
@@ -272,7 +276,9 @@ def test_an_update_keeps_the_ticks_of_an_unreported_outage(world: World, cron: s
 
 
 @pytest.mark.parametrize(("resume", "expected"), [("retry", ["10:00", "11:00"]), ("start", ["11:00"])])
-def test_a_cancelled_schedule_stops(world: World, resume: str, expected: list[str]) -> None:
+def test_cancelled_schedule_starts_no_runs_until_it_is_retried_or_restarted(
+    world: World, resume: str, expected: list[str]
+) -> None:
     schedule, run = world.start(), Flow(world.coord, "schedule:report")
     assert run.cancel()
     world.advance(2 * HOUR)
@@ -282,7 +288,7 @@ def test_a_cancelled_schedule_stops(world: World, resume: str, expected: list[st
     assert world.ticks() == expected
 
 
-def test_retention_keeps_a_cancelled_schedule(world: World) -> None:
+def test_cancelled_schedule_is_not_deleted_when_the_retention_period_ends(world: World) -> None:
     schedule, run = world.start(), Flow(world.coord, "schedule:report")
     Flows(world.coord).set_retention(60)
     assert Flow(world.coord, "other", len, "").result() == 0
@@ -340,7 +346,7 @@ def test_an_invalid_schedule_is_rejected(world: World, cron: str, options: dict[
 # --- earlier coordinators and clients ---------------------------------------------------------------------------------
 
 
-def test_a_scheduler_starts_runs_and_is_updated(world: World) -> None:
+def test_legacy_scheduler_starts_runs_and_accepts_updates(world: World) -> None:
     with world.without_timers():
         world.start(timezone="Asia/Tokyo", missed="all")
         world.go_down(HOUR)
@@ -353,11 +359,11 @@ def test_a_scheduler_starts_runs_and_is_updated(world: World) -> None:
         assert world.results()[2:] == ["costs 12:30+0000"]
 
 
-def test_a_scheduler_that_is_never_suspended_is_updated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_legacy_scheduler_can_be_updated_while_a_worker_holds_it(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "UPDATE_ATTEMPTS", 1)
     with world.without_timers():
         world.start()
-        held = worker.take_run_from_shared_pool(world.coord, PATIENCE)
+        held = worker.take_run_from_shared_pool(world.coord, WAIT_TIMEOUT)
         assert f"{world.start('30 * * * *', 'costs').next_run():%H:%M}" == "08:30"
         held.abandon()
         world.work()
@@ -365,7 +371,7 @@ def test_a_scheduler_that_is_never_suspended_is_updated(world: World, monkeypatc
         assert world.results() == ["costs 08:30+0000"]
 
 
-def test_a_scheduler_tolerates_a_tick_with_other_arguments(world: World) -> None:
+def test_legacy_scheduler_tolerates_an_existing_run_with_other_arguments(world: World) -> None:
     with world.without_timers():
         world.start(missed="all")
         Flow(world.coord, tick_name("report", START + HOUR - 60), str, "manual").start()
@@ -374,7 +380,7 @@ def test_a_scheduler_tolerates_a_tick_with_other_arguments(world: World) -> None
 
 
 @pytest.mark.parametrize("is_behind", [False, True])
-def test_converting_a_scheduler_neither_loses_nor_repeats_a_tick(world: World, is_behind: bool) -> None:
+def test_converting_a_legacy_scheduler_neither_loses_nor_repeats_a_tick(world: World, is_behind: bool) -> None:
     with world.without_timers():
         world.start(missed="all")
         world.work()
@@ -389,17 +395,17 @@ def test_converting_a_scheduler_neither_loses_nor_repeats_a_tick(world: World, i
     assert world.ticks() == (["11:00", "11:30"] if is_behind else ["10:30"])
 
 
-def test_converting_a_scheduler_remembers_the_unfinished_tick(world: World) -> None:
+def test_converted_legacy_scheduler_still_skips_overlapping_ticks(world: World) -> None:
     with world.without_timers():
         world.start(overlap="skip")
         world.go_down(HOUR)
-        worker.execute_run(worker.take_run_from_shared_pool(world.coord, PATIENCE))
+        worker.execute_run(worker.take_run_from_shared_pool(world.coord, WAIT_TIMEOUT))
     world.start(overlap="skip")
     world.advance(HOUR)
     assert world.ticks() == ["09:00"]
 
 
-def test_an_earlier_client_hands_a_schedule_back_to_the_workers(world: World) -> None:
+def test_update_by_an_older_client_reverts_to_the_legacy_scheduler(world: World) -> None:
     world.start(missed="all")
     world.advance(HOUR)
     world.advance(40 * 60)
@@ -412,5 +418,5 @@ def test_an_earlier_client_hands_a_schedule_back_to_the_workers(world: World) ->
     assert "schedule" not in Flow(world.coord, "schedule:report").status()
 
 
-def test_the_arguments_of_a_scheduler_are_a_valid_pickle() -> None:
+def test_legacy_scheduler_arguments_are_a_valid_pickle() -> None:
     assert pickle.loads(_pickled_call(1.5, "résumé/1")) == ((1.5, "résumé/1"), {})

@@ -14,11 +14,11 @@ from rayraft.coordination.steps import step
 from rayraft.errors import ArchiveUnavailable, BadCall, Unreadable
 from rayraft.lab.s3_server import S3Server
 from tests.coordination.support import Processes
-from tests.coordination.test_flows import anew, crash, large, log, sizes  # noqa: F401 (anew is a fixture)
+from tests.coordination.workflow_support import anew, crash, large, log, sizes  # noqa: F401 (anew is a fixture)
 
 
 @pytest.mark.long
-def test_results_are_stored_until_the_run_succeeds(processes: Processes, s3: S3Server) -> None:
+def test_spilled_results_stay_in_s3_until_the_run_succeeds(processes: Processes, s3: S3Server) -> None:
     _, coord = processes.new()
     bucket = CloudBucket(s3.url("spilled"))
     run = Flow(coord, "sizes", sizes, f"{bucket.url}/")
@@ -30,7 +30,9 @@ def test_results_are_stored_until_the_run_succeeds(processes: Processes, s3: S3S
 
 
 @pytest.mark.long
-def test_a_damaged_missing_or_inaccessible_result_is_unreadable(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_a_corrupt_missing_or_forbidden_result_from_s3_raises_unreadable(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     bucket = CloudBucket(s3.url("verified"))
     reference = spill(bytes(SPILL_THRESHOLD_BYTES), bucket.url)
     (stored,) = bucket.list("")
@@ -59,6 +61,6 @@ def test_a_failed_upload_fails_the_step(processes: Processes, s3: S3Server, monk
 
 
 @pytest.mark.parametrize("location", ["ftp://host/runs", Path("s3://bucket/runs"), "s3://key:secret@bucket", 7])
-def test_an_invalid_location_is_rejected_at_once(location: Any) -> None:
+def test_invalid_spill_dir_is_rejected_when_the_step_is_defined(location: Any) -> None:
     with pytest.raises(BadCall, match="spill_dir must be"):
         step(spill_dir=location)(print)

@@ -36,7 +36,7 @@ def machine(tmp_path: Path) -> Iterator[ObjectMachine]:
     classes.load_first_working_pickle.cache_clear()
 
 
-def test_it_goes_on_after_an_upgrade(machine: ObjectMachine) -> None:
+def test_state_from_the_first_coordinator_version_works_after_an_upgrade(machine: ObjectMachine) -> None:
     before = ask(machine, "overview")
     assert run(machine, UPGRADE_COMMAND, machine.version, pack_class(rayraft.Coordinator)) == 1
     coordinator: Any = machine._object
@@ -77,6 +77,6 @@ STORED_ORDER = {
 
 
 @pytest.mark.parametrize("kind", STORED_ORDER)
-def test_fields_keep_the_order_in_which_they_are_stored(kind: Any) -> None:
+def test_persisted_struct_fields_keep_their_order(kind: Any) -> None:
     stored = tuple(STORED_ORDER[kind].split())
     assert kind.__struct_fields__[: len(stored)] == stored, "a new field comes behind all of these"

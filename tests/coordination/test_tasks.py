@@ -15,7 +15,7 @@ from rayraft.client.handle import Handle
 from rayraft.coordination import tasks
 from rayraft.coordination.tasks import TaskSource
 from rayraft.errors import CommandTimeout
-from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, until
 
 Make = Callable[[Handle], TaskSource[Any]]
 
@@ -44,7 +44,7 @@ def make(request: pytest.FixtureRequest, group: Solo) -> Make:
 @pytest.fixture
 def no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have every worker taken for one that goes on at once, and keep what was brought along for it."""
-    monkeypatch.setattr(tasks, "PREFETCH_SECONDS", PATIENCE)
+    monkeypatch.setattr(tasks, "PREFETCH_SECONDS", WAIT_TIMEOUT)
     monkeypatch.setattr(TaskSource, "_schedule_expiry", lambda _: None)
 
 
@@ -64,7 +64,7 @@ def one_by_one(work: TaskSource[Any]) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("loop", [iter, one_by_one])
-def test_it_is_done_when_its_block_has_ended(
+def test_task_is_acknowledged_when_its_with_block_ends(
     group: Solo, processes: Processes, make: Make, loop: Any, no_rest: None
 ) -> None:
     work = make(processes.new()[1])
@@ -78,7 +78,9 @@ def test_it_is_done_when_its_block_has_ended(
     assert gone == ["a", "b", "c"]
 
 
-def test_it_is_done_in_a_coroutine(group: Solo, processes: Processes, make: Make, no_rest: None) -> None:
+def test_task_is_acknowledged_when_its_async_with_block_ends(
+    group: Solo, processes: Processes, make: Make, no_rest: None
+) -> None:
     work = make(processes.new()[1])
 
     async def run() -> None:
@@ -93,7 +95,7 @@ def test_it_is_done_in_a_coroutine(group: Solo, processes: Processes, make: Make
     asyncio.run(run())
 
 
-def test_a_plain_block_is_as_good_where_an_event_loop_runs(
+def test_sync_with_block_acknowledges_a_task_inside_an_event_loop(
     group: Solo, processes: Processes, make: Make, no_rest: None
 ) -> None:
     """It does in every cell of a notebook."""
@@ -108,7 +110,9 @@ def test_a_plain_block_is_as_good_where_an_event_loop_runs(
     asyncio.run(cell())
 
 
-def test_neither_death_nor_time_brings_a_finished_one_back(group: Solo, processes: Processes, make: Make) -> None:
+def test_finished_task_is_not_redelivered_after_worker_death_or_ttl_expiry(
+    group: Solo, processes: Processes, make: Make
+) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     with make(ann).take():  # type: ignore[attr-defined]
         pass
@@ -118,7 +122,7 @@ def test_neither_death_nor_time_brings_a_finished_one_back(group: Solo, processe
         assert name_of(task) == "b"
 
 
-def test_the_next_one_is_not_kept_by_a_worker_that_rests(group: Solo, processes: Processes, make: Make) -> None:
+def test_idle_worker_returns_its_prefetched_task(group: Solo, processes: Processes, make: Make) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     mine, others = make(ann), make(bob)
     mine._ended_at = float("inf")  # it goes on at once: the end of the first one brings the second one
@@ -131,7 +135,7 @@ def test_the_next_one_is_not_kept_by_a_worker_that_rests(group: Solo, processes:
     assert sorted((name_of(task), task.attempt) for task in rest) == [("b", 1), ("c", 1), ("d", 1)]
 
 
-def test_ctrl_c_does_not_keep_later_ones_from_going_back(
+def test_prefetched_tasks_are_still_returned_after_ctrl_c(
     processes: Processes, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work = make(processes.new()[1])
@@ -146,7 +150,9 @@ def test_ctrl_c_does_not_keep_later_ones_from_going_back(
     until(lambda: not work._prefetched)
 
 
-def test_who_looks_sees_what_was_brought_along(group: Solo, processes: Processes, no_rest: None) -> None:
+def test_prefetched_job_is_still_counted_by_queue_empty_and_returned_by_queue_get(
+    group: Solo, processes: Processes, no_rest: None
+) -> None:
     _, ann = processes.new()
     jobs, gone = rayraft.Queue(ann, "jobs"), []
     jobs.put_many(["a", "b", "c"])
@@ -165,7 +171,9 @@ def test_who_looks_sees_what_was_brought_along(group: Solo, processes: Processes
     assert (jobs.get(), jobs.take().attempt) == (3, 1)
 
 
-def test_ctrl_c_at_the_end_of_the_block(group: Solo, processes: Processes, make: Make, no_rest: None) -> None:
+def test_ctrl_c_during_acknowledgement_still_completes_the_task(
+    group: Solo, processes: Processes, make: Make, no_rest: None
+) -> None:
     work = make(processes.new()[1])
     loop = iter(work)
     for _ in range(2):
@@ -199,14 +207,14 @@ class Interrupted:
         return call
 
 
-def test_an_end_that_was_not_stored_is_said(group: Solo, processes: Processes) -> None:
+def test_acknowledgement_timeout_raises_from_the_with_block(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs")
     jobs.put("a")
     job = jobs.take()
     jobs._coordinator = ann.options(timeout_s=0.05)
     goes_on = threading.Event()
-    Thread(lambda: group.do(lambda: goes_on.wait(PATIENCE)))
+    Thread(lambda: group.do(lambda: goes_on.wait(WAIT_TIMEOUT)))
     with pytest.raises(CommandTimeout), job:
         pass
     goes_on.set()

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 import rayraft
-from rayraft.client import waiting
+from rayraft.client import transactions, waiting
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout
 from rayraft.machine import feed
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.replica.watching import LONG_POLL_TIMEOUT_SECONDS
-from tests.client.test_waiting import interrupted
-from tests.coordination.support import PATIENCE, Solo, Thread, solo, until
+from tests.client.support import interrupted
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo, until
 
 
 @pytest.fixture(params=[KeyValue, pytest.param(rayraft.DiskKeyValue, marks=pytest.mark.long)])
@@ -26,10 +28,10 @@ def store(request: pytest.FixtureRequest) -> Iterator[Solo]:
 
 
 def seen(watch: rayraft.Watch, count: int) -> list[tuple[str, str, object]]:
-    return [watch.next(PATIENCE)[:3] for _ in range(count)]
+    return [watch.next(WAIT_TIMEOUT)[:3] for _ in range(count)]
 
 
-def test_first_what_is_there_then_every_change(store: Solo) -> None:
+def test_watch_yields_the_current_state_and_then_every_change(store: Solo) -> None:
     kv = store.connect()
     kv.put_many({"model/a": 1, "model/b": 2, "other": 3})
     watch = rayraft.watch(kv, "model/")
@@ -48,13 +50,13 @@ def test_first_what_is_there_then_every_change(store: Solo) -> None:
         watch.next(timeout_s=0.01)
 
 
-def test_what_a_key_had_before_it_was_deleted(store: Solo) -> None:
+def test_watch_can_report_the_last_value_of_a_deleted_key_on_request(store: Solo) -> None:
     kv = store.connect()
     kv.put("before", 0)
     kv.delete("before")
     watch, plain = rayraft.watch(kv, old=True), rayraft.watch(kv)
     kv.put("kept", 1)
-    position = watch.next(PATIENCE).position
+    position = watch.next(WAIT_TIMEOUT).position
     assert seen(plain, 1) == [("put", "kept", 1)]
     kv.put_many({"a": {"an": ["object"]}, "b": None})
     kv.put("a", {"a": "newer one"}, ttl=1)
@@ -69,7 +71,7 @@ def test_what_a_key_had_before_it_was_deleted(store: Solo) -> None:
     assert [change for change in again if change[0] == "delete"] == ends, "also by who was away"
 
 
-def test_one_key_is_not_a_prefix(store: Solo) -> None:
+def test_single_key_watch_ignores_longer_keys_with_the_same_prefix(store: Solo) -> None:
     kv = store.connect()
     kv.put_many({"a": 1, "ab": 2})
     with rayraft.watch(kv, key="a") as watch:
@@ -82,14 +84,14 @@ def test_one_key_is_not_a_prefix(store: Solo) -> None:
         last.result()
 
 
-def test_it_goes_on_elsewhere_where_it_was(store: Solo) -> None:
+def test_watch_resumes_from_a_saved_position_after_a_restart(store: Solo) -> None:
     kv = store.connect()
     kv.put_many({f"k{number}": number for number in range(5)})
     watch = rayraft.watch(kv)
-    begun = watch.next(PATIENCE)
+    begun = watch.next(WAIT_TIMEOUT)
     assert begun.position == ""  # nobody can go on in the middle of the state
     assert watch.position == ""
-    last = [watch.next(PATIENCE) for _ in range(4)][-1]
+    last = [watch.next(WAIT_TIMEOUT) for _ in range(4)][-1]
     kv.put("k1", "new")
     kv.put("k2", "new")
     store.restart()
@@ -100,7 +102,7 @@ def test_it_goes_on_elsewhere_where_it_was(store: Solo) -> None:
     assert len(seen(rayraft.watch(kv, after=begun.position), 5)) == 5
 
 
-def test_a_quiet_watch_moves_on(store: Solo) -> None:
+def test_watch_resume_position_advances_even_when_only_unwatched_keys_change(store: Solo) -> None:
     kv = store.connect()
     watch = rayraft.watch(kv, "quiet/")
     with pytest.raises(TimeoutError):
@@ -119,12 +121,12 @@ def test_a_quiet_watch_moves_on(store: Solo) -> None:
     assert seen(watch, 1) == [("put", "quiet/a", 1)]
 
 
-def test_who_is_too_far_behind_is_told_so(store: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_too_far_behind_gets_a_reset_and_the_current_state(store: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store.replica.machine.services.feed, "max_events", 10)
     kv = store.connect()
     kv.put("a", 1)
     watch = rayraft.watch(kv)
-    position = watch.next(PATIENCE).position
+    position = watch.next(WAIT_TIMEOUT).position
     for number in range(12):
         kv.put("b", number)
     anew = [("reset", "", None), ("put", "a", 1), ("put", "b", 11)]
@@ -136,7 +138,7 @@ def test_who_is_too_far_behind_is_told_so(store: Solo, monkeypatch: pytest.Monke
     assert seen(rayraft.watch(kv, after=newest), 3)[0] == ("reset", "", None)
 
 
-def test_more_at_once_than_is_kept(store: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_is_reset_when_one_write_overflows_the_change_feed(store: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
     kv = store.connect()
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
@@ -146,7 +148,7 @@ def test_more_at_once_than_is_kept(store: Solo, monkeypatch: pytest.MonkeyPatch)
     assert seen(watch, 2) == [("reset", "", None), ("put", "0", 0)]
 
 
-def test_many_changes_come_in_several_answers(store: Solo) -> None:
+def test_watch_delivers_changes_that_exceed_one_response_in_order(store: Solo) -> None:
     kv = store.connect()
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
@@ -156,13 +158,15 @@ def test_many_changes_come_in_several_answers(store: Solo) -> None:
 
 
 @pytest.mark.parametrize("begun", [True, False])
-def test_a_limit_holds_in_a_silent_group(store: Solo, begun: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_timeout_applies_when_the_group_is_unresponsive(
+    store: Solo, begun: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without that, this would wait for as long as the handle says, which is longer than the test may take."""
     kv = store.connect(1e6)
     watch = rayraft.watch(kv)
     if begun:
         kv.put("a", 1)
-        watch.next(PATIENCE)
+        watch.next(WAIT_TIMEOUT)
     monkeypatch.setattr(waiting, "MIN_REPLY_TIMEOUT_SECONDS", 0.05)
     store.be_silent()
     with pytest.raises(TimeoutError):
@@ -182,7 +186,7 @@ def test_an_interrupted_watch_misses_nothing(store: Solo) -> None:
     assert seen(watch, 1) == [("put", "a", 1)]
 
 
-def test_it_works_in_a_coroutine(store: Solo) -> None:
+def test_watch_supports_async_iteration(store: Solo) -> None:
     kv = store.connect()
 
     async def follow() -> list[int]:
@@ -198,7 +202,7 @@ def test_it_works_in_a_coroutine(store: Solo) -> None:
     assert asyncio.run(follow()) == [0, 1, 2]
 
 
-def test_slips_are_explained(store: Solo) -> None:
+def test_invalid_watch_arguments_raise_with_an_explanation(store: Solo) -> None:
     kv = store.connect()
     with pytest.raises(BadCall, match=r"rayraft\.connect\('ledger'\)"):
         rayraft.watch("ledger")  # type: ignore[arg-type]
@@ -211,7 +215,7 @@ def test_slips_are_explained(store: Solo) -> None:
 # --- keys -------------------------------------------------------------------------------------------------------------
 
 
-def test_keys_end_by_themselves(store: Solo) -> None:
+def test_keys_expire_on_ttl_or_owner_process_exit(store: Solo) -> None:
     kv = store.connect()
     kv.put("short", 1, ttl=30)
     kv.put("kept", 1, ttl=30)
@@ -233,7 +237,7 @@ def test_keys_end_by_themselves(store: Solo) -> None:
     assert not store.do(lambda: store.replica.machine.services.timers.pending_calls)
 
 
-def test_a_version_shows_every_change(store: Solo) -> None:
+def test_conditional_put_fails_if_the_key_was_written_since_its_version_was_read(store: Solo) -> None:
     kv = store.connect()
     kv.put("a", 1)
     old = kv.version("a")
@@ -252,7 +256,7 @@ def test_a_version_shows_every_change(store: Solo) -> None:
     assert kv.put_if("a", 4, kv.version("a"))
 
 
-def test_whatever_sets_a_key_decides_when_it_ends(store: Solo) -> None:
+def test_overwriting_a_key_resets_its_ttl_but_increment_keeps_it(store: Solo) -> None:
     kv = store.connect()
 
     @rayraft.transaction
@@ -285,7 +289,7 @@ def move(kv: rayraft.Handle, source: str, target: str, amount: int) -> int:
     return kv[source]  # type: ignore[index,no-any-return]
 
 
-def test_a_transaction_takes_effect_as_a_whole(store: Solo) -> None:
+def test_transaction_is_atomic_under_errors_and_concurrency(store: Solo) -> None:
     kv = store.connect()
     kv.put("ann", 100)
     assert move(kv, "ann", "bob", 30) == 70
@@ -301,7 +305,7 @@ def test_a_transaction_takes_effect_as_a_whole(store: Solo) -> None:
     assert move.__doc__ == "Move money."
 
 
-def test_a_transaction_notices_new_and_deleted_keys(store: Solo) -> None:
+def test_transaction_retries_when_scanned_keys_are_added_or_deleted(store: Solo) -> None:
     kv = store.connect()
     kv.put_many({"job/1": "a", "job/2": "b"})
     meddling = [lambda: kv.put("job/3", "c"), lambda: kv.delete("job/1")]
@@ -320,8 +324,9 @@ def test_a_transaction_notices_new_and_deleted_keys(store: Solo) -> None:
     assert kv.get("all") == ["b", "c"]
 
 
-def test_a_transaction_that_never_comes_through_says_so(store: Solo) -> None:
-    kv = store.connect()
+def test_transaction_that_always_conflicts_times_out(store: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
+    kv, clock = store.connect(), itertools.count(step=WAIT_TIMEOUT / 3)
+    monkeypatch.setattr(transactions, "time", SimpleNamespace(monotonic=clock.__next__, sleep=lambda _: None))
 
     @rayraft.transaction
     def disturbed(view: rayraft.Handle) -> None:
@@ -329,7 +334,7 @@ def test_a_transaction_that_never_comes_through_says_so(store: Solo) -> None:
         kv.increment("n")
 
     with pytest.raises(CommandTimeout, match="disturbed conflicted with other writes") as caught:
-        disturbed(kv.options(timeout_s=0.05))
+        disturbed(kv)
     assert caught.value.outcome_known
     with pytest.raises(BadCall, match=r"a rayraft\.KeyValue handle as its first argument"):
         disturbed({})  # type: ignore[arg-type]

@@ -24,7 +24,7 @@ from tests.machine.support import ask, restored, run, saved
 from tests.stateful import run_machine
 
 PROCESSES = ("m/1/a", "m/2/b")
-PATIENCE = 2
+FAILURE_LIMIT = 2
 RESTS = [*(0.25 * 2**number for number in range(12)), *[600] * 100]  # in seconds, after each failure
 WAITS, RESTING, ASIDE, TAKEN = "waits", "resting", "aside", "taken"
 
@@ -33,7 +33,7 @@ WAITS, RESTING, ASIDE, TAKEN = "waits", "resting", "aside", "taken"
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let one failure be several, and two be many."""
     monkeypatch.setattr(retries, "AT_ONCE", 0)
-    monkeypatch.setattr(ledgers, "PATIENCE", PATIENCE)
+    monkeypatch.setattr(ledgers, "PATIENCE", FAILURE_LIMIT)
 
 
 @dataclass(eq=False)
@@ -304,7 +304,7 @@ class Ledgers(Model):
     def hopeless(self, asking: Asking) -> bool:
         return not any(
             not item.lists.keys().isdisjoint(self.open_to(asking))
-            and (item.state == TAKEN or (item.state == RESTING and item.failures < PATIENCE))
+            and (item.state == TAKEN or (item.state == RESTING and item.failures < FAILURE_LIMIT))
             for item in self.there
         )
 
@@ -354,7 +354,7 @@ class Ledgers(Model):
 
 
 @pytest.mark.parametrize("model", [Queues, Ledgers])
-def test_they_do_what_the_model_says(model: type[Model]) -> None:
+def test_queue_and_progress_retries_match_the_reference_model(model: type[Model]) -> None:
     run_machine(model, examples=100, steps=40)
 
 
@@ -389,7 +389,7 @@ def parts_of_other_lists_are_handed_out(patch: pytest.MonkeyPatch) -> None:
         (parts_of_other_lists_are_handed_out, Ledgers),
     ],
 )
-def test_a_planted_bug_is_found(
+def test_queue_and_progress_retry_model_detects_a_planted_bug(
     plant: Callable[..., None], model: type[Model], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)

@@ -17,7 +17,7 @@ from rayraft.ray.wire import encode_messages
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.records import HARD_STATE
 from tests.disks.support import Order, node_on, numbers_of, solo
-from tests.storage.helpers import flip, raw, wal
+from tests.storage.support import flip, raw, wal
 
 NODE = "node-1"
 
@@ -81,7 +81,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("what", DAMAGE)
-def test_damage_is_found_at_open_and_the_node_does_not_vote(disk: Path, tmp_path: Path, what: str) -> None:
+def test_node_that_starts_on_a_damaged_disk_fails_and_does_not_vote(disk: Path, tmp_path: Path, what: str) -> None:
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     DAMAGE[what](copy)
@@ -94,14 +94,14 @@ def test_damage_is_found_at_open_and_the_node_does_not_vote(disk: Path, tmp_path
         assert node.deliver(encode_messages([RequestVote(99, 2, 1, 10_000, 98)])) == b"", "it never votes again"
 
 
-def test_without_damage_it_comes_up(disk: Path, tmp_path: Path) -> None:
+def test_node_starts_from_an_undamaged_disk(disk: Path, tmp_path: Path) -> None:
     shutil.copytree(disk, tmp_path / NODE)
     with node_on(Order(directory=str(tmp_path / NODE))) as node:
         assert len(numbers_of(node)) >= 120
 
 
 @pytest.mark.parametrize("what", ["snapshot", "hard state", "guard"])
-def test_damage_that_nobody_reads_is_found_under_a_running_node(disk: Path, tmp_path: Path, what: str) -> None:
+def test_background_check_detects_corruption_on_a_running_node(disk: Path, tmp_path: Path, what: str) -> None:
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
@@ -128,7 +128,9 @@ def test_damage_that_nobody_reads_is_found_under_a_running_node(disk: Path, tmp_
             look_until_found()
 
 
-def test_a_scrub_reads_every_entry(disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_background_corruption_check_reads_every_log_entry(
+    disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.storage.scrub.MAX_ENTRIES_PER_READ", 3)
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
@@ -155,7 +157,9 @@ def test_a_scrub_reads_every_entry(disk: Path, tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("gone", ["", "log", "log/rocksdb", "log/acknowledged", "snapshots", IDENTITY_FILE])
-def test_a_deleted_directory_is_found(disk: Path, tmp_path: Path, gone: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_monitor_detects_a_deleted_file_or_directory(
+    disk: Path, tmp_path: Path, gone: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(disk_monitor, "POLL_SECONDS", 1_000.0)
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)

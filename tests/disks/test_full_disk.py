@@ -14,6 +14,7 @@ from rayraft.ray.node import Node
 from rayraft.ray.spec import NodeState
 from rayraft.storage.space import check_free_space, free_space
 from tests.disks.support import Order, fill, node_on, numbers_of, small_disk, solo
+from tests.support import until
 
 MIB = 1 << 20
 
@@ -23,7 +24,7 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def test_a_node_on_a_full_disk_stops_and_comes_back_by_itself(tmp_path: Path) -> None:
+def test_node_stops_on_a_full_disk_and_recovers_when_space_is_freed(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 160 * MIB) as mount:
         order = Order(directory=str(mount / "node-1"), padding=200_000)
         with solo(order) as running:
@@ -54,7 +55,7 @@ def test_a_node_on_a_full_disk_stops_and_comes_back_by_itself(tmp_path: Path) ->
         assert found[: len(acknowledged)] == acknowledged
 
 
-def test_a_snapshot_leaves_room_for_the_log(tmp_path: Path) -> None:
+def test_snapshot_on_a_nearly_full_disk_fails_without_stopping_the_node(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 160 * MIB) as mount:
         order = Order(directory=str(mount / "node-1"), padding=100_000, count=20)
         with solo(order) as running:
@@ -63,10 +64,10 @@ def test_a_snapshot_leaves_room_for_the_log(tmp_path: Path) -> None:
         with node_on(order) as node:
             loop = node._running()
             node.campaign()
-            wait_for(lambda: status(node).applied >= 20, "the replay")  # until then there is nothing to save
+            until(lambda: status(node).applied >= 20, "the replay")  # until then there is nothing to save
             ballast = fill(mount, leave=free_space(mount)[1] - MIB)
             node.take_snapshot()
-            wait_for(lambda: "is full" in status(node).snapshot_error, "the snapshot's error")
+            until(lambda: "is full" in status(node).snapshot_error, "the snapshot's error")
             assert not list((mount / "node-1" / "snapshots").iterdir()), "nothing is left of the attempt"
             assert node._disk_monitor is not None
             node._disk_monitor.check_disk()
@@ -75,14 +76,14 @@ def test_a_snapshot_leaves_room_for_the_log(tmp_path: Path) -> None:
             assert isinstance(report.error, DiskFull), "its operator is warned"
             ballast.unlink()
             loop.run(lambda replica: replica.raft.propose([b""]))
-            wait_for(lambda: status(node).applied > 0, "the next entry")
+            until(lambda: status(node).applied > 0, "the next entry")
             node.take_snapshot()
-            wait_for(lambda: status(node).snapshot > 0, "the next snapshot")
+            until(lambda: status(node).snapshot > 0, "the next snapshot")
             node._disk_monitor.check_disk()
             assert node.report().error is None
 
 
-def test_what_is_half_received_does_not_keep_a_node_from_coming_up(
+def test_partial_snapshot_filling_the_disk_does_not_block_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order = Order(directory=str(tmp_path / "node-1"))
@@ -97,7 +98,9 @@ def test_what_is_half_received_does_not_keep_a_node_from_coming_up(
         assert node.report().state is NodeState.RUNNING, node.report().error
 
 
-def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_a_nearly_full_disk_transfers_leadership_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     order = Order(directory=str(tmp_path / "node-1"))
     with node_on(order) as node:
         node.format("c1", (1,))
@@ -118,7 +121,7 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypat
         assert len(handed) == 1, "and not again at every look"
 
 
-def test_the_error_names_the_directory_and_what_to_do(tmp_path: Path) -> None:
+def test_disk_full_error_names_the_directory_and_the_fix(tmp_path: Path) -> None:
     with pytest.raises(DiskFull, match="Free up space") as caught:
         check_free_space(tmp_path / "not" / "there", 1 << 60)
     assert caught.value.directory == str(tmp_path / "not" / "there")
@@ -128,10 +131,3 @@ def status(node: Node):  # type: ignore[no-untyped-def]
     replica = node.report().replica
     assert replica is not None, node.report().error
     return replica
-
-
-def wait_for(condition, what: str) -> None:  # type: ignore[no-untyped-def]
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.02)

@@ -33,7 +33,7 @@ def run_until_power_loss(disk: LoopDisk, order: Order, count: int, *, snapshot: 
     return running
 
 
-def test_a_power_loss_takes_nothing_that_was_acknowledged(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_power_loss(tmp_path: Path) -> None:
     with loop_disk(tmp_path) as disk:
         order = Order(directory=str(disk.mount_point / "node-1"), snapshot_every=40)
         first = run_until_power_loss(disk, order, 100, snapshot=True)
@@ -72,7 +72,7 @@ HALF_WRITTEN = ["identity.0a1b2c3d.tmp", "class.0a1b2c3d.tmp", "log/acknowledged
 
 
 @pytest.mark.parametrize("left", [0.0, 0.5, 1.0], ids=["nothing", "half", "zeros"])
-def test_a_node_comes_up_whatever_is_left_of_what_it_never_synced(
+def test_node_starts_despite_truncated_or_zeroed_unsynced_files(
     used: tuple[Path, list[str]], tmp_path: Path, left: float
 ) -> None:
     """Files that it never syncs are empty, cut short with zeros behind, or zeros, and those half written are there."""
@@ -90,7 +90,7 @@ def test_a_node_comes_up_whatever_is_left_of_what_it_never_synced(
 
 
 @pytest.mark.slow
-def test_ten_power_losses_one_after_the_other(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_ten_consecutive_power_losses(tmp_path: Path) -> None:
     with loop_disk(tmp_path) as disk:
         acknowledged: list[str] = []
         for turn in range(10):
@@ -111,7 +111,7 @@ def test_ten_power_losses_one_after_the_other(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_power_losses_while_another_program_syncs_files_on_the_same_disk(tmp_path: Path) -> None:
+def test_writes_survive_power_losses_while_another_process_fsyncs(tmp_path: Path) -> None:
     """`python -m tests.disks.neighbour` does this as often as one likes, and says how it goes on."""
     with loop_disk(tmp_path):
         pass  # or skip
@@ -126,7 +126,7 @@ def test_power_losses_while_another_program_syncs_files_on_the_same_disk(tmp_pat
     assert done.stdout.splitlines()[-1].startswith("200 power losses"), done.stdout
 
 
-def test_without_syncs_the_test_finds_the_loss(tmp_path: Path) -> None:
+def test_power_loss_check_detects_lost_writes_without_fsync(tmp_path: Path) -> None:
     """The test finds a planted bug: a node that acknowledges before the sync."""
     with loop_disk(tmp_path) as disk:
         order = Order(directory=str(disk.mount_point / "node-1"), fsync=False)

@@ -59,7 +59,7 @@ def fall_over(directory: str) -> None:
     node.submit(encode_request(session, 1, 0, calls))
 
 
-def test_a_node_stays_up_at_the_command_that_has_ended_it(tmp_path: Path) -> None:
+def test_command_that_repeatedly_crashes_a_node_halts_it_until_an_operator_skips_it(tmp_path: Path) -> None:
     program = f"from tests.disks.test_stuck import fall_over; fall_over({str(tmp_path / 'node-1')!r})"
     said = ""
     for _ in range(MAX_CRASHES_PER_ENTRY):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.disks.support import Order, Solo, assert_kept, need_failing_syncs, solo
-from tests.storage.helpers import start
+from tests.storage.support import start
 
 
 def run_until_sync_fails(order: Order) -> tuple[Solo, str]:
@@ -19,7 +19,7 @@ def run_until_sync_fails(order: Order) -> tuple[Solo, str]:
 
 
 @pytest.mark.parametrize("after", [1, 57])
-def test_after_the_first_failed_sync_the_node_stops(tmp_path: Path, after: int) -> None:
+def test_node_stops_after_the_first_failed_fsync(tmp_path: Path, after: int) -> None:
     order = Order(directory=str(tmp_path / "node-1"), fail_sync_after=after, count=after + 100)
     running, errors = run_until_sync_fails(order)
     assert "sync failed" in errors, "it says why"
@@ -29,7 +29,7 @@ def test_after_the_first_failed_sync_the_node_stops(tmp_path: Path, after: int) 
     assert_kept(order, running.acknowledged)
 
 
-def test_the_store_never_tries_a_sync_again(tmp_path: Path) -> None:
+def test_log_store_rejects_all_writes_after_a_failed_fsync(tmp_path: Path) -> None:
     need_failing_syncs()
     body = (
         "from rayraft.lab.chaos.sync_errors import fail_next_sync\n"

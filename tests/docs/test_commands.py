@@ -37,7 +37,9 @@ LINES = TYPED + [
 
 
 @pytest.mark.parametrize(("page", "line"), LINES, ids=[f"{page.stem}: {line}" for page, line in LINES])
-def test_a_command_line_is_right(page: Path, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_command_uses_only_existing_subcommands_and_options(
+    page: Path, line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its commands and options exist; `test_examples.py` runs it, unless it takes minutes or changes the machine."""
     words = shlex.split(line)
     if words[0] == "rayraft":
@@ -85,7 +87,9 @@ def scaled_down(line: str) -> list[str]:
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("line", [line for line in LONG if not any(word in line for word in ALONE)], ids=str)
-def test_a_long_command_runs_in_small(line: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_long_running_documented_command_succeeds_when_scaled_down(
+    line: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     """What needs machines or files of its own has tests in `tests/machines` and `tests/test_cli.py`."""
     assert set(re.findall(r"(\w+)://", line)) <= {"s3"}, "this URL needs a local server, or it reaches a real service"
     if "s3://" in line:

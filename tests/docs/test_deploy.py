@@ -1,16 +1,12 @@
-"""The configurations in docs/deploy.md are valid, and its programs run on a cluster with labelled workers."""
+"""The configurations in docs/deploy*.md are valid, and their programs run on a cluster with labelled workers."""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import shutil
-import socket
 import subprocess
-import sys
 import tempfile
-from collections.abc import Iterator
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -20,30 +16,17 @@ import pytest
 import ray
 import yaml
 
-from rayraft.lab.offline import offline_environment
-from rayraft.ray.placement import MACHINE_LABEL
-from tests.docs.pages import ROOT, blocks
-from tests.ray.machines import alone, patiently
+from tests.docs.support import (
+    FILES,
+    cluster_spec,
+    documents,
+    labelled_cluster,
+    node_worker_groups,
+    use_own_environment,
+)
+from tests.ray.machines import alone
 
-FILES = {block.title: block.text for block in blocks(ROOT / "docs" / "deploy.md") if block.title}
-FILES["raycluster.yaml"] += FILES.pop("raycluster.yaml (continued)")
 KINDS = ("RayCluster", "RayJob", "RayService")
-CLUSTER_SPEC_FIELD = {"RayJob": "rayClusterSpec", "RayService": "rayClusterConfig"}
-
-
-def documents(kind: str) -> list[dict[str, Any]]:
-    texts = [text for name, text in FILES.items() if name.endswith(".yaml")]
-    found = [document for text in texts for document in yaml.safe_load_all(text) if document.get("kind") == kind]
-    return json.loads(json.dumps(found))  # expands YAML aliases into separate objects
-
-
-def cluster_spec(manifest: dict[str, Any]) -> dict[str, Any]:
-    field = CLUSTER_SPEC_FIELD.get(manifest["kind"])
-    return manifest["spec"][field] if field else manifest["spec"]
-
-
-def node_worker_groups(manifest: dict[str, Any]) -> list[dict[str, Any]]:
-    return [group for group in cluster_spec(manifest)["workerGroupSpecs"] if group["groupName"] != "gateway"]
 
 
 def strict(schema: dict[str, Any]) -> dict[str, Any]:
@@ -69,7 +52,7 @@ def crd_validator(kind: str) -> jsonschema.Draft4Validator:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_manifest_matches_the_crd(kind: str) -> None:
+def test_documented_kuberay_manifest_validates_against_its_crd_schema(kind: str) -> None:
     (manifest,) = documents(kind)
     assert manifest["apiVersion"] == "ray.io/v1"
     crd_validator(kind).validate(manifest)
@@ -84,7 +67,7 @@ def test_crd_validation_rejects_unknown_fields(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["RayCluster", "RayJob"])
-def test_manifest_has_three_labelled_workers_with_declared_claims(kind: str) -> None:
+def test_kuberay_manifest_has_three_labelled_workers_and_declares_their_volume_claims(kind: str) -> None:
     claims = {claim["metadata"]["name"]: claim["spec"] for claim in documents("PersistentVolumeClaim")}
     (manifest,) = documents(kind)
     groups = node_worker_groups(manifest)
@@ -130,35 +113,6 @@ serve.shutdown()
 """
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
-
-
-@contextlib.contextmanager
-def labelled_cluster(*, dashboard: bool, workers: bool = True) -> Iterator[str]:
-    """Run a head and the RayCluster's workers, and kill them all on exit. Yield the head's address."""
-    from ray.cluster_utils import Cluster
-
-    cluster = Cluster()
-    try:
-        ports = {name: free_port() for name in ("gcs_server_port", "dashboard_port", "dashboard_agent_listen_port")}
-        patiently(partial(cluster.add_node, num_cpus=2, include_dashboard=dashboard, **ports))
-        for index, group in enumerate(node_worker_groups(documents("RayCluster")[0]) if workers else ()):
-            labels = {**group["labels"], MACHINE_LABEL: f"m{index}"}  # they share one address here
-            patiently(partial(cluster.add_node, num_cpus=0, labels=labels, dashboard_agent_listen_port=free_port()))
-        os.environ["RAY_ADDRESS"] = cluster.address
-        yield cluster.address
-    finally:
-        os.environ.pop("RAY_ADDRESS", None)
-        cluster.shutdown()
-
-
-def use_own_environment(ray_tmpdir: str, home: Path) -> None:
-    os.environ.update(offline_environment(home), RAY_TMPDIR=ray_tmpdir, RAY_AUTH_MODE="disabled")
-    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-
-
 def run_programs(ray_tmpdir: str, home: Path) -> None:
     code, data = home / "code", str(home / "data")
     code.mkdir()
@@ -182,7 +136,7 @@ def run_programs(ray_tmpdir: str, home: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
-def test_programs_run_from_serve_a_job_and_tune(tmp_path: Path) -> None:
+def test_example_programs_run_under_ray_serve_ray_jobs_and_tune(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:  # socket paths must be short
         alone(partial(run_programs, short), tmp_path)
 

@@ -1,4 +1,4 @@
-"""The gateway Service and the RayService in docs/deploy.md fit together, and the service upgrades without downtime."""
+"""The gateway Service and RayService in docs/deploy-reference.md fit together, and upgrade without downtime."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from rayraft.cli import app
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import parse_url
 from tests.docs.pages import ROOT, blocks, commands
-from tests.docs.test_deploy import FILES, cluster_spec, documents, free_port, labelled_cluster, use_own_environment
+from tests.docs.support import FILES, cluster_spec, documents, free_port, labelled_cluster, use_own_environment
 from tests.gateway.support import Proxy
 from tests.ray.machines import alone
 
 COMMANDS = [
     command.text
-    for block in blocks(ROOT / "docs" / "deploy.md")
+    for block in blocks(ROOT / "docs" / "deploy-reference.md")
     if block.language == "console"
     for command in commands(block)
 ]
@@ -65,7 +65,7 @@ def mounted_secrets(pod: dict[str, Any]) -> set[str]:
     return {f"{mount['mountPath']}/{name}" for name in names}
 
 
-def test_the_service_and_the_probes_reach_the_gateways() -> None:
+def test_kubernetes_service_and_probes_target_the_gateway_pods_and_port() -> None:
     selector = {"ray.io/cluster": CLUSTER["metadata"]["name"], "ray.io/group": GATEWAYS["groupName"]}
     assert SERVICE["spec"]["selector"] == selector
     assert GATEWAYS["minReplicas"] >= 2
@@ -80,7 +80,7 @@ def test_the_gateway_command_has_valid_options_and_mounted_files() -> None:
     assert files == mounted_secrets(GATEWAYS["template"]["spec"])
 
 
-def test_the_rayservice_connects_to_a_name_in_the_certificate() -> None:
+def test_rayservice_gateway_url_uses_a_hostname_that_the_tls_certificate_covers() -> None:
     address, _ = parse_url(APPLICATION["args"]["url"])
     assert (address.host, address.port) == (SERVICE["metadata"]["name"], SERVICE["spec"]["ports"][0]["port"])
     assert any(f"subjectAltName=DNS:{address.host}" in shlex.split(line) for line in COMMANDS)

@@ -13,6 +13,7 @@ from tests.docs.pages import PAGES
 from tests.docs.session import matches, program, run
 
 PROGRAMS = {page.stem: text for page in PAGES if (text := program(page)).split("\n", 1)[1].strip()}
+del PROGRAMS["scaling"]  # needs several machines; see `test_scaling.py`
 
 SHORT = {"calls", "monitoring", "settings"}  # these use the shared Ray cluster, and start few nodes
 
@@ -31,7 +32,9 @@ def no_groups(ray_cluster: None) -> Iterator[None]:
 @pytest.mark.parametrize(
     "page", [page if page in SHORT else pytest.param(page, marks=pytest.mark.long) for page in PROGRAMS]
 )
-def test_the_examples_of_a_page_run(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_examples_on_each_docs_page_run_and_print_the_documented_output(
+    page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     script = tmp_path / f"{page}.py"
     script.write_text(PROGRAMS[page])
     run(script, monkeypatch)
@@ -49,7 +52,9 @@ def test_the_examples_of_a_page_run(page: str, tmp_path: Path, monkeypatch: pyte
         ("a (b)", "a [b]", True, False),
     ],
 )
-def test_what_is_shown_is_compared(shown: str, output: str, numbers: bool, same: bool) -> None:
+def test_output_matcher_tolerates_whitespace_and_ellipses_but_not_reordering(
+    shown: str, output: str, numbers: bool, same: bool
+) -> None:
     assert matches(shown, output, numbers=numbers) is same
 
 
@@ -62,7 +67,9 @@ def test_what_is_shown_is_compared(shown: str, output: str, numbers: bool, same:
         ("```python title='a.py'\nprint('new')\n```\n```console\n$ python a.py\nold\n```", "the page shows for"),
     ],
 )
-def test_a_page_that_is_wrong_fails(text: str, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_docs_page_with_wrong_output_or_a_failing_command_fails(
+    text: str, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     page, script = tmp_path / "page.md", tmp_path / "page.py"
     page.write_text("# A page\n\n" + text.replace("'a.py'", '"a.py"'))
     script.write_text(program(page))

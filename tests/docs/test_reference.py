@@ -37,7 +37,7 @@ def written(cell: str) -> Any:
     return float(number) * UNITS.get(unit, 1)
 
 
-def test_the_page_of_settings_has_each_with_its_default() -> None:
+def test_settings_page_lists_every_setting_with_its_default() -> None:
     expected = [
         item for kind in (rayraft.Settings, rayraft.ClientConfig, rayraft.Placement) for item in defaults(kind).items()
     ]
@@ -48,14 +48,14 @@ def test_the_page_of_settings_has_each_with_its_default() -> None:
     assert not wrong
 
 
-def test_the_page_of_errors_has_each() -> None:
+def test_errors_page_lists_every_exception_class() -> None:
     kinds = {name for name, kind in vars(errors).items() if inspect.isclass(kind) and issubclass(kind, Exception)}
     shown = [row[0].strip("`") for row in rows(DOCS / "errors.md") if row[0].startswith("`")]
     assert sorted(shown) == sorted(kinds - {"ArchiveError", "RayraftError", "StorageError"})
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_internal_links_point_to_existing_pages_and_headings(page: Path) -> None:
     for link in links(page):
         if "://" in link:
             continue
@@ -67,19 +67,19 @@ def test_links_lead_somewhere(page: Path) -> None:
         )
 
 
-def test_every_page_is_in_the_table_of_the_readme_or_linked_from_another() -> None:
+def test_every_page_is_linked_from_the_readme_or_another_page() -> None:
     linked = {
         (page.parent / link.partition("#")[0]).resolve() for page in PAGES for link in links(page) if "://" not in link
     }
     assert {page for page in PAGES if page.name != "README.md"} <= linked
 
 
-def test_the_readme_is_short() -> None:
+def test_readme_has_at_most_120_lines() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) <= 120
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_names_in_the_text_exist(page: Path) -> None:
+def test_api_names_mentioned_in_the_docs_exist(page: Path) -> None:
     """`rayraft.name`, `cluster.name` and `Settings(name=...)` in code marks."""
     for code in _CODE.findall(prose(page)):
         for name in re.findall(r"^rayraft\.(?!io/)(\w+)", code):

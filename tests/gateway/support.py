@@ -6,8 +6,6 @@ import contextlib
 import pickle
 import socket
 import threading
-import time
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,14 +20,7 @@ from rayraft.testing import Sandbox
 from tests.certificates import create_certificates
 
 TOKEN = "token-0123456789abcdef"
-PATIENCE = 30.0
-
-
-def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+WAIT_TIMEOUT = 30.0
 
 
 class SandboxDirectory:

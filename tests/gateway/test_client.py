@@ -21,7 +21,8 @@ from rayraft.connecting import remote
 from rayraft.gateway import connection, protocol
 from rayraft.gateway.endpoints import LARGE_REQUEST_BYTES
 from rayraft.testing import Sandbox
-from tests.gateway.support import PATIENCE, TOKEN, Served, until
+from tests.gateway.support import TOKEN, WAIT_TIMEOUT, SandboxDirectory, Served
+from tests.support import until
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def run_client(served: Served, program: str) -> str:
     return subprocess.check_output([sys.executable, "-c", prelude + program], env=environment, text=True)
 
 
-def test_commands_queries_batches_and_traces(served: Served) -> None:
+def test_commands_queries_batches_and_traces_work_through_a_gateway(served: Served) -> None:
     kv, traces = served.connect(), list[rayraft.Trace]()
     kv.put("large", large := os.urandom(5 << 20))
     with kv.batch() as batch:
@@ -51,7 +52,7 @@ def test_commands_queries_batches_and_traces(served: Served) -> None:
         kv.increment("large")
 
 
-def test_async_calls(served: Served) -> None:
+def test_async_calls_through_a_gateway_are_applied_in_order(served: Served) -> None:
     kv = served.connect()
 
     async def main() -> list[int]:
@@ -69,7 +70,7 @@ def add_message(number: int) -> int:
     return double(number) + rayraft.receive()
 
 
-def test_locks_queues_and_workflows(served: Served) -> None:
+def test_locks_queues_and_workflows_work_through_a_gateway(served: Served) -> None:
     coord = served.connect("coord")
     with rayraft.Lock(coord, "lock"):
         assert rayraft.Lock(served.coord, "lock").acquire(timeout=0) is None
@@ -78,17 +79,17 @@ def test_locks_queues_and_workflows(served: Served) -> None:
         assert job.value == "job"
     run = rayraft.Flow(coord, "run", add_message, 4).start()
     run.send(1)
-    assert run.result(PATIENCE) == 9
+    assert run.result(WAIT_TIMEOUT) == 9
 
 
-def test_a_workflow_starts_with_archive_durability(served: Served) -> None:
+def test_workflow_runs_through_a_gateway_handle_that_uses_archive_durability(served: Served) -> None:
     plain = served.connect("coord")
     coord = plain.options(durability="archive")
     assert is_same_group(plain, coord)
     assert not is_same_group(coord, served.coord)
     run = rayraft.Flow(coord, "run", add_message, 4).start()
     run.send(1)
-    assert run.result(PATIENCE) == 9
+    assert run.result(WAIT_TIMEOUT) == 9
 
 
 def test_the_client_imports_neither_ray_nor_rocksdb(served: Served) -> None:
@@ -96,13 +97,13 @@ def test_the_client_imports_neither_ray_nor_rocksdb(served: Served) -> None:
     assert run_client(served, program) == "set()\n"
 
 
-def test_exit_drains_commands_and_releases_locks(served: Served) -> None:
+def test_exiting_client_finishes_its_pending_commands_and_releases_its_locks(served: Served) -> None:
     run_client(served, "held = rayraft.Lock(coord, 'lock').acquire()\nfor _ in range(5000): kv.increment.remote('n')")
     assert served.kv.get("n") == 5000
     assert rayraft.Lock(served.coord, "lock").acquire(timeout=0) is not None
 
 
-def test_shutting_ray_down_releases_no_lock_behind_a_gateway(served: Served) -> None:
+def test_ray_shutdown_does_not_release_locks_held_through_a_gateway(served: Served) -> None:
     program = (
         "from rayraft.ray.client.exit_hooks import _wrap_to_drain_commands\n"
         "held = rayraft.Lock(coord, 'lock').acquire()\n"
@@ -111,7 +112,7 @@ def test_shutting_ray_down_releases_no_lock_behind_a_gateway(served: Served) -> 
     assert run_client(served, program) == "False\n"
 
 
-def test_a_forked_child_connects_anew(served: Served) -> None:
+def test_forked_child_must_open_its_own_connection(served: Served) -> None:
     program = (
         "import os\nkv.increment('n')\n"
         "if not os.fork():\n"
@@ -134,7 +135,9 @@ def test_commands_apply_once_while_connections_and_gateways_fail(served: Served,
     assert [result.result() for result in results] == [*range(1, len(results) + 1)]
 
 
-def test_a_silent_connection_is_replaced(fast_heartbeats: None, served: Served) -> None:
+def test_unresponsive_connection_is_replaced_and_the_command_applies_once(
+    fast_heartbeats: None, served: Served
+) -> None:
     kv = served.connect(config=rayraft.ClientConfig(attempt_timeout=3600))
     assert kv.increment("n") == 1
     served.proxy.drops_replies = True
@@ -144,7 +147,7 @@ def test_a_silent_connection_is_replaced(fast_heartbeats: None, served: Served) 
     assert (result.result(), kv.get("n")) == (2, 2)
 
 
-def test_a_timeout_names_the_gateway_and_the_handle_survives(served: Served) -> None:
+def test_timeout_error_during_a_gateway_outage_includes_the_gateway_address(served: Served) -> None:
     kv = served.connect()
     served.gateway.close()
     with pytest.raises(rayraft.CommandTimeout, match=f"the gateway at 127.0.0.1:{served.proxy.port}") as raised:
@@ -157,7 +160,7 @@ def test_a_timeout_names_the_gateway_and_the_handle_survives(served: Served) -> 
 def test_a_watch_misses_nothing_during_an_outage(served: Served) -> None:
     with rayraft.watch(served.connect(), "key") as changes:
         served.kv.put("key", 0)
-        assert changes.next(PATIENCE).value == 0
+        assert changes.next(WAIT_TIMEOUT).value == 0
         served.gateway.close()
         until(lambda: not changes._client._endpoints.connection.is_up)
         with pytest.raises(TimeoutError, match="the gateway at"):
@@ -165,10 +168,12 @@ def test_a_watch_misses_nothing_during_an_outage(served: Served) -> None:
         for number in (1, 2):
             served.kv.put("key", number)
         served.restart()
-        assert [changes.next(PATIENCE).value for _ in range(2)] == [1, 2]
+        assert [changes.next(WAIT_TIMEOUT).value for _ in range(2)] == [1, 2]
 
 
-def test_another_group_with_the_same_name_is_refused(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handle_refuses_a_different_group_that_reuses_the_name_of_its_group(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.client.client.MIN_RESTART_GRACE_SECONDS", 0.0)
     monkeypatch.setattr("rayraft.client.client.RESTART_GRACE_FRACTION", 0.0)
     kv = served.connect()
@@ -193,7 +198,7 @@ def test_a_large_request_is_not_resent_while_it_is_in_transit(served: Served) ->
     until(lambda: not endpoints._uploads)
 
 
-def test_handles_share_a_connection_that_closes_with_the_last(
+def test_handles_share_one_connection_until_the_last_handle_closes(
     fast_heartbeats: None, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rayraft.gateway.keepalive.has_process_name", lambda: False)
@@ -206,7 +211,9 @@ def test_handles_share_a_connection_that_closes_with_the_last(
     until(lambda: gc.collect() >= 0 and not served.gateway._relays)
 
 
-def test_a_pickled_handle_has_no_token(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pickled_gateway_handle_does_not_contain_the_auth_token(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     kv = served.connect()
     data = pickle.dumps(kv)
     credentials = kv._access.client(1)[0]._endpoints.connection.credentials
@@ -223,12 +230,12 @@ def test_a_pickled_handle_has_no_token(served: Served, monkeypatch: pytest.Monke
     assert run_client(served, f"import pickle; print(pickle.loads({data!r}).increment('n'))") == "2\n"
 
 
-def test_a_name_behind_a_gateway_is_not_the_local_group_of_that_name(served: Served) -> None:
+def test_gateway_handle_and_local_handle_are_not_treated_as_the_same_group(served: Served) -> None:
     assert is_same_group(served.connect("coord"), served.connect("coord"))
     assert not is_same_group(served.connect("coord"), served.coord)
 
 
-def test_administration_names_the_alternative(served: Served) -> None:
+def test_admin_call_through_a_gateway_raises_and_suggests_using_ray(served: Served) -> None:
     cluster = served.connect().cluster
     assert cluster.status() == {1: "kv"}
     with pytest.raises(rayraft.BadConfiguration, match=r"requires Ray.*rayraft.connect\('kv'\).cluster.shutdown"):
@@ -236,10 +243,10 @@ def test_administration_names_the_alternative(served: Served) -> None:
     assert not hasattr(cluster, "scale")
 
 
-def test_a_hidden_group_looks_like_a_missing_one(served: Served) -> None:
+def test_group_outside_the_allowlist_is_reported_as_missing(served: Served) -> None:
     coord = served.connect("coord")
+    served.directory = SandboxDirectory(served.directory.sandbox)  # the old gateway may still have a lookup in flight
     served.restart(groups=frozenset({"kv"}))
-    served.directory.lookups.clear()
     for name in ("coord", "missing", "coord#0"):
         with pytest.raises(rayraft.NoSuchGroup, match=rf"no group '{name}' \(it serves: kv\)"):
             served.connect(name)
@@ -252,7 +259,7 @@ def test_connect_times_out_while_the_ray_head_hangs(served: Served, monkeypatch:
     kv, head_is_back = served.connect(), threading.Event()
     kv.put("a", 1)
     monkeypatch.setattr(remote, "MIN_REPLY_TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr(served.directory, "describe", lambda _: head_is_back.wait(PATIENCE))
+    monkeypatch.setattr(served.directory, "describe", lambda _: head_is_back.wait(WAIT_TIMEOUT))
     with pytest.raises(rayraft.GatewayError, match=r"did not reply within 0\.2 s"):
         served.connect(timeout_s=0.2)
     assert kv.get("a") == 1

@@ -45,7 +45,7 @@ def connect(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iter
     assert run.returncode == 0
 
 
-def test_a_handle_follows_leaders_and_members(start_group: Any, connect: Any) -> None:
+def test_gateway_handle_survives_node_replacement_and_restarts(start_group: Any, connect: Any) -> None:
     cluster = start_group(rayraft.KeyValue, "gateway-members", nodes=1).cluster
     with connect("gateway-members") as kv:
         assert kv.increment("n") == 1

@@ -40,6 +40,6 @@ def test_a_slow_raylet_does_not_stop_the_gateway(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_a_running_raylet_is_found(ray_cluster: None) -> None:
+def test_liveness_check_detects_a_running_raylet(ray_cluster: None) -> None:
     wait_while_ray_runs(raylet_address(), closed := ClosedAfter(3))
     assert closed.checks == -1

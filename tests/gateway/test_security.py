@@ -25,13 +25,14 @@ from rayraft.links.handshake import HELLO_BYTES, LinkParty, new_hello
 from rayraft.links.link import Link, LinkLost
 from tests.certificates import Authority, create_certificates
 from tests.client.support import Scripted
-from tests.gateway.support import PATIENCE, TOKEN, Proxy, Served, until
+from tests.gateway.support import TOKEN, WAIT_TIMEOUT, Proxy, Served
+from tests.support import until
 
 VALUE = "a value that must stay private"
 
 
 def raw_connection(served: Served) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", served.gateway.port), PATIENCE)
+    return socket.create_connection(("127.0.0.1", served.gateway.port), WAIT_TIMEOUT)
 
 
 def read_to_end(sock: socket.socket) -> bytes:
@@ -43,7 +44,9 @@ def read_to_end(sock: socket.socket) -> bytes:
 
 
 @pytest.mark.parametrize("uses_tls", [True, False])
-def test_tls_hides_values_and_the_token_is_never_sent(served: Served, uses_tls: bool) -> None:
+def test_auth_token_is_never_sent_and_values_are_readable_on_the_wire_only_without_tls(
+    served: Served, uses_tls: bool
+) -> None:
     served.restart(allows_plain=True)
     kv = served.connect(ca_file=served.files.ca if uses_tls else None)
     kv.put("a", VALUE)
@@ -54,15 +57,14 @@ def test_tls_hides_values_and_the_token_is_never_sent(served: Served, uses_tls: 
         assert key_of(TOKEN) not in traffic
 
 
-def test_a_wrong_token_reaches_no_group_and_is_not_logged(served: Served, caplog: pytest.LogCaptureFixture) -> None:
+def test_wrong_auth_token_is_denied_without_being_logged(served: Served, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "rayraft")
-    served.connect()
-    served.directory.lookups.clear()
+    served.connect("kv")  # its keepalives may look this group up at any time
     with pytest.raises(rayraft.AccessDenied) as raised:
-        served.connect(token="wrong-secret")
+        served.connect("coord", token="wrong-secret")
     until(lambda: "token is not valid" in caplog.text)
     assert "wrong-secret" not in caplog.text + str(raised.value)
-    assert not served.directory.lookups
+    assert {target.group for target in served.directory.lookups} == {"kv"}
 
 
 def test_tokens_rotate_without_a_restart(served: Served) -> None:
@@ -88,18 +90,20 @@ def test_a_missing_token_file_admits_no_client(served: Served) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_token_file_from_any_editor(tmp_path: Path, encoding: str) -> None:
+def test_token_file_may_be_utf8_or_utf16_with_bom_and_crlf(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "token").write_bytes(" one \r\ntwo".encode(encoding))
     assert read_tokens(tmp_path / "token") == ["one", "two"]
 
 
-def test_a_token_given_as_a_file_name_is_not_echoed() -> None:
+def test_error_does_not_reveal_a_token_mistakenly_passed_as_the_token_file_path() -> None:
     with pytest.raises(rayraft.BadConfiguration, match="cannot be read") as raised:
         read_tokens(TOKEN)
     assert TOKEN not in str(raised.value)
 
 
-def test_an_untrusted_gateway_gets_no_proof(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_sends_no_token_proof_to_an_untrusted_gateway(
+    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     proofs: list[object] = []
     monkeypatch.setattr(handshake, "key_proof", lambda *arguments: proofs.append(arguments))
     for query, ca_file, message in [
@@ -133,7 +137,7 @@ def test_a_gateway_requires_tls_beyond_loopback(served: Served, monkeypatch: pyt
         served.connect(ca_file=None)
 
 
-def test_a_server_without_the_token_is_refused() -> None:
+def test_client_rejects_a_server_that_cannot_prove_it_knows_the_auth_token() -> None:
     def impersonate(listener: socket.socket) -> None:
         with listener.accept()[0] as sock:
             sock.sendall(new_hello(handshake.PARTY) + b"x" * handshake.WELCOME_BYTES)
@@ -153,13 +157,15 @@ def test_a_recorded_handshake_cannot_be_replayed(served: Served) -> None:
         assert read_to_end(sock)[HELLO_BYTES:] == handshake.DENIED
 
 
-def test_an_incompatible_version_is_named(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incompatible_protocol_error_names_the_versions(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "new_hello", lambda _: new_hello(LinkParty(7, 8)))
     with pytest.raises(rayraft.WrongVersion, match="versions 7 to 8"):
         served.connect()
 
 
-def test_a_generated_certificate_is_private_and_keeps_its_fingerprint(served: Served, tmp_path: Path) -> None:
+def test_self_signed_certificate_is_stored_with_owner_only_permissions_and_reused(
+    served: Served, tmp_path: Path
+) -> None:
     certificate = self_signed_certificate(path := tmp_path / "state" / "certificate.pem")
     assert path.stat().st_mode & 0o077 == 0
     served.restart(certificate=self_signed_certificate(path))
@@ -189,7 +195,7 @@ def test_weak_credentials_get_a_warning(tmp_path: Path, caplog: pytest.LogCaptur
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-def test_silent_connections_are_evicted_for_a_client(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_handshakes_are_evicted_to_admit_a_new_client(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HANDSHAKES", 8)
     monkeypatch.setattr(handshake, "HANDSHAKE_TIMEOUT_SECONDS", 3600.0)
     with contextlib.ExitStack() as stack:
@@ -207,7 +213,7 @@ def test_an_unfinished_handshake_times_out(served: Served, monkeypatch: pytest.M
         assert read_to_end(sock) == b""
 
 
-def test_a_long_tls_handshake_is_cut_off(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_tls_handshake_is_disconnected(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "HANDSHAKE_TIMEOUT_SECONDS", 3600.0)
     hello = b"\x01" + (100_000).to_bytes(3, "big") + bytes(19_996)
     with raw_connection(served) as sock:
@@ -215,7 +221,7 @@ def test_a_long_tls_handshake_is_cut_off(served: Served, monkeypatch: pytest.Mon
         assert read_to_end(sock) == b""
 
 
-def test_a_silent_client_is_disconnected(served: Served) -> None:
+def test_gateway_disconnects_an_authenticated_client_that_sends_nothing(served: Served) -> None:
     sock, _ = handshake.dial(GatewayAddress("127.0.0.1", served.gateway.port), Credentials.of(TOKEN, served.files.ca))
     link = Link(sock)
     until(lambda: served.gateway._relays)
@@ -243,7 +249,7 @@ def client_hello(context: ssl.SSLContext) -> bytes:
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-def test_fuzzing_before_authentication(served: Served) -> None:
+def test_fuzzed_input_before_authentication_reaches_no_group(served: Served) -> None:
     served.restart(allows_plain=True)
     rng, describe = random.Random(0), encode_request(protocol.Describe(Target("kv")))
     frame = struct.pack("<IBQ", len(describe), Kind.CONTROL, 1) + describe
@@ -260,7 +266,7 @@ def test_fuzzing_before_authentication(served: Served) -> None:
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-def test_fuzzing_after_authentication(
+def test_fuzzed_authenticated_frames_get_a_reply_or_a_disconnect(
     served: Served, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each frame gets a reply or closes its own connection, and none causes an unexpected exception."""
@@ -299,7 +305,7 @@ def test_fuzzing_after_authentication(
             continue
         done = threading.Event()
         link.call(kind, mutated(rng, body), lambda reply, done=done: (outcomes.add(type(reply)), done.set()))
-        assert done.wait(PATIENCE)
+        assert done.wait(WAIT_TIMEOUT)
     assert outcomes == {bytes, LinkLost}
     assert not [record for record in caplog.records if record.exc_info]
     assert kv.get("a") == 1
@@ -321,7 +327,7 @@ def test_fuzzing_after_authentication(
         ),
     ],
 )
-def test_valid_urls(url: str, address: GatewayAddress, name: str) -> None:
+def test_valid_urls_parse_and_round_trip(url: str, address: GatewayAddress, name: str) -> None:
     assert parse_url(url) == parse_url(address.url(name)) == (address, name)
 
 
@@ -346,6 +352,6 @@ def test_invalid_urls_are_explained_without_echoing_secrets(url: str) -> None:
     assert "secret" not in str(raised.value)
 
 
-def test_a_port_in_use_is_named(served: Served) -> None:
+def test_gateway_raises_if_its_port_is_in_use(served: Served) -> None:
     with contextlib.closing(Proxy(0)) as other, pytest.raises(rayraft.BadConfiguration, match="already in use"):
         Gateway(GatewayConfig("127.0.0.1", other.port, served.config.tokens), served.directory)

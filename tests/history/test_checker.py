@@ -17,11 +17,11 @@ from tests.history.support import OPEN, append, brute_force, histories, incremen
 
 @settings(max_examples=300, deadline=None)
 @given(histories(5))
-def test_agrees_with_every_order_tried_out(history: History) -> None:
+def test_checker_agrees_with_brute_force_search(history: History) -> None:
     assert (check(history, KeyValueEntry()).verdict is Verdict.LINEARIZABLE) == brute_force(history)
 
 
-def test_the_random_histories_are_worth_something() -> None:
+def test_history_generator_yields_valid_and_invalid_histories_with_and_without_open_calls() -> None:
     """There are many with each verdict, also with operations whose outcome is unknown."""
     found: list[tuple[bool, bool]] = []
 
@@ -37,13 +37,13 @@ def test_the_random_histories_are_worth_something() -> None:
 
 
 @pytest.mark.parametrize("name", PAIRS)
-def test_an_anomaly_is_told_from_its_harmless_neighbour(name: str) -> None:
+def test_checker_rejects_each_anomaly_and_accepts_its_valid_counterpart(name: str) -> None:
     pair = PAIRS[name]
     assert check(History(pair.bad), pair.model).verdict is Verdict.VIOLATED
     assert check(History(pair.good), pair.model).verdict is Verdict.LINEARIZABLE
 
 
-def test_a_violation_is_explained() -> None:
+def test_violation_report_shows_the_blocked_operation_and_expected_value() -> None:
     history = History([write(1, 0, 1), write(2, 2, 3), read(2, 4, 5), read(1, 6, 7), read(2, 6, 9), read(5, 0, 2, "y")])
     report = check(history, Register())
     assert str(report) == "no (6 operations, 2 keys)"
@@ -64,13 +64,13 @@ def test_a_violation_is_explained() -> None:
     assert "after which the value is 2" in text
 
 
-def test_an_explanation_names_every_value_that_was_possible() -> None:
+def test_violation_lists_every_value_that_the_read_could_have_returned() -> None:
     history = History([write(1, 0, 5), write(2, 0, 6), read(3, 7, 8)])
     (violation,) = check(history, Register()).violations
     assert sorted(violation.expected_outputs) == [1, 2]
 
 
-def test_only_so_many_violations_are_told() -> None:
+def test_explanation_truncates_a_long_list_of_violations() -> None:
     history = History([read(1, 0, 1, f"key {number}") for number in range(10)])
     assert check(history, Register()).explain().endswith("and 7 more keys that are not linearizable")
 
@@ -88,7 +88,7 @@ def crowd(clients: int, wrong: bool) -> History:
 
 
 @pytest.mark.parametrize("limits", [Limits(max_transitions=1000), Limits(max_configurations=100)])
-def test_a_search_that_is_too_long_is_undecided(limits: Limits) -> None:
+def test_verdict_is_undecided_if_the_search_exceeds_its_limits(limits: Limits) -> None:
     report = check(crowd(20, wrong=True), Register(), limits)
     assert report.verdict is Verdict.UNDECIDED
     assert report.undecided_keys == ["x"]
@@ -97,7 +97,7 @@ def test_a_search_that_is_too_long_is_undecided(limits: Limits) -> None:
     assert check(crowd(20, wrong=False), Register(), Limits(max_transitions=1000)).verdict is Verdict.LINEARIZABLE
 
 
-def test_a_violation_counts_more_than_what_is_undecided() -> None:
+def test_violation_on_one_key_fails_the_history_even_if_another_key_is_undecided() -> None:
     history = History([*crowd(20, wrong=True).operations, read(1, 0, 1, "y")])
     assert check(history, Register(), Limits(max_transitions=1000)).verdict is Verdict.VIOLATED
 
@@ -117,14 +117,14 @@ def long_history(operations: int, clients: int, unknown: float) -> History:
     return History(found)
 
 
-def test_the_work_grows_with_the_length_of_a_history_no_faster() -> None:
+def test_search_steps_grow_about_linearly_with_history_length() -> None:
     """This counts steps, not seconds. Ten times the history needs about ten times the steps."""
     short, long = (check(long_history(length, 10, 0.0), Register()) for length in (2_000, 20_000))
     assert short.verdict is long.verdict is Verdict.LINEARIZABLE
     assert long.transitions_tried < 30 * short.transitions_tried
 
 
-def test_many_unknown_writes_do_not_make_it_slow() -> None:
+def test_many_writes_with_unknown_outcome_stay_within_the_search_limit() -> None:
     """Two hundred writes never end. The checker tries only those that may explain something."""
     history = long_history(1_000, 5, 0.4)
     assert sum(one.is_open for one in history.operations) > 150
@@ -134,7 +134,7 @@ def test_many_unknown_writes_do_not_make_it_slow() -> None:
     assert check(spoilt, Register(), Limits(max_transitions=20_000)).verdict is not Verdict.LINEARIZABLE
 
 
-def test_an_operation_that_the_model_does_not_know_is_an_error() -> None:
+def test_operation_unsupported_by_the_model_raises_bad_history() -> None:
     with pytest.raises(BadHistory, match="the register model does not support append"):
         check(History([append("a", None, 0, 1)]), Register())
     with pytest.raises(BadHistory, match="the text model does not support increment"):
@@ -143,12 +143,12 @@ def test_an_operation_that_the_model_does_not_know_is_an_error() -> None:
         check(History([append(1, None, 0, 1)]), Text())
 
 
-def test_a_history_can_not_return_before_it_begins() -> None:
+def test_operation_that_returns_before_its_invocation_is_rejected() -> None:
     with pytest.raises(ValueError, match="before it was invoked"):
         read(1, 2, 1)
 
 
-def test_sequential_appends_do_not_keep_every_state() -> None:
+def test_sequential_appends_are_checked_within_the_memory_limit() -> None:
     """The states add up to 200 MB, ten times the limit."""
     appends = [append("x" * 100, None, 2 * number, 2 * number + 1) for number in range(2000)]
     limits = Limits(max_state_bytes=20 << 20)
@@ -157,6 +157,6 @@ def test_sequential_appends_do_not_keep_every_state() -> None:
     assert violation.linearized_prefix == tuple(appends)
 
 
-def test_states_that_outgrow_their_limit_leave_a_key_undecided() -> None:
+def test_verdict_is_undecided_if_states_exceed_the_memory_limit() -> None:
     appends = [append(f"{number:100}", None, number, number + 1.5) for number in range(200)]
     assert check(History(appends), Text(), Limits(max_state_bytes=100_000)).verdict is Verdict.UNDECIDED

@@ -48,7 +48,7 @@ REGISTER = jepsen(
 )
 
 
-def test_a_register_log() -> None:
+def test_jepsen_register_log_is_parsed_into_operations() -> None:
     recorded = parse(REGISTER)
     assert isinstance(recorded.model, Register)
     found = {one.client: (one.kind, one.input, one.output, one.is_open) for one in recorded.history.operations}
@@ -64,7 +64,7 @@ def test_a_register_log() -> None:
     assert check(recorded.history, recorded.model).verdict is Verdict.LINEARIZABLE
 
 
-def test_a_log_of_strings() -> None:
+def test_edn_log_of_string_operations_is_parsed_with_the_text_model() -> None:
     text = edn(
         ':process 0, :type :invoke, :f :put, :key "a b", :value "x, \\"y\\" [1]\\n"',
         ':process 1, :type :invoke, :f :get, :key "a b", :value nil',
@@ -95,7 +95,7 @@ OWN = """{"rayraft_history":1,"model":"key-value"}
 """
 
 
-def test_our_own() -> None:
+def test_native_jsonl_history_is_parsed_into_operations() -> None:
     recorded = parse(OWN)
     assert isinstance(recorded.model, KeyValueEntry)
     assert recorded.history.operations == [
@@ -111,7 +111,7 @@ def write(path: Path, history: History, model: Model) -> None:
 
 @settings(max_examples=50, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(histories())
-def test_what_is_written_is_read_again(tmp_path: Path, history: History) -> None:
+def test_native_format_round_trips_a_history(tmp_path: Path, history: History) -> None:
     path = tmp_path / "history.jsonl"
     write(path, history, KeyValueEntry())
     again = read(path)
@@ -121,7 +121,7 @@ def test_what_is_written_is_read_again(tmp_path: Path, history: History) -> None
 
 
 @pytest.mark.parametrize("model", [Register(), Text()])
-def test_the_model_is_written_too(tmp_path: Path, model: Model) -> None:
+def test_native_format_round_trips_the_model(tmp_path: Path, model: Model) -> None:
     write(tmp_path / "history", History([support.read("", 0, 1)]), model)
     assert type(read(tmp_path / "history").model) is type(model)
 
@@ -167,7 +167,7 @@ A = ':process 0, :type :invoke, :f :append, :key "0", :value "x"'
         (OWN.replace("[1,[2]]", "[1"), 2, "JSON is malformed"),
     ],
 )
-def test_a_broken_line_is_named(text: str, line: int, problem: str) -> None:
+def test_parse_error_names_the_line_and_the_problem(text: str, line: int, problem: str) -> None:
     with pytest.raises(BadHistory, match="it") as caught:
         parse(text, "it")
     assert problem in str(caught.value)
@@ -177,13 +177,13 @@ def test_a_broken_line_is_named(text: str, line: int, problem: str) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("text", [REGISTER, edn(A.replace('"x"', '"é–雪"')), OWN])
-def test_a_file_as_windows_saves_it(tmp_path: Path, text: str, encoding: str) -> None:
+def test_history_file_is_read_with_crlf_and_any_unicode_encoding(tmp_path: Path, text: str, encoding: str) -> None:
     path = tmp_path / "history.txt"
     path.write_bytes(text.rstrip("\n").replace("\n", "\r\n").encode(encoding))
     assert read(path).history.operations == parse(text).history.operations
 
 
-def test_a_mark_that_the_caller_has_left_in_the_text() -> None:
+def test_parser_ignores_a_leading_byte_order_mark() -> None:
     assert parse("\ufeff" + REGISTER).history.operations == parse(REGISTER).history.operations
 
 
@@ -191,7 +191,7 @@ def test_a_mark_that_the_caller_has_left_in_the_text() -> None:
     ("content", "problem"),
     [(b"\xff\xfe\x00", "not valid UTF-16"), (edn(A.replace("x", "é")).encode("cp1252"), "not valid UTF-8")],
 )
-def test_what_is_no_text(tmp_path: Path, content: bytes, problem: str) -> None:
+def test_undecodable_file_is_rejected_with_an_encoding_hint(tmp_path: Path, content: bytes, problem: str) -> None:
     (tmp_path / "blob").write_bytes(content)
     with pytest.raises(BadHistory, match=f"blob is {problem}.*: save it as UTF-8"):
         read(tmp_path / "blob")
@@ -211,6 +211,6 @@ def test_nanosecond_timestamps_keep_their_order() -> None:
     assert f"[{t + 20} .. {t + 30}]" in report.explain()
 
 
-def test_a_misspelled_return_time_does_not_hide_an_output() -> None:
+def test_misspelled_returned_field_is_rejected() -> None:
     with pytest.raises(BadHistory, match='unknown field "return", but no "returned"'):
         parse(HEADER + '{"client":2,"kind":"read","key":"x","output":9,"invoked":2,"return":3}')

@@ -53,7 +53,7 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(("result", "expected"), [(4, "yes"), (3, "no")])
-def test_every_layout_gives_the_same_verdict(layout: str, result: int, expected: str) -> None:
+def test_every_edn_layout_gives_the_same_verdict(layout: str, result: int, expected: str) -> None:
     maps = events(
         *("0 invoke write 3", "0 ok write 3", ':nemesis info start [:isolated {"n1" #{"n2"}}]', ":clock info bump 5"),
         *("1 invoke cas [3 4]", "1 ok cas [3 4]", "0 invoke read nil", f"0 ok read {result}"),
@@ -75,13 +75,15 @@ def test_every_layout_gives_the_same_verdict(layout: str, result: int, expected:
         (("1 invoke write {:a [1]}", "1 ok write {:a [1]}"), "{:a (1)}", "yes"),
     ],
 )
-def test_outcomes_and_values(middle: tuple[str, ...], result: str, expected: str) -> None:
+def test_checker_follows_jepsen_semantics_for_fail_and_info_events_and_value_equality(
+    middle: tuple[str, ...], result: str, expected: str
+) -> None:
     text = edn("0 invoke write 3", "0 ok write 3", *middle, "0 invoke read nil", f"0 ok read {result}")
     assert verdict(text).startswith(expected)
 
 
 @pytest.mark.parametrize(("result", "expected"), [("4", "yes"), ("5", "no")])
-def test_independent_keys(result: str, expected: str) -> None:
+def test_key_value_tuples_are_checked_as_independent_registers(result: str, expected: str) -> None:
     text = edn(
         *("0 invoke write [1 3]", "0 ok write [1 3]", "0 invoke cas [1 [3 4]]", "0 ok cas [1 [3 4]]"),
         *("0 invoke write [2 5]", "0 info write nil", "1 invoke read [1 nil]", f"1 ok read [1 {result}]"),
@@ -89,18 +91,18 @@ def test_independent_keys(result: str, expected: str) -> None:
     assert verdict(text) == f"{expected} (4 operations, 2 keys)"
 
 
-def test_a_register_of_pairs_has_one_key() -> None:
+def test_register_whose_values_are_pairs_is_checked_as_one_key() -> None:
     writes = ("0 invoke write [1 3]", "0 ok write [1 3]", "0 invoke write [2 4]", "0 ok write [2 4]")
     assert verdict(edn(*writes, "0 invoke read nil", "0 ok read [1 3]")) == "no (3 operations, 1 keys)"
 
 
-def test_registers_with_a_key_entry() -> None:
+def test_key_field_splits_a_history_into_separate_registers() -> None:
     text = edn("0 invoke write 3 :key :a", "0 ok write 3 :key :a", "0 invoke read nil :key :b", "0 ok read nil :key :b")
     assert verdict(text) == "yes (2 operations, 2 keys)"
 
 
 @pytest.mark.parametrize("text", ["[]", edn(":nemesis info kill nil")])
-def test_a_history_without_clients(text: str) -> None:
+def test_history_without_client_operations_is_linearizable(text: str) -> None:
     assert verdict(text) == "yes (0 operations, 0 keys)"
 
 
@@ -113,7 +115,7 @@ def test_a_history_without_clients(text: str) -> None:
         ('#inst "2020-01-01"', "2020-01-01"),
     ],
 )
-def test_edn_values(text: str, value: Any) -> None:
+def test_edn_parser_reads_numbers_strings_symbols_and_tagged_values(text: str, value: Any) -> None:
     assert list(Parser(text).values()) == [value]
 
 
@@ -139,7 +141,7 @@ READ = edn("0 invoke read nil") + "\n"
         pytest.param("[" * 5000, 1, "nested more than", id="deep"),
     ],
 )
-def test_an_error_names_the_line(text: str, line: int, problem: str) -> None:
+def test_edn_parse_error_names_the_line_and_the_problem(text: str, line: int, problem: str) -> None:
     with pytest.raises(BadHistory, match=f"^history, line {line}: ") as caught:
         parse(text)
     assert problem in str(caught.value)
@@ -147,7 +149,7 @@ def test_an_error_names_the_line(text: str, line: int, problem: str) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(st.text('[](){}#_"\\;: \n1a/M', max_size=12))
-def test_any_value_is_read_or_rejected(value: str) -> None:
+def test_arbitrary_edn_value_is_parsed_or_raises_bad_history(value: str) -> None:
     try:
         verdict(edn(f"0 invoke write {value}", "0 ok write 1"))
     except BadHistory as error:
@@ -160,14 +162,16 @@ def test_any_value_is_read_or_rejected(value: str) -> None:
 @pytest.mark.parametrize(
     ("options", "code"), [([], 1), (["0"], 0), (["1"], 1), (["zero"], 2), (["0 1"], 2), (["["], 2)]
 )
-def test_the_initial_value(tmp_path: Path, options: list[str], code: int) -> None:
+def test_initial_option_sets_the_registers_starting_value(tmp_path: Path, options: list[str], code: int) -> None:
     path = tmp_path / "history.edn"
     path.write_text(edn("0 invoke read nil", "0 ok read 0"))
     result = CliRunner().invoke(app, ["check-history", str(path), *(f"--initial={value}" for value in options)])
     assert result.exit_code == code, result.output
 
 
-def test_the_documented_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_example_histories_give_the_documented_verdicts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     examples = {block.title: block.text for block in blocks(ROOT / "docs" / "histories.md")}
     for name in ("stale.edn", "register.log"):
@@ -180,7 +184,7 @@ def test_the_documented_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.long
-def test_an_ascii_locale(tmp_path: Path) -> None:
+def test_check_history_escapes_non_ascii_output_in_an_ascii_locale(tmp_path: Path) -> None:
     path = tmp_path / "é.edn"
     path.write_text(edn("0 invoke read nil", '0 ok read "雪 :smile: [red]"'), encoding="utf-16")
     environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}

@@ -167,13 +167,13 @@ SEARCH = [
 
 @pytest.mark.long
 @pytest.mark.parametrize("plant", SEARCH)
-def test_random_histories_catch(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
+def test_random_histories_catch_each_planted_checker_bug(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
     plant(monkeypatch)
     with pytest.raises((AssertionError, TypeError)):
         many_histories()
 
 
-def test_the_checks_pass_without_a_bug() -> None:
+def test_checks_used_for_mutation_testing_pass_on_the_unmodified_checker() -> None:
     many_histories()
     every_pair()
 
@@ -190,17 +190,17 @@ def test_the_checks_pass_without_a_bug() -> None:
         keys_are_thrown_together,
     ],
 )
-def test_the_anomalies_catch(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
+def test_known_anomalies_catch_each_planted_checker_bug(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
     plant(monkeypatch)
     monkeypatch.setattr(checker, "check_zones", lambda operations, initial: None)  # which needs no search
     with pytest.raises(AssertionError):
         every_pair()
 
 
-def test_a_limit_that_is_taken_for_a_verdict_is_caught(monkeypatch: Patch) -> None:
+def test_planted_bug_that_reports_undecided_as_linearizable_is_caught(monkeypatch: Patch) -> None:
     monkeypatch.setattr(checker.Report, "verdict", property(lambda self: Verdict.LINEARIZABLE))
     with pytest.raises(AssertionError):
-        test_checker.test_a_search_that_is_too_long_is_undecided(checker.Limits(max_transitions=1000))
+        test_checker.test_verdict_is_undecided_if_the_search_exceeds_its_limits(checker.Limits(max_transitions=1000))
 
 
 # --- the readers ------------------------------------------------------------------------------------------------------
@@ -244,7 +244,7 @@ def a_timeout_did_not_happen(patch: Patch) -> None:
 
 
 @pytest.mark.parametrize("plant", [a_timeout_is_an_answer, a_failure_may_have_happened, a_timeout_did_not_happen])
-def test_the_log_catches(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
+def test_sample_jepsen_logs_catch_each_planted_parser_bug(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
     the_log_is_understood()
     plant(monkeypatch)
     with pytest.raises(AssertionError):

@@ -33,7 +33,7 @@ def known() -> list[ParameterSet]:
 
 
 @pytest.mark.parametrize(("path", "linearizable"), known())
-def test_agrees_with_the_verdict(path: Path, linearizable: bool) -> None:
+def test_checker_agrees_with_known_verdicts_of_real_histories(path: Path, linearizable: bool) -> None:
     recorded = read(path)
     report = check(recorded.history, recorded.model)
     assert report.verdict is (Verdict.LINEARIZABLE if linearizable else Verdict.VIOLATED), report.explain()

@@ -49,13 +49,13 @@ def agrees_with_the_search(examples: int = 400) -> None:
     check_one()
 
 
-def test_it_agrees_with_the_search() -> None:
+def test_fast_register_check_agrees_with_the_full_linearizability_search() -> None:
     agrees_with_the_search(1_000)
 
 
 @settings(max_examples=150, deadline=None)
 @given(registers(most=5))
-def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
+def test_fast_register_check_agrees_with_brute_force(operations: list[Operation]) -> None:
     assert check_zones(operations, None) == brute_force(History(operations))
 
 
@@ -68,11 +68,11 @@ def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
         [Operation(1, write(1, 0, 1).kind, "x", 1, "a write has no output", 0, 1)],
     ],
 )
-def test_what_it_can_not_tell_is_left_to_the_search(operations: list[Operation]) -> None:
+def test_fast_register_check_gives_no_verdict_for_unsupported_histories(operations: list[Operation]) -> None:
     assert check_zones(operations, None) is None
 
 
-def test_a_hot_key_is_decided_where_the_search_gives_up() -> None:
+def test_fast_register_check_decides_a_history_too_concurrent_for_the_full_search() -> None:
     """Hundreds of writers wait for an answer at the same time, as when the leader is lost, while others read."""
     rng, found = random.Random(1), list[Operation]()
     for stall in range(3):
@@ -137,7 +137,7 @@ def writes_without_an_answer_have_ended(patch: pytest.MonkeyPatch) -> None:
         writes_without_an_answer_have_ended,
     ],
 )
-def test_the_comparison_with_the_search_catches(
+def test_each_bug_planted_in_the_fast_register_check_is_caught_by_the_full_search(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)

@@ -31,7 +31,7 @@ def has_ended(sock: socket.socket, seconds: float) -> bool:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have no files of single threads")
-def test_it_ends_although_the_files_of_the_process_live_on() -> None:
+def test_connections_close_on_process_death_even_if_a_forked_child_survives() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         child = subprocess.Popen([sys.executable, "-c", PROGRAM, str(listener.getsockname()[1])])
         usual, *kept = [listener.accept()[0] for _ in range(5)]
@@ -48,7 +48,7 @@ def test_it_ends_although_the_files_of_the_process_live_on() -> None:
         child.wait()
 
 
-def test_closing_it_ends_its_connections() -> None:
+def test_closing_the_dead_man_switch_closes_its_connections() -> None:
     switch, (ours, theirs) = DeadManSwitch(), socket.socketpair()
     switch.adopt(2, theirs)
     assert not has_ended(ours, 0)

@@ -49,7 +49,7 @@ def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
     assert int(subprocess.check_output([sys.executable, "-I", "-c", program])) == hard
 
 
-def test_peers_get_links_when_clients_have_used_up_their_share(
+def test_peers_can_connect_when_the_client_connection_limit_is_reached(
     monkeypatch: pytest.MonkeyPatch, sockets: contextlib.ExitStack
 ) -> None:
     monkeypatch.setattr(descriptors, "max_client_links", lambda: 2)
@@ -68,14 +68,14 @@ def test_peers_get_links_when_clients_have_used_up_their_share(
         join(ME)
 
 
-def test_no_client_is_admitted_when_other_files_fill_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_are_rejected_when_file_descriptors_run_low(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(descriptors, "open_files_limit", lambda: 4)
     monkeypatch.setattr(descriptors, "max_client_links", lambda: 100)
     with Called() as called, pytest.raises(LinkRefused):
         connect(called.address, called.key, ME, 30.0)
 
 
-def test_half_open_handshakes_do_not_displace_that_of_a_peer(
+def test_idle_connections_do_not_evict_a_peer_handshake_in_progress(
     monkeypatch: pytest.MonkeyPatch, sockets: contextlib.ExitStack
 ) -> None:
     monkeypatch.setattr(hub_module, "MAX_HANDSHAKES", 2)
@@ -90,7 +90,7 @@ def test_half_open_handshakes_do_not_displace_that_of_a_peer(
         assert peer.recv(100).endswith(b"X")
 
 
-def test_a_hub_without_descriptors_pauses_accepting() -> None:
+def test_server_pauses_accepting_when_out_of_file_descriptors() -> None:
     attempts: list[None] = []
 
     def accept() -> None:
@@ -107,7 +107,7 @@ def test_a_hub_without_descriptors_pauses_accepting() -> None:
         hub.close()
 
 
-def test_eviction_spares_other_servers_and_a_minimum(sockets: contextlib.ExitStack) -> None:
+def test_connection_eviction_closes_only_excess_connections_on_the_given_ports(sockets: contextlib.ExitStack) -> None:
     def connected(server: socket.socket) -> socket.socket:
         client = sockets.enter_context(socket.create_connection(server.getsockname()))
         sockets.enter_context(server.accept()[0])

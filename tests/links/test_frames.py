@@ -44,7 +44,7 @@ def take(reader: FrameReader, sock: socket.socket) -> list[Frame]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_stream_cut_anywhere_gives_the_same_frames(ends: Ends, seed: int) -> None:
+def test_frame_reader_returns_the_same_frames_however_the_byte_stream_is_split(ends: Ends, seed: int) -> None:
     rng = random.Random(seed)
     sizes = [
         rng.choice([0, 1, 300, LARGE_FRAME_BYTES - 1, LARGE_FRAME_BYTES, LARGE_FRAME_BYTES + 1, 90_000])
@@ -61,7 +61,7 @@ def test_a_stream_cut_anywhere_gives_the_same_frames(ends: Ends, seed: int) -> N
     assert found == sent
 
 
-def test_what_the_socket_does_not_take_leaves_later_whole_and_in_order(ends: Ends) -> None:
+def test_frames_buffered_on_a_full_socket_arrive_intact_and_in_order(ends: Ends) -> None:
     writer, reader = FrameWriter(ends[0]), FrameReader()
     bodies = [bytes([number]) * 300_000 for number in range(20)]
     for number, body in enumerate(bodies):
@@ -75,7 +75,7 @@ def test_what_the_socket_does_not_take_leaves_later_whole_and_in_order(ends: End
     assert writer.buffered_bytes == 0
 
 
-def test_more_small_frames_than_one_call_takes_wait_too(ends: Ends) -> None:
+def test_large_backlog_of_small_frames_is_flushed_in_order(ends: Ends) -> None:
     writer, reader = FrameWriter(ends[0]), FrameReader()
     count = 0
     while writer.buffered_bytes < 2_000_000:
@@ -88,13 +88,13 @@ def test_more_small_frames_than_one_call_takes_wait_too(ends: Ends) -> None:
     assert [frame.number for frame in found] == list(range(count))
 
 
-def test_the_end_of_the_stream_is_told(ends: Ends) -> None:
+def test_reading_a_closed_stream_raises_eof_error(ends: Ends) -> None:
     ends[0].close()
     with pytest.raises(EOFError):
         FrameReader().read(ends[1], new_read_buffer())
 
 
-def test_a_stream_that_is_no_row_of_frames_is_refused(ends: Ends) -> None:
+def test_frame_header_over_the_size_limit_raises_broken_frame(ends: Ends) -> None:
     ends[0].sendall(struct.pack("<IBQ", MAX_BODY_BYTES + 1, 1, 1))
     with pytest.raises(BrokenFrame, match="at most"):
         FrameReader().read(ends[1], new_read_buffer())

@@ -15,12 +15,12 @@ from rayraft.links.tls import AnySocket
 from tests.links.support import ME, Called
 
 
-def test_another_key_is_refused_by_whoever_calls() -> None:
+def test_connecting_with_the_wrong_key_raises_link_refused() -> None:
     with Called() as called, pytest.raises(LinkRefused, match="different key"):
         connect(called.address, new_key(), ME, 5.0)
 
 
-def test_without_the_key_nothing_is_served() -> None:
+def test_server_ignores_calls_from_a_client_without_the_key() -> None:
     """The caller ignores the other side's proof, sends a wrong proof of its own, and then a call."""
     with Called() as called, socket.create_connection(called.address, 5.0) as sock:
         sock.sendall(new_hello(ME) + bytes(32) + b"\x01\x00\x00\x00\x02" + bytes(8) + b"x")
@@ -32,7 +32,7 @@ def test_without_the_key_nothing_is_served() -> None:
         assert not called.hub.connections
 
 
-def test_the_newest_version_that_both_speak_is_taken() -> None:
+def test_handshake_negotiates_the_newest_common_protocol_version() -> None:
     with Called(speaker=LinkParty(2, 5)) as called:
         for speaker, version in ((LinkParty(1, 3), 3), (LinkParty(4, 9), 5), (LinkParty(2, 2), 2)):
             sock, agreed = connect(called.address, called.key, speaker, 5.0)
@@ -41,17 +41,17 @@ def test_the_newest_version_that_both_speak_is_taken() -> None:
 
 
 @pytest.mark.parametrize("speaker", [LinkParty(1, 1), LinkParty(6, 7)])
-def test_versions_too_far_apart_are_named(speaker: LinkParty) -> None:
+def test_incompatible_protocol_version_error_names_the_supported_range(speaker: LinkParty) -> None:
     with Called(speaker=LinkParty(2, 5)) as called, pytest.raises(LinkRefused, match="versions 2 to 5"):
         connect(called.address, called.key, speaker, 5.0)
 
 
-def test_who_listens_but_never_answers_is_given_up() -> None:
+def test_connect_times_out_if_the_server_never_responds() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(TimeoutError):
         connect(silent.getsockname()[:2], new_key(), ME, 0.05)
 
 
-def test_strangers_are_cut_off_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_unauthenticated_connections_are_closed_at_the_handshake_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "MAX_HANDSHAKES", 3)
     with Called() as called:
         silent = [socket.create_connection(called.address, 5.0) for _ in range(5)]
@@ -63,20 +63,20 @@ def test_strangers_are_cut_off_and_bounded(monkeypatch: pytest.MonkeyPatch) -> N
             sock.close()
 
 
-def test_a_stranger_who_says_nothing_is_cut_off_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_connection_is_closed_after_the_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "HANDSHAKE_TIMEOUT_SECONDS", 0.01)
     with Called() as called, socket.create_connection(called.address, 60.0) as silent:
         assert silent.recv(1) == b""
 
 
-def test_a_range_of_ports_is_kept_to() -> None:
+def test_listen_raises_if_every_port_in_its_range_is_in_use() -> None:
     with listen("127.0.0.1") as taken:
         port = taken.getsockname()[1]
         with pytest.raises(OSError, match="in use"):
             listen("127.0.0.1", range(port, port + 1))
 
 
-def test_handshakes_go_on_side_by_side() -> None:
+def test_concurrent_handshakes_all_succeed() -> None:
     with Called() as called:
         socks: list[AnySocket] = []
 

@@ -8,7 +8,7 @@ from typing import Any
 from rayraft.links.hub import Hub
 
 
-def test_who_rings_while_an_earlier_ring_is_heard_keeps_nobody_from_ringing_later() -> None:
+def test_event_loop_can_still_be_woken_after_two_wakeups_race() -> None:
     hub = Hub(lambda *_: None, lambda _: None)
     ear: Any = hub._wakeup_receiver
 

@@ -44,7 +44,7 @@ assert not stays_open_until(10), "the link outlives its peer"
 """
 
 
-def test_several_probes_fit_into_the_timeout() -> None:
+def test_at_least_three_keepalive_probes_fit_in_the_dead_connection_timeout() -> None:
     with socket.socket() as sock:
         configure_socket(sock)
         idle = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)

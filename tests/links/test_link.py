@@ -26,7 +26,7 @@ def ask(link: Link, data: bytes) -> Any:
     return answers.get(timeout=30)
 
 
-def test_a_call_is_answered_in_the_thread_that_waits() -> None:
+def test_waiting_on_a_call_runs_its_reply_callback_once() -> None:
     with Called() as called:
         link, threads = called.link(), list[threading.Thread]()
         call = link.call(Kind.SUBMIT, b"a", lambda _: threads.append(threading.current_thread()))
@@ -36,7 +36,7 @@ def test_a_call_is_answered_in_the_thread_that_waits() -> None:
         assert len(threads) == 1
 
 
-def test_a_call_that_nobody_waits_for_is_answered_too() -> None:
+def test_reply_is_delivered_even_if_no_thread_waits_for_it() -> None:
     with Called() as called:
         answers: Answers = SimpleQueue()
         assert called.link().call(Kind.QUERY, b"a", answers.put) is not None
@@ -61,7 +61,7 @@ def test_many_threads_share_a_link() -> None:
         assert not wrong
 
 
-def test_large_calls_and_answers_cross_each_other() -> None:
+def test_large_requests_and_replies_in_both_directions_do_not_deadlock() -> None:
     """Each side goes on reading while it has something to send."""
     with Called() as called:
         link, answers = called.link(), Answers()
@@ -72,7 +72,7 @@ def test_large_calls_and_answers_cross_each_other() -> None:
         assert {len(answer) for answer in found} == {3_000_000}
 
 
-def test_the_end_of_the_other_side_answers_what_is_open() -> None:
+def test_remote_disconnect_fails_pending_calls_with_link_lost() -> None:
     def hang_up(connection: Connection, _: Frame) -> None:
         connection.drop()
 
@@ -83,14 +83,14 @@ def test_the_end_of_the_other_side_answers_what_is_open() -> None:
         assert link.call(Kind.SUBMIT, b"b", lambda _: None) is None
 
 
-def test_the_end_is_heard_without_a_call() -> None:
+def test_remote_disconnect_is_reported_without_a_pending_call() -> None:
     with Called() as called:
         answers: Answers = SimpleQueue()
         ask(called.link(answers.put), b"a")
     assert isinstance(answers.get(timeout=30), LinkLost)
 
 
-def test_ctrl_c_while_an_answer_is_read_ends_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_while_reading_a_reply_fails_the_pending_call_with_link_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: Any) -> list[Frame]:
         raise KeyboardInterrupt
 
@@ -103,7 +103,7 @@ def test_ctrl_c_while_an_answer_is_read_ends_the_link(monkeypatch: pytest.Monkey
         assert isinstance(answers.get(timeout=30), LinkLost)
 
 
-def test_a_forked_child_leaves_the_link_to_its_parent() -> None:
+def test_link_is_unusable_in_a_forked_child_and_keeps_working_in_the_parent() -> None:
     with Called() as called:
         link = called.link()
         child = os.fork()

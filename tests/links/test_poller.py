@@ -19,7 +19,7 @@ def poller(request: pytest.FixtureRequest) -> Iterator[Any]:
         yield made
 
 
-def test_only_the_events_asked_for_are_reported(poller: Any) -> None:
+def test_poller_reports_only_the_events_a_socket_is_registered_for(poller: Any) -> None:
     near, far = socket.socketpair()
     with near, far:
         poller.register(near.fileno(), READABLE)
@@ -34,7 +34,7 @@ def test_only_the_events_asked_for_are_reported(poller: Any) -> None:
         assert poller.poll(0) == []
 
 
-def test_a_change_reaches_a_thread_that_is_polling() -> None:
+def test_modifying_the_event_mask_takes_effect_during_a_blocked_poll() -> None:
     near, far = socket.socketpair()
     with near, far, closing(PortablePoller()) as poller, ThreadPoolExecutor(1) as pool:
         poller.register(near.fileno(), READABLE)

@@ -28,7 +28,7 @@ from tests.certificates import Authority, CertificateFiles, create_certificates
 from tests.links.relay import Relay
 from tests.links.support import ME, Called
 
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 
 
 def load(files: CertificateFiles) -> TlsCredentials:
@@ -52,18 +52,18 @@ def called(files: CertificateFiles) -> Iterator[Called]:
 
 
 def echo(called: Called, body: bytes = b"a", credentials: TlsCredentials | None = None, address: Any = None) -> Any:
-    sock, _ = connect(address or called.address, called.key, ME, PATIENCE, credentials or called.credentials)
+    sock, _ = connect(address or called.address, called.key, ME, WAIT_TIMEOUT, credentials or called.credentials)
     link, replies = Link(sock), SimpleQueue[Any]()
     link.call(Kind.QUERY, body, replies.put)
     try:
-        return replies.get(timeout=PATIENCE)
+        return replies.get(timeout=WAIT_TIMEOUT)
     finally:
         link.close(None)  # type: ignore[arg-type]
 
 
 def secure(address: tuple[str, int], context: Any) -> TlsSocket:
-    sock = TlsSocket(socket.create_connection(address, PATIENCE), context, "localhost")
-    sock.handshake(time.monotonic() + PATIENCE)
+    sock = TlsSocket(socket.create_connection(address, WAIT_TIMEOUT), context, "localhost")
+    sock.handshake(time.monotonic() + WAIT_TIMEOUT)
     return sock
 
 
@@ -76,27 +76,27 @@ def read_to_end(sock: Any) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, 300, 5 << 20])
-def test_calls_are_answered(called: Called, size: int) -> None:
+def test_calls_of_any_size_get_replies_over_tls(called: Called, size: int) -> None:
     assert echo(called, b"a" * size) == b"A" * size
 
 
 @pytest.mark.parametrize("uses_tls", [True, False])
-def test_only_plain_links_show_values(files: CertificateFiles, uses_tls: bool) -> None:
+def test_payloads_are_readable_on_the_wire_only_without_tls(files: CertificateFiles, uses_tls: bool) -> None:
     with Called(credentials=load(files) if uses_tls else None) as called, Relay(called.address) as relay:
         assert echo(called, b"top secret", address=relay.address) == b"TOP SECRET"
         assert [text in relay.captured for text in (b"top secret", b"TOP SECRET", MAGIC)] == [not uses_tls] * 3
 
 
-def test_a_plain_caller_is_rejected(called: Called) -> None:
+def test_tls_server_rejects_a_plaintext_client(called: Called) -> None:
     with pytest.raises(ConnectionError):
-        connect(called.address, called.key, ME, PATIENCE)
+        connect(called.address, called.key, ME, WAIT_TIMEOUT)
     assert not called.hub.connections
 
 
-def test_a_tls_caller_does_not_fall_back_to_plain(files: CertificateFiles) -> None:
+def test_tls_client_does_not_fall_back_to_plaintext(files: CertificateFiles) -> None:
     with Called() as called:
         with pytest.raises(OSError, match=r"SSL|TLS|reset|pipe"):
-            connect(called.address, called.key, ME, PATIENCE, load(files))
+            connect(called.address, called.key, ME, WAIT_TIMEOUT, load(files))
         assert not called.hub.connections
 
 
@@ -105,12 +105,12 @@ def test_a_caller_without_a_certificate_is_rejected(called: Called, files: Certi
         sock.recv(1)
 
 
-def test_a_certificate_does_not_replace_the_key(called: Called) -> None:
+def test_valid_certificate_with_the_wrong_link_key_is_rejected(called: Called) -> None:
     with pytest.raises(LinkRefused, match="different key"):
-        connect(called.address, new_key(), ME, PATIENCE, called.credentials)
+        connect(called.address, new_key(), ME, WAIT_TIMEOUT, called.credentials)
 
 
-def test_another_ca_is_rejected_with_one_warning(
+def test_server_certificate_from_another_ca_is_rejected_with_one_warning(
     called: Called, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     foreign = load(create_certificates(tmp_path / "foreign"))
@@ -121,21 +121,23 @@ def test_another_ca_is_rejected_with_one_warning(
     assert "no TLS link with 127.0.0.1" in message
 
 
-def test_a_caller_from_another_ca_is_rejected(called: Called, files: CertificateFiles, tmp_path: Path) -> None:
+def test_client_with_a_certificate_from_another_ca_is_rejected(
+    called: Called, files: CertificateFiles, tmp_path: Path
+) -> None:
     foreign = create_certificates(tmp_path / "foreign")
     foreign.ca.write_bytes(foreign.ca.read_bytes() + files.ca.read_bytes())
     with pytest.raises(OSError, match=r"UNKNOWN_CA|reset|pipe"):
         echo(called, credentials=load(foreign))
 
 
-def test_a_proxy_with_another_certificate_of_the_same_ca_is_detected(tmp_path: Path) -> None:
+def test_man_in_the_middle_proxy_is_rejected_even_with_a_certificate_from_the_same_ca(tmp_path: Path) -> None:
     authority = Authority()
     node, proxy = (load(authority.issue(tmp_path / name)) for name in ("node", "proxy"))
     with Called(credentials=node) as called, listen("127.0.0.1") as listener:
 
         def forward() -> None:
             with TlsSocket(listener.accept()[0], proxy.current().server) as near:
-                near.handshake(time.monotonic() + PATIENCE)
+                near.handshake(time.monotonic() + WAIT_TIMEOUT)
                 with secure(called.address, proxy.current().client) as far:
                     far.sendall(near.recv(4096))
                     near.sendall(far.recv(4096))
@@ -146,13 +148,15 @@ def test_a_proxy_with_another_certificate_of_the_same_ca_is_detected(tmp_path: P
 
 
 @pytest.mark.parametrize("names", [(), ("*.ray.svc.cluster.local",), ("10.1.2.3",)])
-def test_a_certificate_may_have_any_name(tmp_path: Path, names: tuple[str, ...]) -> None:
+def test_tls_link_accepts_a_ca_signed_certificate_regardless_of_its_host_names(
+    tmp_path: Path, names: tuple[str, ...]
+) -> None:
     with Called(credentials=load(Authority().issue(tmp_path, names))) as called:
         assert echo(called) == b"A"
 
 
 @pytest.mark.parametrize("setup", ["chain", "intermediate only", "one file", "short key"])
-def test_certificate_setups(tmp_path: Path, setup: str) -> None:
+def test_tls_accepts_intermediate_cas_combined_pem_files_and_1024_bit_rsa_keys(tmp_path: Path, setup: str) -> None:
     root = Authority()
     issuer = Authority(root)
     files = issuer.issue(tmp_path, key=rsa.generate_private_key(65537, 1024) if setup == "short key" else None)
@@ -167,7 +171,7 @@ def test_certificate_setups(tmp_path: Path, setup: str) -> None:
 
 
 @pytest.mark.parametrize("fault", ["missing", "garbage", "wrong key", "wrong CA", "expired"])
-def test_unusable_files_are_reported_once_and_can_be_fixed(
+def test_unusable_certificate_files_warn_once_and_work_after_being_replaced(
     tmp_path: Path, fault: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(credentials_module, "RETRY_SECONDS", 0.0)  # file times are coarser than this test
@@ -186,7 +190,7 @@ def test_unusable_files_are_reported_once_and_can_be_fixed(
         with pytest.raises(ConnectionError):
             echo(called, credentials=load(good))
         with pytest.raises(ConnectionError):
-            connect(called.address, called.key, ME, PATIENCE)
+            connect(called.address, called.key, ME, WAIT_TIMEOUT)
         with pytest.raises(UnusableCertificate):
             echo(called)
         (message,) = caplog.messages
@@ -196,7 +200,7 @@ def test_unusable_files_are_reported_once_and_can_be_fixed(
         assert echo(called) == b"A"
 
 
-def test_rotation_applies_to_new_links_once_it_is_complete(
+def test_certificate_rotation_applies_to_new_links_once_all_files_are_updated(
     called: Called, files: CertificateFiles, tmp_path: Path
 ) -> None:
     before, after = called.link(), create_certificates(tmp_path / "new")
@@ -210,10 +214,10 @@ def test_rotation_applies_to_new_links_once_it_is_complete(
     assert echo(called, credentials=rotated) == b"A"
     replies = SimpleQueue[Any]()
     before.call(Kind.QUERY, b"still open", replies.put)
-    assert replies.get(timeout=PATIENCE) == b"STILL OPEN"
+    assert replies.get(timeout=WAIT_TIMEOUT) == b"STILL OPEN"
 
 
-def test_a_frame_that_arrives_with_the_proof_is_delivered(files: CertificateFiles) -> None:
+def test_frame_sent_in_the_same_write_as_the_last_handshake_message_is_delivered(files: CertificateFiles) -> None:
     """A lifeline or deadman link sends one frame and then nothing that would wake the hub."""
     frames, credentials = SimpleQueue[Frame](), load(files)
 
@@ -224,16 +228,16 @@ def test_a_frame_that_arrives_with_the_proof_is_delivered(files: CertificateFile
         sock.sendall(hello := new_hello(ME))
         proof = key_proof(called.key, b"caller", hello, sock.recv(4096)[:HELLO_BYTES], sock.peer_certificate() or b"")
         sock.sendall(proof + b"\0\0\0\0" + bytes([Kind.DEADMAN]) + (7).to_bytes(8, "little"))
-        assert frames.get(timeout=PATIENCE) == Frame(Kind.DEADMAN, 7, b"")
+        assert frames.get(timeout=WAIT_TIMEOUT) == Frame(Kind.DEADMAN, 7, b"")
 
 
-def test_closing_a_link_is_noticed(called: Called) -> None:
-    with connect(called.address, called.key, ME, PATIENCE, called.credentials)[0] as sock:
+def test_server_detects_that_the_client_closed_its_tls_link(called: Called) -> None:
+    with connect(called.address, called.key, ME, WAIT_TIMEOUT, called.credentials)[0] as sock:
         FrameWriter(sock).put(Kind.QUERY, 1, b"a")
-    assert called.ended.wait(PATIENCE)
+    assert called.ended.wait(WAIT_TIMEOUT)
 
 
-def test_a_stuck_hub_admits_nobody_and_queues_a_limited_number(
+def test_stalled_server_admits_no_clients_and_bounds_its_connection_queue(
     files: CertificateFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The TLS handshakes complete although no thread polls the hub."""
@@ -250,22 +254,22 @@ def test_a_stuck_hub_admits_nobody_and_queues_a_limited_number(
 
 
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01\x02"])
-def test_stalled_connections_do_not_displace_a_caller(
+def test_stalled_connections_do_not_evict_a_tls_handshake_in_progress(
     files: CertificateFiles, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     monkeypatch.setattr(tls_acceptor, "MAX_HANDSHAKES", 4)
-    monkeypatch.setattr(tls_acceptor, "HANDSHAKE_TIMEOUT_SECONDS", PATIENCE)
+    monkeypatch.setattr(tls_acceptor, "HANDSHAKE_TIMEOUT_SECONDS", WAIT_TIMEOUT)
     credentials = load(files)
     with Called(credentials=credentials) as called, contextlib.ExitStack() as stack:
         threads = {*threading.enumerate()}
-        raw = stack.enter_context(socket.create_connection(called.address, PATIENCE))
+        raw = stack.enter_context(socket.create_connection(called.address, WAIT_TIMEOUT))
         caller = TlsSocket(raw, credentials.current().client)
         steps = caller.handshake_steps()
         next(steps)
         raw.recv(1, socket.MSG_PEEK)  # its hello was answered
         stalled = []
         for _ in range(20):
-            stalled.append(stack.enter_context(socket.create_connection(called.address, PATIENCE)))
+            stalled.append(stack.enter_context(socket.create_connection(called.address, WAIT_TIMEOUT)))
             stalled[-1].sendall(sent)
         assert [read_to_end(sock) for sock in stalled[:17]] == [b""] * 17
         assert {*threading.enumerate()} <= threads
@@ -276,7 +280,9 @@ def test_stalled_connections_do_not_displace_a_caller(
         called.hub._tls_acceptor.check()  # type: ignore[union-attr]
 
 
-def test_a_silent_connection_times_out(called: Called, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_that_sends_nothing_is_closed_after_the_tls_handshake_timeout(
+    called: Called, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tls_acceptor, "HANDSHAKE_TIMEOUT_SECONDS", 0.01)
-    with socket.create_connection(called.address, PATIENCE) as silent:
+    with socket.create_connection(called.address, WAIT_TIMEOUT) as silent:
         assert silent.recv(1) == b""

@@ -122,7 +122,7 @@ def test_frames_before_the_end_of_the_stream_are_read(files: CertificateFiles, p
         reader.read(server, buffer)
 
 
-def test_a_modified_record_is_rejected(files: CertificateFiles, pair: Any) -> None:
+def test_reading_a_tampered_tls_record_raises_ssl_error(files: CertificateFiles, pair: Any) -> None:
     client, server = connected(files, *pair)
     FrameWriter(client).put(1, 0, b"secret")
     record = pair[1].recv(4096)
@@ -132,7 +132,7 @@ def test_a_modified_record_is_rejected(files: CertificateFiles, pair: Any) -> No
         new_frame_reader(server).read(server, new_read_buffer())
 
 
-def test_one_thread_reads_while_another_writes(files: CertificateFiles, pair: Any) -> None:
+def test_concurrent_reads_and_writes_deliver_all_frames_in_order(files: CertificateFiles, pair: Any) -> None:
     frames = random_frames(random.Random(0), 200)
 
     def write(sock: TlsSocket) -> None:
@@ -155,12 +155,12 @@ def test_one_thread_reads_while_another_writes(files: CertificateFiles, pair: An
             future.result()
 
 
-def test_a_handshake_has_a_deadline(files: CertificateFiles, pair: Any) -> None:
+def test_tls_handshake_times_out_if_the_peer_sends_nothing(files: CertificateFiles, pair: Any) -> None:
     with pytest.raises(TimeoutError):
         TlsSocket(pair[0], files.server_context()).handshake(time.monotonic() + 0.01)
 
 
-def test_a_handshake_has_a_size_limit(files: CertificateFiles, pair: Any) -> None:
+def test_tls_handshake_larger_than_the_size_limit_is_rejected(files: CertificateFiles, pair: Any) -> None:
     next(TlsSocket(pair[0], files.client_context(), "localhost").handshake_steps())
     with pytest.raises(ConnectionError, match="too long"):
         TlsSocket(pair[1], files.server_context()).handshake(time.monotonic() + 60, max_bytes=50)

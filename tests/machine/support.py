@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import io
 from typing import Any
 
@@ -107,3 +108,13 @@ def value(answer: bytes) -> Any:
     assert answer[0] == Status.OK, Status(answer[0])
     [result] = decode_results(answer[1:])
     return unwrap_result(result)
+
+
+def large_values() -> list[Any]:
+    numpy = pytest.importorskip("numpy")
+    pairs = [(str(number), [number]) for number in range(10_000)]
+    cyclic = collections.OrderedDict(pairs)
+    cyclic["self"] = [cyclic]  # type: ignore[list-item]
+    grid = numpy.arange(400_000).reshape(400, -1)
+    arrays = [grid, grid.astype(">f4"), grid > 7, grid.astype("U3"), grid[:, :1].copy().repeat(900), grid.T, grid[::2]]
+    return [collections.defaultdict(list, pairs), cyclic, collections.deque(pairs), *arrays]

@@ -38,13 +38,15 @@ class Desk:
         ("renamed_from", "rayraft.machine.former", "formerly"),
     ],
 )
-def test_an_alias_is_exported_and_pickles_as_the_original(alias: str, module: str, original: str) -> None:
+def test_public_function_alias_is_exported_and_pickles_under_the_original_name(
+    alias: str, module: str, original: str
+) -> None:
     assert {alias, original} <= {*rayraft.__all__}
     assert getattr(rayraft, alias) is getattr(rayraft, original)
     assert pickle.dumps(getattr(rayraft, alias), 0).startswith(f"c{module}\n{original}\n".encode())
 
 
-def test_the_lint_and_the_fingerprint_treat_an_alias_as_the_original(
+def test_using_an_api_alias_changes_neither_lint_warnings_nor_the_code_fingerprint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rayraft.machine.code.former_names.classes_by_former_name", {})

@@ -39,7 +39,7 @@ values = st.recursive(
 
 @QUICK
 @given(st.text(min_size=1), st.lists(values, max_size=3), st.dictionaries(st.text(), values, max_size=2))
-def test_a_call_arrives_as_it_was_made(method: str, args: list[Any], kwargs: dict[str, Any]) -> None:
+def test_call_encoding_round_trips_method_and_arguments(method: str, args: list[Any], kwargs: dict[str, Any]) -> None:
     call = decode_call(encode_call(method, tuple(args), kwargs))
     assert call == (method, tuple(args), kwargs)
     assert [type(arg) for arg in call.args] == [type(arg) for arg in args]
@@ -54,20 +54,20 @@ def test_a_call_arrives_as_it_was_made(method: str, args: list[Any], kwargs: dic
         *([], [1], [[1]], [2**64], [(1,)]),
     ],
 )
-def test_an_argument_keeps_its_value_and_type_however_it_travels(arg: Any) -> None:
+def test_encoded_argument_keeps_its_value_and_type(arg: Any) -> None:
     [item] = decode_calls(pack_calls([encode_call("put", (arg,), {})]))
     [arrived] = load_call(item).args
     assert (arrived, type(arrived)) == (arg, type(arg))
 
 
-def test_what_is_flat_travels_without_a_pickle() -> None:
+def test_flat_arguments_are_encoded_as_msgpack_without_pickle() -> None:
     items = {"a": b"1", "b": None}
     assert msgspec.msgpack.decode(encode_call("put_many", (items, ["x"]), {})) == ["put_many", items, ["x"]]
     assert isinstance(msgspec.msgpack.decode(encode_call("put_many", ({"a": [1]},), {})), bytes)
 
 
 @pytest.mark.parametrize("result", [{"a": 1}, [1, "b"], {"a": [1]}, [[1]]])
-def test_a_result_is_frozen_and_belongs_to_its_caller(result: Any) -> None:
+def test_frozen_result_is_isolated_from_later_mutation(result: Any) -> None:
     before = copy.deepcopy(result)
     frozen = freeze_result(result)
     result.clear()
@@ -75,7 +75,7 @@ def test_a_result_is_frozen_and_belongs_to_its_caller(result: Any) -> None:
     assert unwrap_result(frozen) == before
 
 
-def test_a_call_of_an_older_log_is_still_understood() -> None:
+def test_call_in_the_older_pickle_format_still_decodes() -> None:
     """There, each call is a pickle of its own in a list of bytes."""
     older = msgspec.msgpack.encode([pickle.dumps(("put", ("key", 1), {}))])
     assert [load_call(item) for item in decode_calls(older)] == [("put", ("key", 1), {})]
@@ -83,13 +83,13 @@ def test_a_call_of_an_older_log_is_still_understood() -> None:
 
 @QUICK
 @given(st.lists(values))
-def test_results_arrive_in_order_and_as_they_were(results: list[Any]) -> None:
+def test_result_encoding_round_trips_in_order(results: list[Any]) -> None:
     assert [
         unwrap_result(item) for item in decode_results(encode_results([freeze_result(item) for item in results]))
     ] == results
 
 
-def test_flat_results_travel_without_a_pickle_and_older_ones_are_still_understood() -> None:
+def test_flat_results_use_msgpack_and_older_pickled_results_still_decode() -> None:
     """A session keeps its results, and an older version may have written them."""
     results = [None, 7, {"a": b"1"}, ["b", 1.5]]
     assert msgspec.msgpack.decode(encode_results(results)) == decode_results(encode_results(results)) == results
@@ -97,21 +97,21 @@ def test_flat_results_travel_without_a_pickle_and_older_ones_are_still_understoo
     assert decode_results(encode_results([2**70, "\ud800"])) == [2**70, "\ud800"]
 
 
-def test_an_argument_that_can_not_travel_is_named_before_anything_is_sent() -> None:
+def test_unserializable_argument_raises_an_error_that_names_it() -> None:
     with pytest.raises(BadCall, match=r"argument 2 \(a lock\) of put\(\) cannot be serialized"):
         encode_call("put", ("key", threading.Lock()), {})
     with pytest.raises(BadCall, match=r"argument value \(a lock\) of put\(\) cannot be serialized"):
         encode_call("put", ("key",), {"value": threading.Lock()})
 
 
-def test_functions_and_classes_of_the_callers_main_module_travel_by_value() -> None:
+def test_functions_and_classes_from_main_are_pickled_by_value() -> None:
     scope: dict[str, Any] = {"__name__": "__main__"}
     exec("class Point:\n    x = 3\n\ndouble = lambda n: 2 * n", scope)
     point, double = decode_call(encode_call("put", (scope["Point"](), scope["double"]), {})).args
     assert (point.x, double(2)) == (3, 4)
 
 
-def test_each_caller_gets_an_exception_of_its_own() -> None:
+def test_stored_exception_is_deserialized_into_a_new_instance_for_each_caller() -> None:
     raised = Raised.of(ValueError("no"))
     assert raised.error() is not raised.error()
     again = pickle.loads(pickle.dumps(raised))
@@ -119,7 +119,7 @@ def test_each_caller_gets_an_exception_of_its_own() -> None:
         unwrap_result(again)
 
 
-def test_an_exception_leaves_its_trace_and_so_the_nodes_variables_behind() -> None:
+def test_serialized_exception_drops_its_traceback() -> None:
     with pytest.raises(ValueError, match="no") as caught:
         raise ValueError("no")
     assert caught.value.__traceback__ is not None

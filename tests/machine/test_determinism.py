@@ -117,7 +117,7 @@ SOURCES = [
 ]
 
 
-def test_the_two_processes_differ_in_all_that_a_command_must_not_depend_on() -> None:
+def test_replay_in_two_processes_exposes_each_source_of_nondeterminism() -> None:
     calls = [WORDS, *(call for source in SOURCES for call in (source, ("forget", ())))]
     founding, evidence = cloudpickle.dumps((Gallery, (), {})), Evidence(b"", log_of(calls))
     states = determinism._replay_twice(determinism.ReplayWork(sys.path, founding, evidence, (0, len(calls), 1)), 60.0)
@@ -125,7 +125,7 @@ def test_the_two_processes_differ_in_all_that_a_command_must_not_depend_on() -> 
     assert differing == [name for name, _ in SOURCES]
 
 
-def test_the_first_call_that_is_not_deterministic_is_named() -> None:
+def test_determinism_check_names_the_first_nondeterministic_call() -> None:
     """Its class is that of a script, and queries count as calls."""
 
     class Local(Gallery):
@@ -142,7 +142,7 @@ class Born(Gallery):
         self.secret = random.random()
 
 
-def test_an_object_that_is_made_differently_is_not_blamed_on_a_call() -> None:
+def test_nondeterministic_constructor_is_reported_instead_of_a_call() -> None:
     calls: list[Any] = [("keep", (number,)) for number in range(100)]
     with pytest.raises(
         StateDiverged, match=r"^Born.__init__ is not deterministic: two processes that constructed the object"
@@ -150,19 +150,19 @@ def test_an_object_that_is_made_differently_is_not_blamed_on_a_call() -> None:
         check_determinism(Born, calls)
 
 
-def test_a_node_that_looks_for_the_command_is_told_that_it_is_none() -> None:
+def test_divergence_search_reports_a_nondeterministic_constructor() -> None:
     found = find_first_divergence(cloudpickle.dumps((Born, (), {})), Evidence(b"", log_of([("keep", (1,))])))
     assert str(found) == "__init__ is not deterministic: running it twice produces different states"
 
 
-def test_a_deterministic_object_passes_whatever_it_is_made_of() -> None:
+def test_deterministic_class_passes_the_check_despite_sets_and_exceptions() -> None:
     calls: list[Any] = [("keep", (number,)) for number in range(50)]
     check_determinism(Gallery, [*calls, WORDS, ("fail", ()), ("keep", ({"a", "b"},))], kwargs={"start": 5})
     check_determinism(Gallery, [], args=(5,))
 
 
 @pytest.mark.usefixtures("agreeing")
-def test_the_callers_limit_of_recursion_stays_as_it_is() -> None:
+def test_determinism_check_preserves_the_callers_recursion_limit() -> None:
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(limit + 777)
     try:
@@ -173,7 +173,7 @@ def test_the_callers_limit_of_recursion_stays_as_it_is() -> None:
 
 
 @pytest.mark.usefixtures("agreeing")
-def test_an_object_that_its_snapshot_does_not_give_back_is_found() -> None:
+def test_determinism_check_detects_a_lossy_snapshot_round_trip() -> None:
     with pytest.raises(StateDiverged, match="__getstate__"):
         check_determinism(Half, [("keep", (1,)), ("keep", (2,))])
 
@@ -186,7 +186,7 @@ class Half(Gallery):
         self.seen = self.seen[:1]
 
 
-def test_what_is_no_command_or_query_is_refused() -> None:
+def test_determinism_check_rejects_an_unknown_method() -> None:
     with pytest.raises(BadCall, match="no_such_thing"):
         check_determinism(Gallery, [("no_such_thing", ())])
 
@@ -210,7 +210,7 @@ def test_what_is_no_command_or_query_is_refused() -> None:
         ([(7, ())], "no command or query 7: use "),
     ],
 )
-def test_a_call_that_is_written_otherwise_is_refused_with_the_form_that_is_right(calls: Any, right: str) -> None:
+def test_malformed_call_is_rejected_with_the_correct_form_suggested(calls: Any, right: str) -> None:
     with pytest.raises(BadCall, match=right):
         check_determinism(Gallery, calls)
 
@@ -224,14 +224,14 @@ class Nosy(Gallery):
 
 
 @pytest.mark.usefixtures("agreeing")
-def test_a_query_that_changes_the_object_is_named() -> None:
+def test_determinism_check_reports_a_query_that_mutates_the_object() -> None:
     calls: list[Any] = [("count", ()), ("look", (1,)), ("keep", (1,)), ("count", ()), ("look", (2,))]
     check_determinism(Nosy, calls)
     with pytest.raises(StateDiverged, match=r"the query look\(1\) changed the object \(seen\)"):
         check_determinism(Nosy, [*calls, ("look", (1,))])
 
 
-def test_a_process_that_dies_or_hangs_ends_the_search() -> None:
+def test_divergence_search_raises_if_a_replay_process_dies_or_times_out() -> None:
     with pytest.raises(CommandFailed, match="status"):
         check_determinism(Gallery, [("die", ())])
     machine = cloudpickle.dumps((Gallery, (), {}))
@@ -252,7 +252,7 @@ def log_of(calls: list[tuple[str, tuple[Any, ...]]]) -> list[Entry]:
     ]
 
 
-def test_the_one_command_among_many_is_found_in_passes() -> None:
+def test_divergence_search_finds_one_nondeterministic_command_among_many() -> None:
     calls: list[tuple[str, tuple[Any, ...]]] = [("keep", (number,)) for number in range(2000)]
     calls[1499] = ("token", ())
     found = find_first_divergence(cloudpickle.dumps((Gallery, (), {})), Evidence(b"", log_of(calls)))
@@ -260,7 +260,7 @@ def test_the_one_command_among_many_is_found_in_passes() -> None:
     assert (found.step, found.index, found.call) == (1500, 1501, "token()")
 
 
-def test_it_is_found_wherever_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_divergence_search_finds_the_command_at_any_log_position(monkeypatch: pytest.MonkeyPatch) -> None:
     log = log_of([("count", ())] * 2000)
 
     def replay(work: determinism.ReplayWork, timeout_s: float) -> list[tuple[ReplayedState, ...]]:
@@ -275,7 +275,7 @@ def test_it_is_found_wherever_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
         assert (found.step if found else 2001) == place
 
 
-def test_a_request_that_came_twice_counts_once() -> None:
+def test_divergence_search_counts_a_duplicate_request_once() -> None:
     log = log_of([("keep", (1,)), ("token", ())])
     again = [log[0], log[1], Entry(3, 1, EntryKind.COMMAND, log[1].data), Entry(4, 1, EntryKind.COMMAND, log[2].data)]
     found = find_first_divergence(cloudpickle.dumps((Gallery, (), {})), Evidence(b"", again))
@@ -283,6 +283,6 @@ def test_a_request_that_came_twice_counts_once() -> None:
     assert (found.step, found.index, found.call) == (2, 4, "token()")
 
 
-def test_entries_without_commands_take_no_processes() -> None:
+def test_divergence_search_skips_replay_for_a_log_without_commands() -> None:
     entries = [Entry(1, 1, EntryKind.NOOP), Entry(2, 1, EntryKind.DIGEST)]
     assert find_first_divergence(b"not even looked at", Evidence(b"", entries)) is None

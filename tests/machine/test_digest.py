@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import hashlib
 import os
 import pickle
@@ -21,7 +20,7 @@ from rayraft.machine import digest as digest_module
 from rayraft.machine.digest import digest_of
 from rayraft.machine.sealed import Sealed
 from tests.machine import gallery
-from tests.machine.support import QUICK
+from tests.machine.support import QUICK, large_values
 
 ROOT = Path(__file__).parents[2]
 
@@ -49,7 +48,7 @@ def check_equal_states_have_equal_digests(digest: Digest = digest_of) -> None:
 
 @QUICK
 @given(states, st.lists(st.builds(Sealed, st.binary() | atoms)))
-def test_the_fast_path_for_sealed_values_changes_no_digest(state: Any, sealed: list[Sealed]) -> None:
+def test_fast_path_for_opaque_values_does_not_change_the_digest(state: Any, sealed: list[Sealed]) -> None:
     whole = [state, sealed, dict(enumerate(sealed)), {*sealed}]
     fast = digest_of(whole)
     with pytest.MonkeyPatch.context() as patch:
@@ -57,12 +56,12 @@ def test_the_fast_path_for_sealed_values_changes_no_digest(state: Any, sealed: l
         assert digest_of(whole) == fast
 
 
-def test_the_hashed_bytes_are_those_that_logs_have_digests_of() -> None:
+def test_digest_input_format_matches_that_of_existing_logs() -> None:
     hashed = b"d2:s1:ab1:xi1f;orayraft.machine.sealed.Sealed:tuple1:b1:y" + b"NoneType:None;" * 3
     assert digest_of({"a": b"x", 31: Sealed(b"y")}) == hashlib.blake2b(hashed, digest_size=16).digest()
 
 
-def test_a_stand_in_replaces_a_sealed_value() -> None:
+def test_digest_applies_its_value_replacement_callback_to_pickled_values_too() -> None:
     assert digest_of([Sealed(b"y")], lambda _: 1) == digest_of([1])
 
 
@@ -76,12 +75,12 @@ def test_equal_states_have_equal_digests_however_they_were_built() -> None:
 
 @QUICK
 @given(states)
-def test_a_state_that_came_from_a_snapshot_hashes_as_the_one_that_was_saved(state: Any) -> None:
+def test_digest_is_unchanged_by_a_pickle_round_trip(state: Any) -> None:
     assert digest_of(pickle.loads(pickle.dumps(state))) == digest_of(state)
 
 
 @pytest.mark.parametrize("state", [gallery.family("ann", "bob", "cid"), gallery.ring(3), gallery.TextState("a", "b")])
-def test_objects_that_refer_to_each_other_hash_alike_after_a_snapshot(state: Any) -> None:
+def test_digest_of_cyclic_objects_is_unchanged_by_a_pickle_round_trip(state: Any) -> None:
     assert digest_of(pickle.loads(pickle.dumps(state))) == digest_of(state)
 
 
@@ -99,21 +98,11 @@ def lines_printed_by(source: str) -> list[str]:
     return program.stdout.splitlines()
 
 
-def test_every_process_finds_the_same_digests() -> None:
+def test_equal_states_have_the_same_digest_in_different_processes() -> None:
     states = [*map(gallery.describe, gallery.different()), "a replica"]
     elsewhere = lines_printed_by("from tests.machine import gallery; print(*gallery.all_digests(), sep='\\n')")
     found = zip(states, gallery.all_digests(), elsewhere, strict=True)
     assert [state for state, here, there in found if here != there] == []
-
-
-def large_values() -> list[Any]:
-    numpy = pytest.importorskip("numpy")
-    pairs = [(str(number), [number]) for number in range(10_000)]
-    cyclic = collections.OrderedDict(pairs)
-    cyclic["self"] = [cyclic]  # type: ignore[list-item]
-    grid = numpy.arange(400_000).reshape(400, -1)
-    arrays = [grid, grid.astype(">f4"), grid > 7, grid.astype("U3"), grid[:, :1].copy().repeat(900), grid.T, grid[::2]]
-    return [collections.defaultdict(list, pairs), cyclic, collections.deque(pairs), *arrays]
 
 
 def print_peak_allocations() -> None:
@@ -129,14 +118,14 @@ def print_peak_allocations() -> None:
             tracemalloc.stop()
 
 
-def test_large_values_are_hashed_in_place() -> None:
+def test_large_values_are_hashed_without_being_copied() -> None:
     pytest.importorskip("numpy")
     # In a new process, because tracemalloc also counts the allocations of threads that other tests have started.
     peaks = [*map(int, lines_printed_by(f"import {__name__} as tests; tests.print_peak_allocations()"))]
     assert max(peaks[:2]) < 100_000 < min(peaks[2:])
 
 
-def test_hashing_in_place_gives_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_streamed_and_buffered_hashing_of_large_values_give_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
     values = large_values()
     in_place = list(map(digest_of, values))
     monkeypatch.setattr("rayraft.machine.digest._STREAMING_THRESHOLD", 1 << 60)

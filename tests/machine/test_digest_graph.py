@@ -14,7 +14,7 @@ from rayraft.machine import digest, digest_graph
 from rayraft.machine.digest import digest_of
 from rayraft.machine.recursion import dumps
 from tests.machine import gallery
-from tests.machine.test_digest import large_values
+from tests.machine.support import large_values
 
 
 class Item:
@@ -88,12 +88,12 @@ def test_a_densely_linked_value_is_hashed_without_following_every_path(build: Ca
     assert digest_of(items) != before
 
 
-def test_the_position_in_a_list_of_equal_items_counts(always_graph_digest: None) -> None:
+def test_digest_tells_apart_references_to_different_nodes_of_a_uniform_linked_list(always_graph_digest: None) -> None:
     items = linked_list(200)
     assert digest_through_graph([items[0], items[70]]) != digest_through_graph([items[0], items[71]])
 
 
-def test_affordable_values_keep_the_digests_that_logs_contain() -> None:
+def test_small_object_graphs_keep_the_digests_stored_in_existing_logs() -> None:
     found = [digest_of(value).hex() for value in (clique(6), clique(6, set), diamonds(14), linked_list(60))]
     assert found == [
         "3379f7d8ffb50ed8b6d338b38043372e",
@@ -103,17 +103,17 @@ def test_affordable_values_keep_the_digests_that_logs_contain() -> None:
     ]
 
 
-def test_the_graph_digest_is_stable() -> None:
+def test_digest_of_a_densely_linked_object_graph_matches_its_recorded_value() -> None:
     assert digest_of(clique(14, set)).hex() == "6ab85f0aea45f328aa76487be798ed63"
 
 
-def test_the_graph_gives_the_same_tree_digest_as_the_walk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tree_digest_computed_from_the_graph_matches_direct_traversal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digest, "_MAX_REPEATED_COST", 1 << 60)
     for value in (*gallery.different(), *map(random_graph, range(200)), *large_values()[1:5], [[b"x" * 5000]] * 2):
         assert digest_through_graph(value) == digest_of([value])
 
 
-def test_the_graph_digest_distinguishes_states_but_not_identity(always_graph_digest: None) -> None:
+def test_object_graph_digest_depends_on_content_and_not_on_object_identity(always_graph_digest: None) -> None:
     for one, other in gallery.twins():
         assert digest_through_graph(one) == digest_through_graph(other)
     states = list(gallery.different())
@@ -123,7 +123,7 @@ def test_the_graph_digest_distinguishes_states_but_not_identity(always_graph_dig
         assert digest_through_graph(shared) == digest_through_graph(copies)
 
 
-def test_the_choice_of_digest_does_not_depend_on_set_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_choice_of_tree_or_graph_digest_does_not_depend_on_set_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digest_graph, "MAX_TREE_COST_PER_VALUE", 0)
     for seed in range(100):
         monkeypatch.setattr(digest_graph, "MAX_TREE_COST", 10 * seed)

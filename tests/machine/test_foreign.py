@@ -68,7 +68,7 @@ def call(machine: ObjectMachine, method: str, *args: Any) -> Any:
     return unwrap_result(decode_results(run(packet))[0])
 
 
-def test_what_it_is_kept_with_outlives_the_system() -> None:
+def test_value_containing_a_dead_external_handle_stays_readable() -> None:
     machine = ObjectMachine(Journal)
     call(machine, "note", {"remote": Remote(7), "port": 8000})
     assert call(machine, "all")[0]["remote"].ask() == 7
@@ -80,7 +80,7 @@ def test_what_it_is_kept_with_outlives_the_system() -> None:
         found["remote"].ask()
 
 
-def test_a_command_can_find_the_one_that_it_has_got() -> None:
+def test_stored_external_handles_support_equality_and_hashing() -> None:
     machine = ObjectMachine(Journal)
     call(machine, "note", Remote(1))
     call(machine, "note", Remote(2))
@@ -92,12 +92,12 @@ def test_a_command_can_find_the_one_that_it_has_got() -> None:
     assert again.ask() == 1  # code that has used it goes on to work
 
 
-def test_a_reference_is_refused_deep_inside_an_argument() -> None:
+def test_unstorable_reference_nested_in_an_argument_is_rejected() -> None:
     with pytest.raises(BadCall, match=r"argument 1 \(a dict\) of note\(\) cannot be stored: .* store the value"):
         encode_call("note", ({"deep": [Reference()]},), {})
 
 
-def test_a_handle_that_an_older_version_has_stored_stays_closed() -> None:
+def test_external_handle_stored_by_an_older_version_loads_as_a_placeholder() -> None:
     class Old:
         def __reduce__(self) -> Any:
             return MethodType(Remote._deserialization_helper.__func__, Remote), (b"7", False)  # type: ignore[attr-defined]

@@ -20,7 +20,7 @@ keys = st.text("ab\x00é\U0010ffff", max_size=4)
 values = st.integers(-3, 3) | st.none() | st.text("xy", max_size=2)
 
 
-class StoreStory(RuleBasedStateMachine):
+class KeyValueModel(RuleBasedStateMachine):
     store_class: type = KeyValue
 
     def __init__(self) -> None:
@@ -87,20 +87,20 @@ class StoreStory(RuleBasedStateMachine):
         assert ask(self.store, "count") == len(self.model)
 
 
-class DiskStoreStory(StoreStory):
+class DiskKeyValueModel(KeyValueModel):
     store_class = DiskKeyValue
 
 
-TestDiskStoreStory: Any = DiskStoreStory.TestCase
-TestDiskStoreStory.settings = settings(max_examples=15, stateful_step_count=20, deadline=None)
-TestStoreStory: Any = StoreStory.TestCase
-TestStoreStory.settings = settings(max_examples=30, stateful_step_count=20, deadline=None)
+TestDiskKeyValueModel: Any = DiskKeyValueModel.TestCase
+TestDiskKeyValueModel.settings = settings(max_examples=15, stateful_step_count=20, deadline=None)
+TestKeyValueModel: Any = KeyValueModel.TestCase
+TestKeyValueModel.settings = settings(max_examples=30, stateful_step_count=20, deadline=None)
 
 
 @for_both_stores
 @QUICK
 @given(st.one_of(st.integers(), st.binary(), st.none(), st.tuples(st.text())))
-def test_a_key_that_is_no_string_is_refused_and_changes_nothing(store_class: type, key: Any) -> None:
+def test_non_string_key_is_rejected_and_changes_nothing(store_class: type, key: Any) -> None:
     store = ObjectMachine(store_class)
     calls = (
         ("put", key, 1),
@@ -126,7 +126,7 @@ class Name(str):
 
 @pytest.mark.parametrize("key", [Colour.RED, Name("red one")])
 @for_both_stores
-def test_a_string_of_another_class_is_the_plain_string_wherever_a_key_is_taken(store_class: type, key: Any) -> None:
+def test_str_subclass_key_is_treated_as_a_plain_string(store_class: type, key: Any) -> None:
     store = store_class()
     store.put(key, 1)
     store.put_many({key: 2, "blue": 3})
@@ -167,7 +167,7 @@ def swaps(held: Any, expected: Any) -> bool:
     return swapped
 
 
-def test_values_that_compare_without_an_answer_are_equal_when_their_content_is() -> None:
+def test_compare_and_swap_compares_array_like_values_by_content() -> None:
     assert not swaps(Table(1, 2), None)
     assert not swaps(None, Table(1, 2))
     assert not swaps(Table(1, 2), Table(1, 3))
@@ -176,7 +176,7 @@ def test_values_that_compare_without_an_answer_are_equal_when_their_content_is()
     assert swaps([Table(1, 2)], [Table(1, 2)])
 
 
-def test_what_numpy_gives_can_be_compared_and_swapped() -> None:
+def test_compare_and_swap_supports_numpy_arrays_and_scalars() -> None:
     numpy = pytest.importorskip("numpy")
     array = numpy.arange(3)
     for expected in (None, 0, [0, 1, 2], numpy.ones(3), numpy.arange(4), array.astype(float)):
@@ -192,7 +192,7 @@ def test_what_numpy_gives_can_be_compared_and_swapped() -> None:
 
 
 @for_both_stores
-def test_a_scan_goes_on_page_by_page(store_class: type) -> None:
+def test_scan_paginates_from_a_start_key(store_class: type) -> None:
     store = ObjectMachine(store_class)
     run(store, "put_many", {"before": 0, **{f"item {number}": number for number in range(7)}, "later": 0})
     pages, last = [], None
@@ -203,12 +203,12 @@ def test_a_scan_goes_on_page_by_page(store_class: type) -> None:
 
 
 @for_both_stores
-def test_a_negative_limit_is_refused(store_class: type) -> None:
+def test_scan_with_a_negative_limit_raises_value_error(store_class: type) -> None:
     with pytest.raises(ValueError, match="limit"):
         ask(ObjectMachine(store_class), "scan", limit=-1)
 
 
 @for_both_stores
-def test_get_many_refuses_one_key_in_place_of_a_list(store_class: type) -> None:
+def test_get_many_rejects_a_single_key_instead_of_a_list(store_class: type) -> None:
     with pytest.raises(TypeError, match="use get for one key"):
         store_class().get_many("ab")

@@ -53,21 +53,21 @@ class WithoutEnd:
         self.holder = who
 
 
-def test_the_plain_class_can_be_tested_without_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_class_using_now_and_after_works_outside_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "time", None)  # other tests have made nodes in this process
     lease = Lease()
     assert lease.take("ann") == pytest.approx(time.time(), abs=60)
     assert lease.holder == "ann"
 
 
-def test_a_class_that_uses_them_is_deterministic() -> None:
+def test_class_using_now_and_after_passes_the_determinism_check() -> None:
     rayraft.check_determinism(Lease, [("take", ("ann",)), ("take", ("bob",))])
     assert APPLY_CONTEXT.time is None  # this process is in no group
     with pytest.raises(StateDiverged, match="call 1 of 1"):
         rayraft.check_determinism(Hasty, [("take", ("ann",))])
 
 
-def test_nothing_is_ordered_before_the_group_is_founded() -> None:
+def test_scheduling_a_timer_in_the_constructor_is_rejected() -> None:
     assert ObjectMachine(Lease)._object.begun == 0
     with pytest.raises(BadCall, match="not from a query or __init__"):
         ObjectMachine(OrdersTooEarly)
@@ -82,12 +82,14 @@ def test_nothing_is_ordered_before_the_group_is_founded() -> None:
         (1, print, "a bound method of the object"),
     ],
 )
-def test_a_slip_is_explained(seconds: float, method: object, problem: str) -> None:
+def test_invalid_timer_delay_or_callback_raises_with_an_explanation(
+    seconds: float, method: object, problem: str
+) -> None:
     with pytest.raises(BadCall, match=problem):
         rayraft.after(seconds, method)  # type: ignore[arg-type]
 
 
-def test_an_upgrade_keeps_the_methods_that_are_still_to_be_called(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_that_removes_a_method_with_pending_timers_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "time", 5_000)  # as on a node
     machine = ObjectMachine(Lease)
     machine.apply(pack_calls([encode_call("take", ("ann",), {})]))

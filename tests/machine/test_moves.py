@@ -145,7 +145,7 @@ def test_a_reshard_can_be_interrupted_at_every_step(cls: type, then: str) -> Non
 
 
 @for_both_mails
-def test_two_operators_drive_the_same_moves(cls: type) -> None:
+def test_two_concurrent_reshards_to_the_same_size_lose_no_rows(cls: type) -> None:
     for lead in range(8):
         shards = filled(cls)
         first, second = shards.steps(3), shards.steps(3)
@@ -158,7 +158,7 @@ def test_two_operators_drive_the_same_moves(cls: type) -> None:
 
 
 @for_both_mails
-def test_rows_written_during_a_reshard_follow_their_own_key(cls: type) -> None:
+def test_rows_written_during_a_reshard_end_up_in_the_shard_that_owns_their_key(cls: type) -> None:
     shards, written = filled(cls), []
 
     def write() -> None:
@@ -174,7 +174,7 @@ def test_rows_written_during_a_reshard_follow_their_own_key(cls: type) -> None:
 
 
 @for_both_mails
-def test_a_rollback_during_a_reshard_keeps_the_index_exact(cls: type) -> None:
+def test_command_rolled_back_during_a_reshard_does_not_lose_or_duplicate_rows(cls: type) -> None:
     shards = filled(cls)
 
     def fail() -> None:
@@ -186,7 +186,7 @@ def test_a_rollback_during_a_reshard_keeps_the_index_exact(cls: type) -> None:
     assert_conserved(shards)
 
 
-def test_values_that_do_not_unpickle_move_as_they_are() -> None:
+def test_rows_that_cannot_be_unpickled_still_move_between_shards() -> None:
     shards = filled(MailOnDisk)
     for user in USERS:
         shards.call("put_unreadable", user)
@@ -195,7 +195,7 @@ def test_values_that_do_not_unpickle_move_as_they_are() -> None:
     assert all((user, "error") in shards.owner(user)._object.rows for user in USERS)
 
 
-def test_values_keep_their_classes_in_shards_that_number_them_differently() -> None:
+def test_moved_values_keep_their_classes_even_if_shards_use_different_class_ids() -> None:
     shards = Shards(MailOnDisk, 2)
     kinds = {user: (Letter, Parcel)[:: 1 if shards.owner(user) is shards.machines[0] else -1] for user in USERS}
     for user, (first, second) in kinds.items():
@@ -209,7 +209,9 @@ def test_values_keep_their_classes_in_shards_that_number_them_differently() -> N
 
 
 @for_both_mails
-def test_a_large_tenant_moves_in_small_commands(cls: type, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reshard_splits_the_rows_of_one_large_shard_key_into_size_limited_commands(
+    cls: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(transfer, "PAGE_BYTES", 2_000)
     monkeypatch.setattr(transfer, "FRAGMENT_BYTES", 5_000)
     shards, values = Shards(cls), {("a", number): bytes([number]) * 30 * number**2 for number in range(30)}
@@ -223,7 +225,7 @@ def test_a_large_tenant_moves_in_small_commands(cls: type, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("value", [threading.Lock(), UnreadableError("a", "b")], ids=["pickling", "unpickling"])
-def test_a_failed_move_leaves_every_row_served_and_can_be_undone(value: Any) -> None:
+def test_failed_reshard_loses_no_rows_and_can_be_reverted(value: Any) -> None:
     shards = filled(Mail)
     shards.machines[0]._object.rows["a"] = value
     with pytest.raises(BadCall, match=r"Mail.rows\['a'\] cannot move|cannot be loaded in their new shard"):
@@ -235,7 +237,7 @@ def test_a_failed_move_leaves_every_row_served_and_can_be_undone(value: Any) -> 
 
 
 @for_both_mails
-def test_the_source_keeps_its_rows_if_the_target_lacks_one(cls: type, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_source_shard_keeps_its_rows_if_the_target_is_missing_one(cls: type, monkeypatch: pytest.MonkeyPatch) -> None:
     def store_all_but_one(obj: Any, services: Any, page: pages.Page) -> None:
         pages.store_page(obj, services, page)
         for key in [key for name, keys in page.row_keys() if name == "rows" for key in keys][:1]:
@@ -249,7 +251,7 @@ def test_the_source_keeps_its_rows_if_the_target_lacks_one(cls: type, monkeypatc
 
 
 @for_both_mails
-def test_the_source_compares_the_receipt_with_what_it_has_now(cls: type) -> None:
+def test_move_is_retried_if_the_source_rows_change_after_the_copy(cls: type) -> None:
     shards = filled(cls)
     resume = pause_before(shards, DECIDE_MOVE)
     user, source = moving_user(shards), shards.machines[0]
@@ -260,7 +262,7 @@ def test_the_source_compares_the_receipt_with_what_it_has_now(cls: type) -> None
     assert shards.call("get", user, (user, "late")) == 1
 
 
-def test_an_index_that_misses_a_row_on_disk_stops_the_move(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reshard_fails_if_its_row_index_is_missing_a_row_stored_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     shards = filled(MailOnDisk)
     monkeypatch.setattr(RowIndex, "_on_write", lambda *_: None)
     resume = pause_before(shards, READ_PAGE)
@@ -283,7 +285,9 @@ def test_an_index_that_misses_a_row_on_disk_stops_the_move(monkeypatch: pytest.M
         (("see", "ann", "bob"), r"see for the key 'ann' wrote seen\['bob'\]"),
     ],
 )
-def test_a_stray_write_makes_reshard_refuse_before_anything_moves(cls: type, call: Any, row: str) -> None:
+def test_reshard_is_rejected_after_a_command_wrote_a_row_outside_its_own_shard_key(
+    cls: type, call: Any, row: str
+) -> None:
     shards = filled(cls)
     shards.call("put", "bob", "bob", [])
     shards.restart()
@@ -299,7 +303,7 @@ def test_a_stray_write_makes_reshard_refuse_before_anything_moves(cls: type, cal
 
 
 @for_both_mails
-def test_gathering_shards_keeps_a_stray_row_with_its_command_at_every_step(cls: type) -> None:
+def test_row_written_outside_its_commands_shard_key_stays_readable_while_shards_merge(cls: type) -> None:
     def read() -> None:
         assert shards.owner("a") is None or shards.call("get", "a", "b") == 1
 
@@ -309,7 +313,7 @@ def test_gathering_shards_keeps_a_stray_row_with_its_command_at_every_step(cls: 
     assert shards.machines[0]._object.rows["b"] == 1
 
 
-def test_a_stray_write_does_not_change_the_digest() -> None:
+def test_recording_that_a_command_wrote_outside_its_shard_key_does_not_change_the_digest() -> None:
     watched, unwatched = Shards(Mail), Shards(Mail)
     watched.call("put", "ann", "ann/7", 1)
     unwatched.machines[0]._object.rows["ann/7"] = 1
@@ -317,7 +321,7 @@ def test_a_stray_write_does_not_change_the_digest() -> None:
 
 
 @for_both_mails
-def test_deleting_or_reading_other_rows_is_not_a_stray_write(cls: type) -> None:
+def test_reading_or_deleting_rows_of_another_shard_key_does_not_block_a_reshard(cls: type) -> None:
     @rayraft.by_key("rows")
     class Cache(cls):
         @rayraft.command(key="user")
@@ -331,7 +335,7 @@ def test_deleting_or_reading_other_rows_is_not_a_stray_write(cls: type) -> None:
 
 
 @for_both_mails
-def test_a_stray_write_raises_during_a_reshard_only(cls: type) -> None:
+def test_command_that_writes_a_row_outside_its_shard_key_raises_only_during_a_reshard(cls: type) -> None:
     shards = filled(cls)
     resume = pause_before(shards, STORE_PAGE)
     stays, moves = staying_user(shards), moving_user(shards)
@@ -344,7 +348,7 @@ def test_a_stray_write_raises_during_a_reshard_only(cls: type) -> None:
 
 
 @for_both_mails
-def test_a_row_in_the_wrong_shard_is_named_and_never_dropped(cls: type) -> None:
+def test_reshard_rejects_and_names_a_row_that_is_in_the_wrong_shard(cls: type) -> None:
     shards = filled(cls, 2)
     with shards.machines[1].rows.writable():
         shards.machines[1]._object.rows["d"] = "written by an older version"
@@ -353,7 +357,7 @@ def test_a_row_in_the_wrong_shard_is_named_and_never_dropped(cls: type) -> None:
             shards.reshard(shard_count)
 
 
-def test_an_upgrade_that_converts_the_rows_lifts_the_refusal() -> None:
+def test_reshard_succeeds_after_a_migration_gives_rows_the_correct_shard_key() -> None:
     class Tagged(Mail):
         @classmethod
         def __rayraft_migrate__(cls, old: Mail) -> Tagged:
@@ -371,7 +375,7 @@ def test_an_upgrade_that_converts_the_rows_lifts_the_refusal() -> None:
 
 
 @for_both_mails
-def test_initial_rows_of_new_shards_give_way(cls: type) -> None:
+def test_moved_rows_replace_the_constructor_rows_of_a_new_shard(cls: type) -> None:
     class Seeded(cls):
         def __init__(self) -> None:
             super().__init__()
@@ -388,7 +392,7 @@ def test_initial_rows_of_new_shards_give_way(cls: type) -> None:
 # --- other features ---------------------------------------------------------------------------------------------------
 
 
-def test_an_upgrade_waits_for_the_move_and_a_move_for_the_upgrade() -> None:
+def test_class_upgrade_and_reshard_are_each_rejected_while_the_other_is_in_progress() -> None:
     class Next(Mail):
         def helper(self) -> None: ...
 
@@ -427,7 +431,9 @@ def test_rows_move_between_a_dict_and_a_disk_dict() -> None:
 @for_both_stores
 @pytest.mark.parametrize("step", [READ_PAGE, DECIDE_MOVE, END_RECEIVING])
 @pytest.mark.parametrize("is_aborted", [False, True])
-def test_a_key_that_expires_during_its_move_expires_once(store_class: type, step: str, is_aborted: bool) -> None:
+def test_key_whose_ttl_ends_while_it_moves_between_shards_expires_exactly_once(
+    store_class: type, step: str, is_aborted: bool
+) -> None:
     def fire_timers() -> None:
         for machine in shards.machines:
             for number in machine.services.timers.due_timer_ids(10_000):
@@ -447,7 +453,9 @@ def test_a_key_that_expires_during_its_move_expires_once(store_class: type, step
 
 
 @for_both_stores
-def test_an_oversized_move_of_an_older_version_is_finished(store_class: type, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_move_begun_by_an_older_version_completes_in_chunks(
+    store_class: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(transfer, "FRAGMENT_BYTES", 5_000)
     shards = Shards(store_class)
     shards.call("put", "a", bytes(20_000))
@@ -464,7 +472,7 @@ def test_an_oversized_move_of_an_older_version_is_finished(store_class: type, mo
 
 
 @for_both_stores
-def test_a_transaction_with_a_scan_adds_keys_to_the_index(store_class: type) -> None:
+def test_key_written_during_a_reshard_by_a_transaction_with_a_scan_reaches_its_new_shard(store_class: type) -> None:
     shards = Shards(store_class)
     shards.call("version", "a")
     resume = pause_before(shards, BEGIN_SENDING)
@@ -474,7 +482,7 @@ def test_a_transaction_with_a_scan_adds_keys_to_the_index(store_class: type) -> 
     assert shards.call("get", "a") == 1
 
 
-def test_a_class_with_private_hooks_is_refused() -> None:
+def test_reshard_rejects_a_class_that_overrides_private_move_hooks() -> None:
     class Hooked(rayraft.KeyValue):
         def __rayraft_leave__(self, keys: Any) -> Any: ...
 
@@ -482,7 +490,7 @@ def test_a_class_with_private_hooks_is_refused() -> None:
         Shards(Hooked).reshard(2)
 
 
-def test_a_member_added_after_the_decision_is_not_deleted_with_the_move() -> None:
+def test_set_member_added_on_the_source_shard_is_not_deleted_with_the_moved_rows() -> None:
     shards = filled(MailOnDisk)
     resume = pause_before(shards, commands.DELETE_ROWS)
     source, member = shards.machines[0], moving_user(shards)

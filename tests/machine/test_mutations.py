@@ -19,8 +19,8 @@ from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
 
-def any_story_of_sessions() -> None:
-    run_machine(test_sessions.TableStory, examples=200, steps=30)
+def check_session_table_model() -> None:
+    run_machine(test_sessions.SessionTableModel, examples=2000, steps=30)
 
 
 def numbers_may_overtake(patch: pytest.MonkeyPatch) -> None:
@@ -64,17 +64,17 @@ def the_wrong_session_expires(patch: pytest.MonkeyPatch) -> None:
         the_wrong_session_expires,
     ],
 )
-def test_the_story_of_sessions_catches(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_model_detects_a_planted_bug(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    caught_by(any_story_of_sessions)
+    caught_by(check_session_table_model)
 
 
-def test_a_session_that_lives_no_longer_for_being_used_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_ttl_test_detects_a_planted_bug_that_expires_sessions_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     more.a_session_expires_while_it_is_used(monkeypatch)
-    caught_by(test_sessions.test_a_session_that_was_idle_for_longer_than_its_time_to_live_is_gone)
+    caught_by(test_sessions.test_session_expires_when_idle_for_longer_than_its_ttl)
 
 
-def test_a_digest_of_another_form_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compatibility_check_detects_a_changed_session_digest_format(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise nodes that replay the log of an older version would take their states for wrong and stop serving."""
     form = "The same, told in another way"
     monkeypatch.setattr(SessionTable, "digest", lambda self: form.encode() + bytes(self.dump()))
@@ -129,15 +129,17 @@ def times_to_live_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
         times_to_live_left_out_of_the_snapshot,
     ],
 )
-def test_the_story_of_the_logs_clock_catches(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_expiry_check_detects_a_planted_bug(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     caught_by(lambda: test_replicated.check_sessions_expire_by_the_clock_of_the_log(monkeypatch))
 
 
 @pytest.mark.parametrize("plant", [known.snapshot_without_sessions, replies_left_out_of_the_snapshot])
-def test_the_story_of_a_snapshot_catches(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_check_detects_missing_sessions_or_cached_replies(
+    plant: Plant, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
-    caught_by(test_replicated.test_a_replica_that_starts_from_a_snapshot_still_applies_once)
+    caught_by(test_replicated.test_replica_restored_from_a_snapshot_still_deduplicates_requests)
 
 
 def a_set_is_hashed_by_its_size(patch: pytest.MonkeyPatch) -> None:
@@ -149,7 +151,7 @@ def attributes_are_not_hashed(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("plant", [a_set_is_hashed_by_its_size, attributes_are_not_hashed])
-def test_the_gallery_of_different_states_catches(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digest_collision_check_detects_a_planted_bug(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     caught_by(test_digest.check_different_states_have_different_digests)
 
@@ -162,22 +164,26 @@ def a_set_is_hashed_in_its_own_order(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(digest, "_hash_set", in_order)
 
 
-def test_the_gallery_of_equal_states_catches_a_set_in_its_own_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digest_equality_check_detects_order_dependent_set_hashing(monkeypatch: pytest.MonkeyPatch) -> None:
     a_set_is_hashed_in_its_own_order(monkeypatch)
     caught_by(test_digest.check_equal_states_have_equal_digests)
 
 
-def test_results_that_are_not_frozen_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_result_isolation_check_detects_results_that_are_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(objects, "freeze_result", lambda result: result)
-    caught_by(test_objects.test_a_result_is_what_it_was_when_its_command_returned)
+    caught_by(test_objects.test_command_result_is_a_copy_taken_when_the_command_returns)
 
 
-def test_a_roll_back_on_the_same_object_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rollback_test_detects_a_planted_bug_that_keeps_attributes_added_by_the_command(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(objects.ObjectMachine, "_replace_object", lambda self, state: vars(self._object).update(state))
     caught_by(lambda: test_objects.test_rolling_back_removes_attributes_that_the_command_made(test_objects.Drafts))
 
 
-def test_methods_that_stay_bound_to_the_object_before_a_roll_back_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rollback_test_detects_a_planted_bug_that_leaves_methods_bound_to_the_old_object(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     bind = objects.ObjectMachine._bind_methods
 
     def anew(self: objects.ObjectMachine) -> None:
@@ -188,10 +194,12 @@ def test_methods_that_stay_bound_to_the_object_before_a_roll_back_are_caught(mon
     caught_by(test_objects.check_commands_behind_a_roll_back_count)
 
 
-def test_exceptions_that_are_not_tried_before_they_are_sent_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unpicklable_exception_test_detects_a_planted_bug_that_skips_the_unpickle_check(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def untried(error: BaseException) -> calls.Raised:
         return calls.Raised(pickle.dumps(error))
 
     monkeypatch.setattr(calls.Raised, "of", untried)
     with pytest.raises(Unreadable):
-        test_objects.test_an_exception_that_can_not_travel_is_described_and_spoils_no_neighbour("NeedsTwo")
+        test_objects.test_unpicklable_exception_is_wrapped_and_does_not_affect_other_calls("NeedsTwo")

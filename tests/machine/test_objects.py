@@ -63,14 +63,14 @@ def test_commands_change_the_object_and_queries_read_it() -> None:
     assert ask(machine, "all") == {"bank": 5, "ann": 3}
 
 
-def test_only_marked_methods_can_be_called_and_only_as_what_they_are() -> None:
+def test_calling_an_undecorated_method_or_mixing_up_command_and_query_is_rejected() -> None:
     machine = ObjectMachine(Ledger)
     for call, name in ((run, "helper"), (run, "all"), (ask, "deposit"), (run, "__init__"), (run, "nonsense")):
         with pytest.raises(BadCall, match=name):
             call(machine, name)
 
 
-def test_wrong_arguments_are_the_callers_error() -> None:
+def test_wrong_arguments_raise_type_error_in_the_caller() -> None:
     with pytest.raises(TypeError, match="amount"):
         run(ObjectMachine(Ledger), "deposit", "ann")
 
@@ -78,7 +78,9 @@ def test_wrong_arguments_are_the_callers_error() -> None:
 @pytest.mark.parametrize(
     "item", [b"nonsense", b"", pickle.dumps(3), [], [1], [["deposit"]], {"deposit": 1}, None, ["deposit", "ann", "ten"]]
 )
-def test_what_is_no_call_is_an_error_of_that_call_alone(item: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_malformed_call_fails_without_affecting_the_rest_of_its_batch(
+    item: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "leader_validated_calls", False)  # other tests have made nodes in this process
     machine, broken_call = ObjectMachine(Ledger), msgspec.msgpack.encode(item)
     broken, sound = decode_results(machine.apply(pack_calls([broken_call, encode_call("deposit", ("ann", 1), {})])))
@@ -87,7 +89,7 @@ def test_what_is_no_call_is_an_error_of_that_call_alone(item: Any, monkeypatch: 
         unwrap_result(broken)
 
 
-def test_marked_methods_are_inherited_and_so_are_the_marks_of_overridden_ones() -> None:
+def test_command_and_query_decorators_are_inherited_by_overrides() -> None:
     class Strict(Ledger):
         def deposit(self, who: str, amount: int) -> int:
             return super().deposit(who, abs(amount))
@@ -110,7 +112,7 @@ def test_marked_methods_are_inherited_and_so_are_the_marks_of_overridden_ones() 
     assert ask(machine, "helper") == {"bank": 0, "ann": 3}, "what it had changed was rolled back"
 
 
-def test_properties_and_class_methods_do_not_stand_in_the_way() -> None:
+def test_class_with_properties_and_class_or_static_queries_is_accepted() -> None:
     class Shape:
         sides = 4
 
@@ -168,7 +170,7 @@ def refusal_of(cls: Any) -> str:
     return str(caught.value)
 
 
-def test_a_class_without_a_command_or_an_object_in_its_place_is_refused() -> None:
+def test_state_machine_rejects_a_class_with_no_commands_or_an_instance_passed_as_a_class() -> None:
     class Mute:
         @query
         def look(self) -> None: ...
@@ -178,12 +180,12 @@ def test_a_class_without_a_command_or_an_object_in_its_place_is_refused() -> Non
 
 
 @pytest.mark.parametrize("base", [dict, list, set, str, int, bytes, deque])
-def test_a_class_that_is_a_container_is_refused(base: type) -> None:
+def test_subclass_of_a_builtin_container_is_rejected(base: type) -> None:
     cls = type("Mine", (base,), {"touch": command(lambda self: None)})
     assert cls.__base__.__name__ in refusal_of(cls)
 
 
-def test_a_method_that_waits_or_yields_is_refused() -> None:
+def test_async_or_generator_command_is_rejected() -> None:
     class Waits:
         @command
         async def later(self) -> None: ...
@@ -203,11 +205,11 @@ def test_a_method_that_waits_or_yields_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", [*sorted(RESERVED_METHOD_NAMES), "_private", "__call__"])
-def test_names_that_a_handle_uses_itself_are_refused(name: str) -> None:
+def test_reserved_or_private_command_name_is_rejected(name: str) -> None:
     assert "handles reserve that name" in refusal_of(type("Taken", (), {name: command(lambda self: None)}))
 
 
-def test_every_public_name_of_handles_and_batches_is_reserved() -> None:
+def test_reserved_method_names_are_exactly_the_public_attributes_of_handle_and_batch() -> None:
     public = {name for cls in (rayraft.Handle, rayraft.Batch) for name in dir(cls) if not name.startswith("_")}
     assert public == RESERVED_METHOD_NAMES
 
@@ -273,13 +275,13 @@ FAILURES["NeedsTwo"] = lambda: NeedsTwo(1, 2)
 
 
 @pytest.mark.parametrize("kind", ["KeyError", "StopIteration", "RecursionError"])
-def test_an_ordinary_exception_reaches_its_caller_as_it_is(kind: str) -> None:
+def test_exception_raised_by_a_command_reaches_the_caller_with_its_original_type(kind: str) -> None:
     with pytest.raises(type(FAILURES[kind]())):
         run(ObjectMachine(Raiser), "fail", kind)
 
 
 @pytest.mark.parametrize("kind", ["SystemExit", "KeyboardInterrupt", "GeneratorExit"])
-def test_what_ends_a_process_does_not_end_the_node_but_reaches_the_caller(kind: str) -> None:
+def test_system_exit_in_a_command_reaches_the_caller_and_spares_the_node(kind: str) -> None:
     machine = ObjectMachine(Raiser)
     with pytest.raises(type(FAILURES[kind]())):
         run(machine, "fail", kind)
@@ -287,7 +289,7 @@ def test_what_ends_a_process_does_not_end_the_node_but_reaches_the_caller(kind: 
 
 
 @pytest.mark.parametrize("kind", ["NeedsTwo", "HoldsALock", "Unspeakable", "ExitsWhenPickled", "TurnsIntoText"])
-def test_an_exception_that_can_not_travel_is_described_and_spoils_no_neighbour(kind: str) -> None:
+def test_unpicklable_exception_is_wrapped_and_does_not_affect_other_calls(kind: str) -> None:
     machine = ObjectMachine(Raiser)
     results = decode_results(
         machine.apply(pack_calls([encode_call("fail", (name,), {}) for name in (kind, "KeyError")]))
@@ -300,7 +302,7 @@ def test_an_exception_that_can_not_travel_is_described_and_spoils_no_neighbour(k
 
 
 @pytest.mark.parametrize("kind", ["generator", "lock"])
-def test_a_result_that_can_not_travel_is_an_error_and_the_machine_goes_on(kind: str) -> None:
+def test_unpicklable_result_raises_and_the_state_machine_keeps_working(kind: str) -> None:
     machine = ObjectMachine(Raiser)
     with pytest.raises(TypeError, match=kind):
         run(machine, "give", kind)
@@ -318,11 +320,11 @@ def check_commands_behind_a_roll_back_count() -> None:
     assert ask(machine, "all") == {"bank": 0, "ann": 3, "cid": 7}
 
 
-def test_commands_behind_a_roll_back_in_the_same_packet_count() -> None:
+def test_commands_after_a_rollback_in_the_same_batch_take_effect() -> None:
     check_commands_behind_a_roll_back_count()
 
 
-def test_what_a_failing_command_changed_stays_unless_it_is_atomic() -> None:
+def test_failed_command_keeps_its_changes_unless_it_is_atomic() -> None:
     machine = ObjectMachine(Ledger, (5,))
     with pytest.raises(KeyError):
         run(machine, "careless_move", "nobody", "ann", 7)
@@ -381,7 +383,7 @@ def test_rolling_back_removes_attributes_that_the_command_made(cls: type) -> Non
 # --- what leaves the machine is a copy --------------------------------------------------------------------------------
 
 
-def test_a_result_is_what_it_was_when_its_command_returned() -> None:
+def test_command_result_is_a_copy_taken_when_the_command_returns() -> None:
     class Grows:
         def __init__(self) -> None:
             self.items: list[int] = []
@@ -473,7 +475,7 @@ class TakesArguments(Plain):
     ("cls", "args"),
     [(Plain, ()), (Slotted, ()), (SlottedChild, ()), (WithLock, ()), (WithFalseState, ()), (TakesArguments, (3,))],
 )
-def test_a_snapshot_brings_back_the_object_and_its_methods(cls: type, args: tuple[Any, ...]) -> None:
+def test_snapshot_restores_the_object_and_its_methods(cls: type, args: tuple[Any, ...]) -> None:
     machine = ObjectMachine(cls, args)
     assert [run(machine, "bump"), run(machine, "bump")] == [1, 2]
     other = restored(cls, saved(machine), *args)
@@ -482,7 +484,7 @@ def test_a_snapshot_brings_back_the_object_and_its_methods(cls: type, args: tupl
     assert other.digest() == machine.digest()
 
 
-def test_a_class_without_any_state_can_be_saved() -> None:
+def test_object_with_no_attributes_can_be_snapshotted_and_restored() -> None:
     class Empty:
         __slots__ = ()
 
@@ -521,7 +523,7 @@ def notes_of(result: Any) -> str:
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="exceptions have no notes")
-def test_an_exception_says_where_it_was_raised() -> None:
+def test_exception_carries_the_remote_traceback_as_a_note() -> None:
     machine = ObjectMachine(Deep)
     calls = [("dig", (0,)), ("nonsense", ()), ("dig", (100,))]
     answer = machine.apply(pack_calls([encode_call(name, args, {}) for name, args in calls]))
@@ -534,7 +536,7 @@ def test_an_exception_says_where_it_was_raised() -> None:
     assert "in look" in notes_of(seen)
 
 
-def test_only_the_last_packet_and_the_first_that_have_raised_say_where() -> None:
+def test_tracebacks_are_kept_only_for_the_first_errors_of_the_latest_batch() -> None:
     machine = ObjectMachine(Deep)
     machine.apply(pack_calls([encode_call("dig", (0,), {})] * 100))
     machine.apply(pack_calls([encode_call("dig", (0,), {})]))
@@ -579,7 +581,7 @@ class Holder:
         (Secretive, None, r"the state of Secretive .*no lock"),
     ],
 )
-def test_what_can_not_be_pickled_is_named(cls: type, lock: Any, words: str) -> None:
+def test_unpicklable_state_error_names_the_offending_attribute(cls: type, lock: Any, words: str) -> None:
     machine = ObjectMachine(cls, (lock,))
     with pytest.raises(BadConfiguration, match=words):
         machine.check_picklable()
@@ -587,7 +589,7 @@ def test_what_can_not_be_pickled_is_named(cls: type, lock: Any, words: str) -> N
         saved(machine)
 
 
-def test_a_disk_that_fails_is_not_taken_for_a_state_that_can_not_be_pickled() -> None:
+def test_disk_error_during_save_is_not_reported_as_a_pickling_error() -> None:
     class Full(io.BytesIO):
         def write(self, data: Any) -> int:
             raise OSError("no space left on device")
@@ -596,7 +598,7 @@ def test_a_disk_that_fails_is_not_taken_for_a_state_that_can_not_be_pickled() ->
         ObjectMachine(Ledger).save(Full())
 
 
-def test_what_can_be_pickled_is_let_through() -> None:
+def test_picklable_state_passes_the_picklability_check() -> None:
     for machine in (ObjectMachine(Slotted, ("none",)), ObjectMachine(Ledger), ObjectMachine(Secretive, ("none",))):
         machine.check_picklable()
 
@@ -615,7 +617,9 @@ class Unloadable:
 
 @pytest.mark.parametrize("kind", [ModuleNotFoundError, ClassNotLoadable, SystemExit])
 @pytest.mark.parametrize("is_shard", [False, True])
-def test_a_query_with_an_unloadable_argument_fails_alone(kind: type[BaseException], is_shard: bool) -> None:
+def test_query_whose_argument_cannot_be_unpickled_fails_without_affecting_its_batch(
+    kind: type[BaseException], is_shard: bool
+) -> None:
     machine = ObjectMachine(rayraft.KeyValue)
     run(machine, "put", "key", 1)
     if is_shard:

@@ -43,20 +43,20 @@ def a_log_with_some_work() -> tuple[Log, int]:
     return log, session
 
 
-def test_a_request_that_comes_twice_is_applied_once_and_answered_twice() -> None:
+def test_duplicate_request_is_applied_once_and_gets_the_cached_reply() -> None:
     log, session = a_log_with_some_work()
     again = log.send(session, 3, "note", "note 3")
     assert value(again) == 3
     assert notes(log) == ["note 1", "note 2", "note 3"]
 
 
-def test_a_retry_with_other_content_gets_the_answer_of_the_first() -> None:
+def test_retry_with_different_content_gets_the_original_reply() -> None:
     log, session = a_log_with_some_work()
     assert value(log.send(session, 3, "note", "forged")) == 3
     assert "forged" not in notes(log)
 
 
-def test_a_request_that_overtook_another_changes_nothing() -> None:
+def test_out_of_order_request_is_rejected_and_changes_nothing() -> None:
     log, session = a_log_with_some_work()
     assert log.send(session, 5, "note", "too early") == bytes([Status.OUT_OF_ORDER])
     assert notes(log) == ["note 1", "note 2", "note 3"]
@@ -68,14 +68,14 @@ def test_a_request_of_an_unknown_session_changes_nothing() -> None:
     assert len(notes(log)) == 3
 
 
-def test_sessions_opened_in_one_entry_are_different() -> None:
+def test_sessions_opened_in_one_entry_get_distinct_ids() -> None:
     log = Log(replicated())
     answers = [answer for _, answer in log.commit(*(encode_request(NEW_SESSION, 9, 0, []) for _ in range(3)))]
     assert len(set(answers)) == 3
     assert NEW_SESSION not in [int.from_bytes(answer[1:], "little") for answer in answers]
 
 
-def test_a_session_of_another_group_is_not_known() -> None:
+def test_session_id_from_another_group_is_rejected() -> None:
     """Session ids must differ between groups, even for the first client of each.
 
     Otherwise a process that has outlived a group of the same name could have its commands applied in place of another
@@ -91,18 +91,18 @@ def test_a_session_of_another_group_is_not_known() -> None:
     assert notes(new) == ["mine"]
 
 
-def test_an_opening_that_is_applied_twice_opens_two_sessions() -> None:
+def test_duplicate_open_session_request_opens_a_distinct_session() -> None:
     """A late copy must not bring back a session that has ended, or its old commands would be applied again."""
     log = Log(replicated())
     [(_, one)], [(_, other)] = log.commit(encode_open_session(7, 0)), log.commit(encode_open_session(7, 0))
     assert one != other
 
 
-def test_sessions_of_a_log_that_was_written_before_keep_their_ids() -> None:
+def test_session_ids_in_older_logs_are_unchanged() -> None:
     assert session_id(5, index=3, position=2) == 3 << 20 | 2
 
 
-def test_many_commands_travel_in_one_request_and_one_that_fails_does_not_stop_the_others() -> None:
+def test_failing_command_does_not_stop_the_others_in_its_request() -> None:
     log = Log(replicated())
     session = log.open_session()
     calls = [encode_call("note", ("a",), {}), encode_call("nonsense", (), {}), encode_call("note", ("b",), {})]
@@ -113,7 +113,7 @@ def test_many_commands_travel_in_one_request_and_one_that_fails_does_not_stop_th
         unwrap_result(second)
 
 
-def test_where_a_command_has_raised_is_told_once_and_kept_nowhere() -> None:
+def test_traceback_is_sent_once_and_excluded_from_replicated_state() -> None:
     """Nodes may have the code in different places, so states and snapshots must not contain the traceback."""
     here, elsewhere = Log(replicated(Raises)), Log(replicated(moved(Raises, "/elsewhere/raises.py")))
     session = here.open_session()
@@ -140,12 +140,12 @@ def moved(cls: type, path: str) -> type:
     return type(cls.__name__, (), {"go": command(function)})
 
 
-def test_what_is_no_command_is_passed_over() -> None:
+def test_noop_entry_produces_no_replies() -> None:
     machine = replicated()
     assert machine.apply(Entry(1, 1, EntryKind.NOOP)) == []
 
 
-def test_a_malformed_request_in_the_log_is_refused_on_every_node_alike() -> None:
+def test_malformed_request_in_the_log_fails_and_changes_nothing() -> None:
     log = Log(replicated())
     session = log.open_session()
     header = encode_request(session, 1, 0, [])[:24]
@@ -156,7 +156,7 @@ def test_a_malformed_request_in_the_log_is_refused_on_every_node_alike() -> None
     assert notes(log) == []
 
 
-def test_the_clock_of_the_log_never_goes_back() -> None:
+def test_state_machine_clock_never_goes_back_when_log_timestamps_are_out_of_order() -> None:
     log = Log(replicated())
     for time in (5, 3, 9, 1):
         log.commit(time=time)
@@ -218,7 +218,7 @@ def recursion_limit() -> Iterator[int]:
 
 
 @pytest.mark.usefixtures("recursion_limit")
-def test_commands_may_recurse_equally_deep_whatever_thread_applies_them_at_whatever_depth() -> None:
+def test_command_recursion_limit_is_independent_of_thread_and_stack_depth() -> None:
     """Otherwise one replica might raise RecursionError where another does not."""
     outcomes = [
         in_a_thread(outcome_of_recursions),
@@ -264,7 +264,7 @@ def check_sessions_expire_by_the_clock_of_the_log(patch: pytest.MonkeyPatch) -> 
     assert len({machine.digest() for machine in machines}) == 1
 
 
-def test_sessions_expire_by_the_clock_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_sessions_expire_according_to_the_timestamps_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     check_sessions_expire_by_the_clock_of_the_log(monkeypatch)
 
 
@@ -285,11 +285,11 @@ def check_a_snapshot_carries_the_sessions(log: Log, session: int) -> None:
     assert value(log.send(session, 4, "note", "note 4")) == 4
 
 
-def test_a_replica_that_starts_from_a_snapshot_still_applies_once() -> None:
+def test_replica_restored_from_a_snapshot_still_deduplicates_requests() -> None:
     check_a_snapshot_carries_the_sessions(*a_log_with_some_work())
 
 
-def test_a_replica_from_a_snapshot_and_one_from_the_log_stay_equal() -> None:
+def test_replicas_built_from_a_snapshot_and_from_the_log_stay_equal() -> None:
     """One may share parts of which the other has copies. This must not make their states differ."""
     log, session = a_log_with_some_work()
     other = Log(replicated())
@@ -301,7 +301,7 @@ def test_a_replica_from_a_snapshot_and_one_from_the_log_stay_equal() -> None:
     assert log.machine.digest() == other.machine.digest()
 
 
-def test_replicas_that_differ_in_state_or_sessions_have_other_digests() -> None:
+def test_digest_covers_both_object_state_and_sessions() -> None:
     log, session = a_log_with_some_work()
     digests = {log.machine.digest()}
     log.open_session()
@@ -325,7 +325,7 @@ class Hoards:
         return len(self.items)
 
 
-def test_a_state_that_can_not_be_saved_is_an_error_of_the_attempt_and_work_goes_on() -> None:
+def test_unpicklable_state_fails_the_snapshot_but_commands_continue() -> None:
     log = Log(replicated(Hoards))
     session = log.open_session()
     assert value(log.send(session, 1, "take_lock")) == 1

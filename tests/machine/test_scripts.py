@@ -114,7 +114,7 @@ def restored_by(driver: Any, data: bytes) -> ObjectMachine:
     return machine
 
 
-def test_the_machines_own_classes_are_the_same_whichever_process_calls(script: Script) -> None:
+def test_arguments_from_any_process_use_the_state_machines_own_classes(script: Script) -> None:
     """A command must get objects of the machine's own classes, whichever process has sent them.
 
     Otherwise comparisons with them would be false, and the command would silently do something else.
@@ -129,7 +129,7 @@ def test_the_machines_own_classes_are_the_same_whichever_process_calls(script: S
     assert ask(machine, "find", late.Kind.DEPOSIT, 1) == [0]
 
 
-def test_a_state_that_was_saved_is_of_the_classes_of_the_script_that_resumes_it(script: Script) -> None:
+def test_restored_state_uses_the_classes_of_the_resuming_script(script: Script) -> None:
     first = script()
     machine = founded_by(first)
     run(machine, "enter", first.Entry(first.Kind.WITHDRAW, 5))
@@ -140,7 +140,7 @@ def test_a_state_that_was_saved_is_of_the_classes_of_the_script_that_resumes_it(
     assert resumed.digest() == machine.digest()
 
 
-def test_objects_of_a_class_that_only_callers_have_are_equal_whoever_sends_them(script: Script) -> None:
+def test_instances_of_a_script_class_sent_by_different_clients_compare_equal_on_the_node(script: Script) -> None:
     first = script()
     machine = founded_by(first)
     run(machine, "keep", first.Note("a", [first.Mood.GLAD]))
@@ -155,7 +155,7 @@ def test_objects_of_a_class_that_only_callers_have_are_equal_whoever_sends_them(
     assert ask(machine, "size") == 1
 
 
-def test_an_edited_class_of_a_caller_is_another_one(script: Script) -> None:
+def test_edited_client_class_is_treated_as_a_different_class(script: Script) -> None:
     first = script()
     machine = founded_by(first)
     run(machine, "keep", first.Note("a", []))
@@ -164,7 +164,7 @@ def test_an_edited_class_of_a_caller_is_another_one(script: Script) -> None:
     assert run(machine, "same_as_last", script("\n\n" + SCRIPT).Note("a", [])) is True  # only moved
 
 
-def test_a_function_of_the_caller_may_be_passed(script: Script) -> None:
+def test_client_lambda_can_be_passed_as_an_argument(script: Script) -> None:
     machine = founded_by(script())
     run(machine, "keep", lambda number: 2 * number)
     assert ask(machine, "size") == 1
@@ -177,7 +177,7 @@ def become(driver: Any, monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setattr(sys.modules["__main__"], name, value, raising=False)
 
 
-def test_what_comes_back_is_of_the_caller_s_own_classes(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_and_exceptions_use_the_callers_own_classes(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     """This also holds in a second run of the script, and after a cell of a notebook was run again."""
     first = script()
     machine = ObjectMachine(*load_initial_class(cloudpickle.dumps((first.Clerk, (), {}))))
@@ -193,7 +193,7 @@ def test_what_comes_back_is_of_the_caller_s_own_classes(script: Script, monkeypa
                 run(machine, "refuse")
 
 
-def test_a_class_of_the_same_name_that_is_another_one_is_left_alone(
+def test_result_is_not_mapped_to_an_unrelated_class_with_the_same_name(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = script()

@@ -15,7 +15,7 @@ import numpy
 import pytest
 
 from rayraft.errors import Unreadable
-from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.calls import decode_call, decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack_calls
@@ -64,14 +64,16 @@ class Store:
         (Point(1), None, False),
     ],
 )
-def test_equal_values_are_the_same_though_nobody_opens_them(one: Any, other: Any, equal: bool) -> None:
+def test_pickled_opaque_values_compare_by_value(one: Any, other: Any, equal: bool) -> None:
     assert same(seal(one), seal(other)) is equal
     assert same(one, seal(other)) is equal
     assert same(seal(one), other) is equal
 
 
 @for_both_stores
-def test_the_class_of_a_value_need_not_exist_on_a_node(store_class: type, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_value_store_holds_values_whose_class_cannot_be_imported_on_the_node(
+    store_class: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
     module = ModuleType("of_the_caller")
     exec("class Thing:\n    def __init__(self, x):\n        self.x = x", module.__dict__)
     monkeypatch.setitem(sys.modules, "of_the_caller", module)
@@ -94,14 +96,14 @@ def test_the_class_of_a_value_need_not_exist_on_a_node(store_class: type, monkey
 
 @pytest.mark.parametrize("first", [Decimal("0.5"), Fraction(1, 3), numpy.int64(3), datetime.timedelta(1)])
 @for_both_stores
-def test_what_is_sealed_counts(store_class: type, first: Any) -> None:
+def test_increment_works_on_pickled_numeric_types(store_class: type, first: Any) -> None:
     store = Store(store_class)
     store("put", "n", first)
     assert store("increment", "n", first) == first + first == store("get", "n")
 
 
 @for_both_stores
-def test_arrays_count(store_class: type) -> None:
+def test_increment_works_on_numpy_arrays(store_class: type) -> None:
     store = Store(store_class)
     store("put", "sum", numpy.ones(3))
     store("increment", "sum", numpy.ones(3))
@@ -110,9 +112,13 @@ def test_arrays_count(store_class: type) -> None:
 
 
 @for_both_stores
-def test_a_class_that_is_derived_from_it_sees_the_values(store_class: type) -> None:
+def test_key_value_subclass_receives_unpickled_values(store_class: type) -> None:
     class Points(store_class):  # type: ignore[misc]
         pass
 
-    assert ObjectMachine(store_class).sealed
-    assert not ObjectMachine(Points).sealed
+    def received_by(cls: type, method: str, *args: Any) -> tuple[Any, ...]:
+        return decode_call(encode_call(method, args, {}, ObjectMachine(cls).sealed.get(method, {}))).args
+
+    assert type(received_by(store_class, "put", "key", {1})[1]) is Sealed
+    for method in ObjectMachine(store_class).sealed:
+        assert received_by(Points, method, *[{"key": {1}}] * 3) == ({"key": {1}},) * 3

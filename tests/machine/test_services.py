@@ -65,7 +65,7 @@ def events(machine: ObjectMachine) -> list[tuple[int, str, Any]]:
     return [(number, topic, None if data is None else decode_value(data)) for number, topic, data in found]
 
 
-def test_the_end_of_a_process_is_a_call_in_the_log() -> None:
+def test_process_exit_callback_runs_when_its_timer_command_is_applied() -> None:
     machine = ObjectMachine(Desk)
     number = run(machine, "sit", "ann")
     run(machine, "sit", "bob")
@@ -77,7 +77,7 @@ def test_the_end_of_a_process_is_a_call_in_the_log() -> None:
     machine.services.check()
 
 
-def test_a_snapshot_has_all_of_it() -> None:
+def test_snapshot_preserves_timers_events_tokens_and_fences() -> None:
     machine = ObjectMachine(Desk)
     run(machine, "sit", "ann")
     first = run(machine, "token")
@@ -92,7 +92,7 @@ def test_a_snapshot_has_all_of_it() -> None:
         unwrap_result(refused)
 
 
-def test_what_is_undone_was_never_announced() -> None:
+def test_rolled_back_command_leaves_no_events_timers_or_tokens() -> None:
     machine = ObjectMachine(Desk)
     run(machine, "sit", "ann")
     before = machine.digest()
@@ -102,7 +102,7 @@ def test_what_is_undone_was_never_announced() -> None:
     machine.services.check()
 
 
-def test_a_fence_lets_nothing_else_through() -> None:
+def test_fenced_call_cannot_invoke_internal_or_undecorated_methods() -> None:
     machine = ObjectMachine(Desk)
     for call in (encode_call("stand_up", ("ann",), {}), encode_call(FIRE_TIMER_COMMAND, (1,), {})):
         [refused] = decode_results(machine.apply(pack_calls([encode_fenced("lock", 1, call)])))
@@ -110,7 +110,7 @@ def test_a_fence_lets_nothing_else_through() -> None:
             unwrap_result(refused)
 
 
-def test_fences_are_forgotten_in_the_order_of_their_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fence_table_evicts_the_least_recently_used_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services, "MAX_FENCES", 2)
     found = services.Services()
     for name in ("a", "b", "a", "c"):
@@ -120,7 +120,7 @@ def test_fences_are_forgotten_in_the_order_of_their_use(monkeypatch: pytest.Monk
         found.check_fence("c", 1)
 
 
-def test_the_feed_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_feed_is_trimmed_to_its_byte_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feed, "MAX_RETAINED_BYTES", 100)
     found = ChangeFeed()
     for number in range(10):
@@ -133,7 +133,7 @@ def test_the_feed_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     found.check()
 
 
-def test_what_was_there_before_is_kept_as_long_as_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_feed_keeps_a_deleted_value_as_long_as_its_delete_event(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feed, "MAX_RETAINED_BYTES", 100)
     found = ChangeFeed()
     for topic, old in (("a", bytes(40)), ("b", None), ("c", bytes(40)), ("d", bytes(40))):
@@ -146,7 +146,7 @@ def test_what_was_there_before_is_kept_as_long_as_its_end(monkeypatch: pytest.Mo
     assert (found.first_event_number, found.deleted_values, found.retained_bytes) == (2, {3: bytes(40)}, 90)
 
 
-def test_what_was_there_before_is_in_snapshots() -> None:
+def test_snapshot_preserves_deleted_values_in_the_change_feed() -> None:
     one, other = services.Services(), services.Services()
     one.feed.add_deletion("a", None)
     assert one.wrap_for_snapshot("state").used.keys() == {"feed"}, "as without old values"
@@ -156,7 +156,7 @@ def test_what_was_there_before_is_in_snapshots() -> None:
     assert {number: decode_value(data) for number, data in other.feed.deleted_values.items()} == {2: ["old"]}
 
 
-def test_slips_are_explained() -> None:
+def test_invalid_emit_or_exit_callback_raises_with_an_explanation() -> None:
     machine = ObjectMachine(Desk)
     with pytest.raises(BadCall, match="from a command, not from a query"):
         ask(machine, "emit_in_a_query")
@@ -168,7 +168,7 @@ def test_slips_are_explained() -> None:
         rayraft.after_end(7, Desk().stand_up)  # type: ignore[arg-type]
 
 
-def test_the_plain_class_can_be_tested_without_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_class_using_events_tokens_and_exit_callbacks_works_outside_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "time", None)
     desk = Desk()
     assert desk.sit(rayraft.this_process()) == 0

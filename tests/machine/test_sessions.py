@@ -34,7 +34,7 @@ def apply(table: SessionTable, session: int, number: int, answered: int = 0) -> 
 # --- the rules one by one ---------------------------------------------------------------------------------------------
 
 
-def test_a_retry_gets_the_first_answer_and_is_not_applied_again() -> None:
+def test_retried_request_gets_the_cached_reply_and_is_not_applied_again() -> None:
     table = SessionTable()
     table.open(5)
     assert apply(table, 5, 1) == ok(5, 1)
@@ -42,7 +42,7 @@ def test_a_retry_gets_the_first_answer_and_is_not_applied_again() -> None:
     assert table.last_applied_request(5) == 1
 
 
-def test_a_number_that_overtook_another_is_sent_back() -> None:
+def test_out_of_order_sequence_number_is_rejected() -> None:
     table = SessionTable()
     table.open(5)
     assert apply(table, 5, 2) == OUT_OF_ORDER
@@ -58,13 +58,13 @@ def test_replies_are_kept_until_the_client_has_confirmed_them() -> None:
     assert [apply(table, 5, number) for number in (1, 2, 3, 4)] == [EXPIRED, EXPIRED, ok(5, 3), ok(5, 4)]
 
 
-def test_an_unknown_session_is_told_so_and_nothing_is_applied() -> None:
+def test_unknown_session_gets_session_expired_and_nothing_is_applied() -> None:
     table = SessionTable()
     assert apply(table, 9, 1) == EXPIRED
     assert table.last_applied_request(9) is None
 
 
-def test_the_session_that_was_used_least_recently_goes_first() -> None:
+def test_full_session_table_evicts_the_least_recently_used_session() -> None:
     table = SessionTable(max_sessions=2)
     table.open(1)
     table.open(2)
@@ -73,7 +73,7 @@ def test_the_session_that_was_used_least_recently_goes_first() -> None:
     assert [table.last_applied_request(session) for session in (1, 2, 3)] == [1, None, 0]
 
 
-def test_a_table_brought_back_from_bytes_forgets_the_same_session_next() -> None:
+def test_restored_session_table_keeps_its_eviction_order() -> None:
     table = SessionTable(max_sessions=2)
     for session in (1, 2):
         table.open(session)
@@ -86,7 +86,7 @@ def test_a_table_brought_back_from_bytes_forgets_the_same_session_next() -> None
     assert other.last_applied_request(2) is None
 
 
-def test_the_digest_tells_tables_apart_and_ignores_how_a_reply_was_pickled_and_whether_it_is_kept() -> None:
+def test_session_digest_covers_sequence_numbers_but_not_cached_replies() -> None:
     def table(*numbers: int, answered: int = 0, answer: bytes = b"same", max_reply_bytes: int = 100) -> bytes:
         made = SessionTable(max_reply_bytes=max_reply_bytes)
         for session in (1, 2):
@@ -127,11 +127,11 @@ def check_an_older_log_still_agrees() -> None:
         assert each.digest().hex() == OLDER_DIGEST
 
 
-def test_an_older_log_still_agrees() -> None:
+def test_session_digest_matches_that_of_an_older_version() -> None:
     check_an_older_log_still_agrees()
 
 
-def test_a_session_that_was_idle_for_longer_than_its_time_to_live_is_gone() -> None:
+def test_session_expires_when_idle_for_longer_than_its_ttl() -> None:
     table = SessionTable()
     table.advance_time(100)
     table.open(1, ttl=50)
@@ -147,7 +147,7 @@ def test_a_session_that_was_idle_for_longer_than_its_time_to_live_is_gone() -> N
     table.check()
 
 
-def test_asking_again_for_an_answer_does_not_keep_a_session_alive() -> None:
+def test_duplicate_request_does_not_refresh_the_session_ttl() -> None:
     """Some of these requests never reach the log, so they must not count on any replica."""
     table = SessionTable()
     table.open(1, ttl=10)
@@ -158,7 +158,7 @@ def test_asking_again_for_an_answer_does_not_keep_a_session_alive() -> None:
     assert apply(table, 1, 1) == EXPIRED
 
 
-def test_alarms_of_sessions_that_had_to_go_do_not_pile_up() -> None:
+def test_expiry_entries_of_evicted_sessions_do_not_accumulate() -> None:
     table = SessionTable(max_sessions=3)
     for session in range(1, 100):
         table.open(session, ttl=session)
@@ -167,7 +167,7 @@ def test_alarms_of_sessions_that_had_to_go_do_not_pile_up() -> None:
     assert [table.last_applied_request(session) for session in (97, 98, 99)] == [None, 0, 0]
 
 
-def test_a_session_that_was_ended_is_gone() -> None:
+def test_closed_session_is_removed_and_rejects_requests() -> None:
     table = SessionTable()
     table.open(1)
     apply(table, 1, 1)
@@ -179,7 +179,7 @@ def test_a_session_that_was_ended_is_gone() -> None:
     assert len(table) == 0
 
 
-def test_of_too_many_bytes_of_replies_those_of_who_was_silent_for_longest_go() -> None:
+def test_reply_cache_over_its_byte_limit_evicts_the_longest_idle_session() -> None:
     """Their sessions stay. Only a retry that comes very late finds no answer."""
     table = SessionTable(max_reply_bytes=10)
     for session in (1, 2, 3):
@@ -201,10 +201,10 @@ def test_of_too_many_bytes_of_replies_those_of_who_was_silent_for_longest_go() -
     assert table.reply_without_applying(RequestHeader(2, 2, 0)) == EXPIRED
 
 
-# --- any story at all -------------------------------------------------------------------------------------------------
+# --- random scenarios -------------------------------------------------------------------------------------------------
 
 
-class TableStory(RuleBasedStateMachine):
+class SessionTableModel(RuleBasedStateMachine):
     """Requests of a few sessions arrive new, repeated, late and too early. Sessions are opened, ended and dropped."""
 
     def __init__(self) -> None:
@@ -293,5 +293,5 @@ class TableStory(RuleBasedStateMachine):
             assert self.table.last_applied_request(session) == expected
 
 
-TestTableStory: Any = TableStory.TestCase
-TestTableStory.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
+TestSessionTableModel: Any = SessionTableModel.TestCase
+TestSessionTableModel.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)

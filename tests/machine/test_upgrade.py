@@ -22,6 +22,7 @@ from rayraft.machine.marks import command, query
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import encode_request, pack_calls
+from tests.machine.purses import Clumsy, Purse
 from tests.machine.support import Log, ask, replicated, run, saved, value
 
 SHOP = """
@@ -67,22 +68,8 @@ class Base:
 """
 
 
-class Purse:
-    def __init__(self) -> None:
-        self.coins: list[int] = []
-
-    @command
-    def put(self, coin: int) -> int:
-        self.coins.append(coin)
-        return len(self.coins)
-
-    @command
-    def count(self) -> int:
-        return len(self.coins)
-
-
 class Wallet:
-    """The new version of `Purse`."""
+    """The new version of `Purse`. It is packed as bytecode, because pytest rewrites the asserts of this module."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -105,13 +92,6 @@ class Wallet:
 
 class Sack(Wallet):
     """Takes the state over unchanged. The hook that it inherits is for another upgrade."""
-
-
-class Clumsy(Purse):
-    @classmethod
-    def __rayraft_migrate__(cls, old: Purse) -> Clumsy:
-        old.coins.clear()
-        raise ValueError("butterfingers")
 
 
 class Thief(Purse):
@@ -153,7 +133,7 @@ def twin(machine: ObjectMachine, founding: type = Purse) -> ObjectMachine:
 # --- what an upgrade does ---------------------------------------------------------------------------------------------
 
 
-def test_the_hook_makes_the_new_object_of_the_old_one() -> None:
+def test_migration_hook_builds_the_new_object_from_the_old_one() -> None:
     machine = full()
     assert upgrade(machine, Wallet) == 1
     assert run(machine, "put", 1) == 13
@@ -161,14 +141,14 @@ def test_the_hook_makes_the_new_object_of_the_old_one() -> None:
     assert machine.methods == {"put": True, "count": False}
 
 
-def test_without_a_hook_of_its_own_the_new_class_takes_the_attributes_over() -> None:
+def test_upgrade_without_its_own_migration_hook_keeps_the_attributes() -> None:
     machine = full()
     upgrade(machine, Wallet)
     upgrade(machine, Sack)
     assert (machine.version, ask(machine, "count")) == (2, 12)
 
 
-def test_upgrading_to_the_old_class_rolls_back() -> None:
+def test_upgrade_can_be_reverted_by_upgrading_to_the_previous_class() -> None:
     machine = full()
     upgrade(machine, Sack)  # has no use for the coins, and keeps them
     upgrade(machine, Purse)
@@ -176,7 +156,7 @@ def test_upgrading_to_the_old_class_rolls_back() -> None:
     assert machine.version == 2
 
 
-def test_what_the_new_class_has_not_is_refused_by_name_and_the_hint() -> None:
+def test_calling_a_command_removed_by_an_upgrade_raises_with_a_reconnect_hint() -> None:
     machine = full()
     upgrade(machine, Wallet)
     with pytest.raises(
@@ -185,7 +165,7 @@ def test_what_the_new_class_has_not_is_refused_by_name_and_the_hint() -> None:
         run(machine, "count")
 
 
-def test_commands_behind_the_upgrade_in_the_same_request_run_on_the_new_class() -> None:
+def test_commands_after_an_upgrade_in_the_same_request_use_the_new_class() -> None:
     log = Log(replicated(Purse))
     session = log.open_session()
     value(log.send(session, 1, "put", 5))
@@ -216,7 +196,7 @@ def test_an_upgrade_that_fails_changes_nothing(cls: type, reason: str) -> None:
     assert (machine.version, machine.cls, run(machine, "put", 1)) == (0, Purse, 3)
 
 
-def test_of_two_upgrades_at_once_one_wins() -> None:
+def test_upgrade_from_a_stale_version_is_rejected() -> None:
     machine = full()
     upgrade(machine, Wallet)
     with pytest.raises(UpgradeFailed, match="it is at version 1, not 0"):
@@ -224,12 +204,12 @@ def test_of_two_upgrades_at_once_one_wins() -> None:
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", pack_class(Wallet)[:-9]])
-def test_a_malformed_class_fails_on_every_node_alike(packed: bytes) -> None:
+def test_upgrade_with_an_undecodable_class_is_rejected(packed: bytes) -> None:
     with pytest.raises(UpgradeFailed, match="cannot be decoded"):
         run(full(), UPGRADE_COMMAND, 0, packed)
 
 
-def test_a_damaged_class_fails_on_every_node_alike() -> None:
+def test_upgrade_with_a_bad_class_checksum_is_rejected() -> None:
     found = unpack_class(pack_class(Wallet))
     damaged = PackedClass(found.name, found.python, found.pickle, found.crc ^ 1)
     with pytest.raises(UpgradeFailed, match="checksum"):
@@ -253,11 +233,13 @@ def check_a_node_that_can_not_load_the_class_stops(monkeypatch: pytest.MonkeyPat
     assert machine.digest() == before
 
 
-def test_a_node_that_can_not_load_the_class_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_stops_if_it_cannot_load_the_upgraded_class(monkeypatch: pytest.MonkeyPatch) -> None:
     check_a_node_that_can_not_load_the_class_stops(monkeypatch)
 
 
-def test_a_node_that_can_not_load_the_class_and_goes_on_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unloadable_class_test_detects_a_planted_bug_that_keeps_the_node_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(objects, "ClassNotLoadable", KeyError)  # so it is handled like any error of a command
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         check_a_node_that_can_not_load_the_class_stops(monkeypatch)
@@ -271,12 +253,12 @@ class Importer(Purse):
         return cls()
 
 
-def test_a_hook_that_misses_a_module_stops_the_node_too() -> None:
+def test_migration_hook_with_a_missing_import_stops_the_node() -> None:
     with pytest.raises(ClassNotLoadable, match="no_such_module"):
         upgrade(full(), Importer)
 
 
-def test_a_rehearsal_tells_before_anything_is_logged() -> None:
+def test_dry_run_reports_a_failing_migration_without_changing_the_state() -> None:
     machine = full()
     before, state = machine.digest(), machine.pickled_state()
     machine.dry_run_upgrade(state, pack_class(Wallet))
@@ -301,11 +283,11 @@ def check_a_snapshot_carries_the_class() -> None:
     assert other.version == 2
 
 
-def test_a_snapshot_carries_the_class() -> None:
+def test_snapshot_includes_the_upgraded_class() -> None:
     check_a_snapshot_carries_the_class()
 
 
-def test_a_snapshot_without_the_class_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_test_detects_a_planted_bug_that_omits_the_upgraded_class(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         ObjectMachine, "save", lambda self, stream: cloudpickle.dump(objects.object_state(self._object), stream)
     )
@@ -322,17 +304,17 @@ def test_a_snapshot_from_before_the_upgrade_brings_the_old_class_back() -> None:
     assert upgrade(machine, Wallet) == 1
 
 
-def test_a_machine_that_was_never_upgraded_saves_what_it_always_saved() -> None:
+def test_snapshot_of_a_never_upgraded_object_is_its_plain_pickled_state() -> None:
     assert saved(full()) == cloudpickle.dumps({"coins": [5, 7]})
 
 
-def test_the_digest_tells_two_classes_with_one_state_apart() -> None:
+def test_upgrade_changes_the_digest_even_if_the_state_is_equal() -> None:
     one, other = full(), full()
     upgrade(one, Purse)
     assert one.digest() != other.digest()
 
 
-def test_the_log_replayed_and_the_snapshot_restored_are_equal() -> None:
+def test_log_replay_and_snapshot_restore_agree_after_an_upgrade() -> None:
     log = Log(replicated(Purse))
     session = log.open_session()
     for number, (name, *args) in enumerate([("put", 5), (UPGRADE_COMMAND, 0, pack_class(Wallet)), ("put", 3)], 1):
@@ -360,7 +342,7 @@ def shop() -> Iterator[Any]:
     sys.modules.pop("shop", None)
 
 
-def test_a_class_is_what_it_was_when_it_was_sent(shop: Any) -> None:
+def test_packed_class_is_unaffected_by_later_edits_to_its_module(shop: Any) -> None:
     """Its module was changed since, with the same names. Helpers and other classes of the module count as well."""
     packed = pack_class(shop(1, "?").Shop)
     shop(2, "!")
@@ -371,7 +353,7 @@ def test_a_class_is_what_it_was_when_it_was_sent(shop: Any) -> None:
     assert ask(machine, "shouts") == [("tea?", True)]
 
 
-def test_arguments_and_values_in_the_state_become_those_of_the_new_class(shop: Any) -> None:
+def test_upgrade_converts_arguments_and_stored_values_to_the_new_classes(shop: Any) -> None:
     old = shop(1, "?")
     machine = ObjectMachine(old.Shop)
     assert run(machine, "put", old.Item("tea")) == [True, 1, True]
@@ -395,7 +377,9 @@ def test_results_and_errors_are_of_the_classes_that_the_caller_has_imported(shop
     assert str(error) == "none"
 
 
-def test_the_class_of_another_python_stands_for_the_one_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_from_another_python_version_loads_only_given_a_class_of_the_same_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     machine = full()
     upgrade(machine, Wallet)
     monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
@@ -406,7 +390,7 @@ def test_the_class_of_another_python_stands_for_the_one_of_its_name(monkeypatch:
     assert again.version == 1
 
 
-def test_what_can_not_travel_is_said_at_once() -> None:
+def test_packing_an_unpicklable_class_raises_upgrade_failed() -> None:
     lock = __import__("threading").Lock()
 
     class Locked(Purse):

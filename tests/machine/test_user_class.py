@@ -57,18 +57,18 @@ class Counter:
         return self.value
 
 
-def test_the_class_under_ray_remote_is_found() -> None:
+def test_ray_remote_actor_class_is_unwrapped_to_the_user_class() -> None:
     assert unwrap_user_class(Counter)().add() == 1
     assert find_class(f"{__name__}:Counter") is unwrap_user_class(Counter)
 
 
-def test_formerly_may_stand_above_ray_remote() -> None:
+def test_class_rename_decorator_can_be_applied_on_top_of_ray_remote() -> None:
     assert rayraft.formerly("old_actors.Counter")(Counter) is Counter
     assert vars(unwrap_user_class(Counter))["__rayraft_formerly__"] == [("old_actors", "Counter")]
 
 
 @pytest.mark.parametrize("wrapper", [Counter.options(num_cpus=2), type("ActorClass", (), {})()], ids=["options", "new"])
-def test_a_wrapper_without_the_class_is_refused_with_its_cause(wrapper: Any) -> None:
+def test_actor_wrapper_that_hides_its_class_is_rejected_with_a_hint(wrapper: Any) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=r"remove @ray\.remote"):
         unwrap_user_class(wrapper)
 
@@ -82,19 +82,19 @@ def test_a_wrapper_without_the_class_is_refused_with_its_cause(wrapper: Any) -> 
         (deque, "Store inherits __reduce__ from deque"),
     ],
 )
-def test_a_refused_base_class_is_named(base: type, cause: str) -> None:
+def test_unsupported_base_class_is_named_in_the_error(base: type, cause: str) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=cause):
         marked_methods(type("Store", (base,), {"put": rayraft.command(lambda self: None)}))
 
 
 @pytest.mark.long
-def test_the_determinism_of_an_actor_class_is_checked() -> None:
+def test_check_determinism_accepts_a_ray_actor_class() -> None:
     rayraft.check_determinism(Counter, [("add", ())])
 
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_an_actor_class_is_started_resumed_upgraded_and_restored(
+def test_ray_actor_class_works_through_start_restart_upgrade_and_backup_restore(
     start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def load(text: str) -> Any:

@@ -9,7 +9,9 @@ import pytest
 from rayraft.machine import yielding
 
 
-def test_steps_change_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_unpickling_and_byte_search_are_correct_across_chunk_boundaries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(yielding, "CHUNK_BYTES", 1_000)
     value = [bytes(range(256)) * 1_000, "é" * 100_000, [(number, str(number)) for number in range(20_000)]]
     assert yielding.unpickle(pickle.dumps(value, 5)) == value

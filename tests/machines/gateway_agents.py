@@ -22,7 +22,7 @@ from typing import Any
 import rayraft
 from rayraft.lab.history import Kind, Operation, Recording
 
-PATIENT_SECONDS, IMPATIENT_SECONDS = 110.0, 1.0  # call timeouts: longer than any outage, and shorter than most
+LONG_TIMEOUT, SHORT_TIMEOUT = 110.0, 1.0  # call timeouts: longer than any outage, and shorter than most
 THINK_SECONDS = 0.01
 ETH_P_ALL, SO_RCVBUFFORCE = 3, 33
 
@@ -79,9 +79,9 @@ class Workload:
 
     def start(self, url: str, token: str, secret: str) -> None:
         """Every value that is written starts with ``secret``."""
-        self._kv = rayraft.connect(url, token=token, timeout_s=PATIENT_SECONDS)
-        impatient = rayraft.connect(url, token=token, timeout_s=IMPATIENT_SECONDS)
-        for kind, handle in (("patient", self._kv), ("impatient", impatient)):
+        self._kv = rayraft.connect(url, token=token, timeout_s=LONG_TIMEOUT)
+        short_timeout_kv = rayraft.connect(url, token=token, timeout_s=SHORT_TIMEOUT)
+        for kind, handle in (("patient", self._kv), ("impatient", short_timeout_kv)):
             for number in range(3):
                 name = f"{kind}-{number}"
                 self._completed[name] = 0
@@ -165,7 +165,7 @@ class Holder(Session):
     """A session that holds a lock, and keeps checking it as it would before each write."""
 
     def hold(self, url: str, token: str, name: str) -> None:
-        lock = rayraft.Lock(rayraft.connect(url, token=token, timeout_s=PATIENT_SECONDS), name)
+        lock = rayraft.Lock(rayraft.connect(url, token=token, timeout_s=LONG_TIMEOUT), name)
         held = lock.acquire()
         self._variables.update(lock=lock, held=held)
         self._trusted_at = time.monotonic()
@@ -202,13 +202,13 @@ class Operator(Session):
             data_dir=data_dir,
             allow_colocated=True,
             supervise=False,
-            timeout_s=PATIENT_SECONDS,
-            start_timeout_s=PATIENT_SECONDS,
+            timeout_s=LONG_TIMEOUT,
+            start_timeout_s=LONG_TIMEOUT,
             **options,
         )
 
     def kill_leader(self, name: str) -> None:
-        report, _ = self._variables[name].cluster.leader_report(PATIENT_SECONDS)
+        report, _ = self._variables[name].cluster.leader_report(LONG_TIMEOUT)
         os.kill(report.pid, signal.SIGKILL)
 
 

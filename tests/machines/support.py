@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
@@ -65,3 +66,33 @@ def assert_equal_states(group: Group) -> None:
     found = group.machines.call(1, digests)[0]
     assert len(found) == len(group.homes)
     assert len(set(found.values())) == 1, found
+
+
+SEND = """
+import socket, sys
+sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+for _ in range(3):
+    sender.sendto(b"hello", (sys.argv[1], 7000))
+"""
+HEAR = """
+import socket, sys
+hearer = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+hearer.bind((sys.argv[1], 7000))
+hearer.settimeout(float(sys.argv[2]))
+print("ready", flush=True)
+try:
+    print(hearer.recv(100).decode())
+except TimeoutError:
+    print("nothing")
+"""
+
+
+def hears(machines: Machines, source: int, target: int, wait_s: float) -> bool:
+    """Return whether a packet from ``source`` reaches ``target``."""
+    address = machines.machines[target].address
+    hearer = machines.popen(target, [sys.executable, "-S", "-c", HEAR, address, str(wait_s)], stdout=-1)
+    assert hearer.stdout is not None
+    assert hearer.stdout.readline() == b"ready\n"
+    machines.run(source, [sys.executable, "-S", "-c", SEND, address])
+    heard, _ = hearer.communicate()
+    return heard == b"hello\n"

@@ -11,38 +11,11 @@ import pytest
 
 from rayraft.lab.chaos import disks
 from rayraft.lab.chaos.machines import INDEX_LABEL, BedError, Direction, Machines, RayOptions, wait_for
+from tests.machines.support import hears
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 LISTEN = "import socket, sys; s = socket.create_server((sys.argv[1], 7000)); print('up', flush=True); s.accept()"
-SEND = """
-import socket, sys
-sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-for _ in range(3):
-    sender.sendto(b"hello", (sys.argv[1], 7000))
-"""
-HEAR = """
-import socket, sys
-hearer = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-hearer.bind((sys.argv[1], 7000))
-hearer.settimeout(float(sys.argv[2]))
-print("ready", flush=True)
-try:
-    print(hearer.recv(100).decode())
-except TimeoutError:
-    print("nothing")
-"""
-
-
-def hears(machines: Machines, source: int, target: int, wait_s: float) -> bool:
-    """Return whether a packet from ``source`` reaches ``target``."""
-    address = machines.machines[target].address
-    hearer = machines.popen(target, [sys.executable, "-S", "-c", HEAR, address, str(wait_s)], stdout=-1)
-    assert hearer.stdout is not None
-    assert hearer.stdout.readline() == b"ready\n"
-    machines.run(source, [sys.executable, "-S", "-c", SEND, address])
-    heard, _ = hearer.communicate()
-    return heard == b"hello\n"
 
 
 def cards(machines: Machines) -> list[str]:
@@ -50,7 +23,7 @@ def cards(machines: Machines) -> list[str]:
     return [name for _, name in socket.if_nameindex() if name.startswith(machines.network)]
 
 
-def test_machines_are_apart() -> None:
+def test_simulated_machines_have_separate_hostnames_disks_and_processes() -> None:
     with Machines(2, ray=None) as machines:
         assert machines.run(1, ["hostname"]) == "m1\n"
         machines.run(1, ["touch", str(machines.data / "mine")])
@@ -60,7 +33,7 @@ def test_machines_are_apart() -> None:
         assert {process.inner_id for process in machines.processes(2)} == {1}
 
 
-def test_cuts_and_healing() -> None:
+def test_network_partitions_block_traffic_until_healed() -> None:
     with Machines(3, ray=None) as machines:
         assert hears(machines, 1, 2, 20)
         machines.cut(1, 2, Direction.FORTH)
@@ -78,7 +51,7 @@ def test_cuts_and_healing() -> None:
         assert hears(machines, 2, 3, 20)
 
 
-def test_power_off_and_on() -> None:
+def test_machine_restart_kills_processes_but_keeps_disk_and_partitions() -> None:
     with Machines(2, ray=None) as machines:
         machines.run(2, ["touch", str(machines.data / "kept")])
         busy = machines.popen(2, ["sleep", "1000"])
@@ -96,7 +69,7 @@ def test_power_off_and_on() -> None:
         assert hears(machines, 1, 2, 20)
 
 
-def test_a_replacement_has_a_new_name_and_address_and_the_old_disk() -> None:
+def test_replacement_machine_has_a_new_name_and_address_but_the_old_disk() -> None:
     with Machines(2, ray=None) as machines:
         machines.run(2, ["touch", str(machines.data / "kept")])
         head, old = machines.head, machines.machines[2].address
@@ -124,7 +97,7 @@ def test_a_machine_without_rayraft_joins_and_leaves() -> None:
             assert list(machines.machines) == [1]
 
 
-def test_full_disk() -> None:
+def test_filled_disk_rejects_writes_until_space_is_freed() -> None:
     with Machines(2, ray=None, disk_bytes={2: 1 << 20}) as machines:
         machines.fill(2)
         with pytest.raises(BedError, match="No space left"):
@@ -146,7 +119,7 @@ for name in ["synced", "lost"]:
 """
 
 
-def test_power_loss() -> None:
+def test_simulated_power_loss_keeps_only_synced_files() -> None:
     if reason := disks.why_not():
         pytest.skip(reason)
     with Machines(2, ray=None, loop_disks=[2]) as machines:
@@ -162,7 +135,7 @@ def test_power_loss() -> None:
             machines.lose_power(1)
 
 
-def test_nothing_is_left_after_an_exception() -> None:
+def test_testbed_removes_processes_mounts_and_devices_after_an_exception() -> None:
     machines = Machines(2, ray=None, disk_bytes={1: 1 << 20})
     base = machines.base
     inside: list[int] = []
@@ -184,14 +157,14 @@ def test_nothing_is_left_after_an_exception() -> None:
     wait_for(lambda: not cards(machines), 20, "a network card is left")
 
 
-def test_ray_goes_first_only_while_it_starts() -> None:
+def test_ray_processes_return_to_normal_priority_after_startup() -> None:
     with Machines(1) as machines:
         threads = [int(name) for each in machines.processes(1) for name in os.listdir(f"/proc/{each.id}/task")]
         assert len(machines.processes(1, "ray::")) > 0
         assert {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads} == {0}
 
 
-def test_a_failed_start_is_told_and_cleaned_up() -> None:
+def test_failed_ray_start_raises_and_cleans_up() -> None:
     machines = Machines(1, ray=RayOptions(environment={"PYTHONHOME": "/nowhere"}))
     with pytest.raises(BedError, match=r"Ray did not start on m1(.|\n)*PYTHONHOME"), machines:
         pass

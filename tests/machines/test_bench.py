@@ -12,7 +12,7 @@ from rayraft.lab.chaos.machines import Machines
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
-def test_a_bench_over_machines() -> None:
+def test_bench_runs_on_three_machines_and_leaves_no_data() -> None:
     with Machines(3) as machines:
         report = machines.shared / "report.json"
         sections = "packed,processes,kills,memory"

@@ -14,7 +14,7 @@ from rayraft.lab.chaos import machines as machines_module
 from rayraft.lab.chaos.delay import Delay, has_netem
 from rayraft.lab.chaos.delay_line import TUN_DEVICE
 from rayraft.lab.chaos.machines import BedError, Machines, wait_for
-from tests.machines.test_bed import hears
+from tests.machines.support import hears
 
 pytestmark = pytest.mark.long
 
@@ -52,7 +52,7 @@ def devices(prefix: str) -> list[str]:
 
 
 @pytest.mark.usefixtures("_each_mechanism")
-def test_the_delay_survives_restarts_replacements_and_partitions() -> None:
+def test_simulated_network_delay_persists_across_machine_restarts_and_partitions() -> None:
     with Machines(3, ray=None, delay=Delay.parse("0,20,60")) as machines:
         assert machines.round_trip_ms(1, 2, 3) >= 10
         assert machines.round_trip_ms(3, 2, 3) >= 40
@@ -76,7 +76,7 @@ def test_the_delay_survives_restarts_replacements_and_partitions() -> None:
 
 
 @pytest.mark.usefixtures("_each_mechanism")
-def test_a_large_transfer_arrives_intact() -> None:
+def test_large_transfer_over_a_delayed_link_arrives_intact() -> None:
     with Machines(2, ray=None, delay=Delay.parse(10, 5)) as machines:
         receiver = machines.popen(2, [sys.executable, "-S", "-c", RECEIVE], stdout=subprocess.PIPE)
         assert receiver.stdout is not None
@@ -86,7 +86,7 @@ def test_a_large_transfer_arrives_intact() -> None:
 
 
 @pytest.mark.skipif(not os.path.exists(TUN_DEVICE), reason=f"needs {TUN_DEVICE}")
-def test_the_delay_line_and_its_devices_do_not_outlive_a_killed_parent() -> None:
+def test_delay_process_and_its_devices_are_removed_if_the_parent_dies() -> None:
     with subprocess.Popen([sys.executable, "-c", ABANDON], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
         executable = Path(f"/proc/{int(parent.stdout.readline())}/exe")  # unlike its directory, gone for a zombie

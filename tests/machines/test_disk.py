@@ -18,7 +18,7 @@ def group() -> Iterator[Group]:
         yield group
 
 
-def test_full_disk_of_the_leader(group: Group) -> None:
+def test_group_elects_a_new_leader_when_the_leader_disk_is_full(group: Group) -> None:
     old = group.transfer_to(3)
     group.wait_for_commands(100)
     group.machines.fill(3)

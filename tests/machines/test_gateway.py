@@ -13,7 +13,7 @@ import rayraft
 from rayraft.lab.chaos.machines import RAY_PORT, wait_for
 from rayraft.lab.history import History, Kind, Verdict, check
 from rayraft.lab.history.models import KeyValueEntry
-from tests.machines.gateway_agents import IMPATIENT_SECONDS, Network, Operator, Workload
+from tests.machines.gateway_agents import SHORT_TIMEOUT, Network, Operator, Workload
 from tests.machines.gateway_site import BALANCER, CLUSTER, GATEWAY_PORTS, LAPTOP, PUBLIC_PORT, WAIT_SECONDS, Agent, Site
 from tests.machines.other_python import client_python
 
@@ -51,10 +51,10 @@ def assert_calls_time_out_during(cut: AbstractContextManager[None], workload: Ag
         )
         timeouts = workload.timeouts(began)
     assert any("gateway" not in message for _, message in timeouts), "calls blocked until the connection closed"
-    assert min(seconds for seconds, _ in timeouts) >= IMPATIENT_SECONDS
+    assert min(seconds for seconds, _ in timeouts) >= SHORT_TIMEOUT
 
 
-def test_history_is_linearizable_and_encrypted_despite_kills_and_a_partition() -> None:
+def test_calls_through_a_gateway_stay_linearizable_despite_crashes_and_partitions() -> None:
     secret = secrets.token_hex(8)
     with Site() as site:
         operator = site.agent(CLUSTER, Operator)

@@ -8,7 +8,7 @@ import pytest
 
 import rayraft
 from rayraft.lab.chaos.machines import wait_for
-from tests.machines.gateway_agents import PATIENT_SECONDS, Holder, Operator, Session
+from tests.machines.gateway_agents import LONG_TIMEOUT, Holder, Operator, Session
 from tests.machines.gateway_site import BALANCER, CLUSTER, LAPTOP, WAIT_SECONDS, Agent, Site
 from tests.machines.short_silence import ShortSilence
 
@@ -30,7 +30,7 @@ def site() -> Iterator[Site]:
 def connect(site: Site, session: Agent, *names: str) -> Agent:
     """Assign a handle to each of the variables ``names``."""
     for name in names:
-        statement = f"{name} = rayraft.connect(url, token=token, timeout_s={PATIENT_SECONDS})"
+        statement = f"{name} = rayraft.connect(url, token=token, timeout_s={LONG_TIMEOUT})"
         session.run(statement, url=site.url(name), token=site.token)
     return session
 
@@ -50,7 +50,7 @@ def time_of_grant(operator: Agent, lock: str) -> float:
     return operator.get("granted_at")
 
 
-def test_locks_and_owned_keys_last_as_long_as_the_process_is_heard_from(site: Site) -> None:
+def test_locks_and_owned_keys_expire_only_when_client_heartbeats_stop(site: Site) -> None:
     site.start_balancer()
     operator = site.agent(CLUSTER, Operator)
     for name in ("kv", "coord"):
@@ -82,7 +82,7 @@ def test_locks_and_owned_keys_last_as_long_as_the_process_is_heard_from(site: Si
 
 
 @pytest.mark.parametrize("source", ["disks", "backup", "archive"])
-def test_handles_continue_on_a_new_ray_cluster(site: Site, source: str) -> None:
+def test_gateway_handles_keep_working_after_their_group_moves_to_a_new_ray_cluster(site: Site, source: str) -> None:
     def start_groups(*, is_first: bool) -> Agent:
         operator = site.agent(CLUSTER, Operator)
         for name, (cls, options) in GROUPS.items():
@@ -139,7 +139,7 @@ def test_handles_continue_on_a_new_ray_cluster(site: Site, source: str) -> None:
     assert client.get("lock.acquire().token > held.token")
 
 
-def test_an_unrelated_group_of_the_same_name_is_refused(site: Site) -> None:
+def test_gateway_handle_refuses_an_unrelated_group_that_reuses_the_name_of_its_group(site: Site) -> None:
     def start_groups(directory: str) -> Agent:
         operator = site.agent(CLUSTER, Operator)
         for name, (cls, options) in GROUPS.items():
@@ -161,7 +161,7 @@ def test_an_unrelated_group_of_the_same_name_is_refused(site: Site) -> None:
     assert connect(site, client, "kv").get("kv.increment('key')") == 1
 
 
-def test_large_values_cross_a_slow_network_once(site: Site) -> None:
+def test_large_values_are_not_retransmitted_on_a_slow_network(site: Site) -> None:
     site.start_balancer("--round-trip", "0.2", "--bandwidth", "1e6")
     site.agent(CLUSTER, Operator).start("kv", rayraft.KeyValue, str(site.data / "kv"))
     client = connect(site, site.agent(LAPTOP, Session), "kv")

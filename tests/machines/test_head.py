@@ -21,7 +21,7 @@ def group() -> Iterator[Group]:
         yield group
 
 
-def test_head_lost_and_back(group: Group) -> None:
+def test_group_keeps_serving_while_the_ray_head_restarts(group: Group) -> None:
     """The head keeps its state on its disk (`RAY_gcs_storage=rocksdb`), so no node has to be restarted."""
     before = group.wait_for_leader()
     group.machines.kill_machine(1)
@@ -42,7 +42,7 @@ def test_head_lost_and_back(group: Group) -> None:
     assert_equal_states(group)
 
 
-def test_leader_killed_while_the_head_is_away(group: Group) -> None:
+def test_new_leader_is_elected_while_the_ray_head_is_down(group: Group) -> None:
     before = group.wait_for_leader()
     group.machines.kill_machine(1)
     group.wait_for_commands(100)
@@ -51,7 +51,7 @@ def test_leader_killed_while_the_head_is_away(group: Group) -> None:
     assert group.wait_for_leader(others, timeout_s=40).term > before.term
 
 
-def test_machine_of_the_head_and_the_leader_lost() -> None:
+def test_group_survives_losing_the_machine_with_ray_head_and_leader() -> None:
     """Only one machine of three is lost, so the other two must serve, even without Ray's head."""
     with group_on([1, 2, 3], machines=3) as group:
         old = group.transfer_to(1)
@@ -65,7 +65,7 @@ def test_machine_of_the_head_and_the_leader_lost() -> None:
         group.wait_for_commands(100)
 
 
-def test_cold_start_over_the_old_disks() -> None:
+def test_new_ray_cluster_resumes_the_group_from_its_old_disks() -> None:
     """Every machine stops, and the head has kept nothing. `start` finds the group on the disks in a new Ray cluster."""
     with group_on([1, 2, 3], machines=3, durable_head=False) as group:
         group.wait_for_commands(500)

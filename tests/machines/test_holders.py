@@ -52,7 +52,7 @@ def scenes() -> dict[str, Any]:
     return {"start": start, "hold": hold, "take": take}
 
 
-def test_nobody_gets_what_a_process_on_another_machine_still_believes_to_have() -> None:
+def test_lock_passes_to_a_waiter_only_after_the_holder_dies_or_knows_it_lost_the_lock() -> None:
     play = scenes()
     with Machines(3, ray=RayOptions(environment=STEADY)) as machines:
         machines.call(1, play["start"], str(machines.data), timeout_s=400)

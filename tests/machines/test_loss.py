@@ -22,7 +22,7 @@ def group() -> Iterator[Group]:
         assert_equal_states(group)
 
 
-def test_machine_of_the_leader_lost_and_back(group: Group) -> None:
+def test_leader_machine_crash_fails_over_and_the_node_rejoins(group: Group) -> None:
     old = group.transfer_to(2)
     group.wait_for_commands(200)
     group.machines.kill_machine(2)
@@ -38,7 +38,7 @@ def test_machine_of_the_leader_lost_and_back(group: Group) -> None:
     assert_nothing_lost(group)
 
 
-def test_every_machine_but_the_head_lost_at_once(group: Group) -> None:
+def test_crash_of_all_worker_machines_at_once_loses_no_command(group: Group) -> None:
     group.wait_until_whole()
     group.wait_for_commands(100)
     for machine in (2, 3, 4):
@@ -50,7 +50,7 @@ def test_every_machine_but_the_head_lost_at_once(group: Group) -> None:
     assert_nothing_lost(group)
 
 
-def test_leader_paused_longer_than_its_election_timeout(group: Group) -> None:
+def test_leader_paused_past_the_election_timeout_is_safely_replaced(group: Group) -> None:
     """When it goes on, it still takes itself for the leader of its old term. All its answers must be right."""
     old = group.transfer_to(3)
     group.wait_for_commands(100)
@@ -61,7 +61,7 @@ def test_leader_paused_longer_than_its_election_timeout(group: Group) -> None:
     assert_nothing_lost(group)
 
 
-def test_leader_process_killed(group: Group) -> None:
+def test_killed_leader_process_is_replaced_without_data_loss(group: Group) -> None:
     old = group.transfer_to(4)
     group.wait_for_commands(100)
     os.kill(group.process(4).id, signal.SIGKILL)

@@ -49,13 +49,13 @@ def metadata_connections(kind: str, trace: Path, home: Path) -> list[str]:
     ]
 
 
-def test_plain_ray_connects_only_without_the_home_of_the_tests(tmp_path: Path) -> None:
+def test_home_directory_used_by_tests_stops_ray_from_contacting_cloud_metadata(tmp_path: Path) -> None:
     assert not metadata_connections("plain", tmp_path / "trace", Path.home())
     assert metadata_connections("plain", tmp_path / "trace", tmp_path)
 
 
 @pytest.mark.parametrize("kind", ["tool", "machines"])
-def test_lab_does_not_connect_from_an_empty_home(kind: str, tmp_path: Path) -> None:
+def test_lab_tools_do_not_contact_cloud_metadata_with_an_empty_home(kind: str, tmp_path: Path) -> None:
     if kind == "machines" and (reason := why_not()):
         pytest.skip(reason)
     assert not metadata_connections(kind, tmp_path / "trace", tmp_path)

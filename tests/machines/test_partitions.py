@@ -75,7 +75,7 @@ def assert_back(group: Group, old: NodeObservation) -> None:
     group.wait_until(lambda: commands_of(group, old.machine) > before + 10, "no service after healing")
 
 
-def test_leader_cut_from_the_majority(group: Group) -> None:
+def test_isolated_leader_is_replaced_and_rejoins_after_healing(group: Group) -> None:
     old = group.transfer_to(2)
     group.machines.isolate(2)
     assert_replaced(group, old)
@@ -84,7 +84,7 @@ def test_leader_cut_from_the_majority(group: Group) -> None:
 
 
 @pytest.mark.parametrize("direction", [Direction.FORTH, Direction.BACK], ids=["not heard", "hears nothing"])
-def test_leader_cut_in_one_direction(group: Group, direction: Direction) -> None:
+def test_leader_in_a_one_way_partition_is_replaced_and_rejoins(group: Group, direction: Direction) -> None:
     old = group.transfer_to(3)
     group.machines.isolate(3, direction)
     assert_replaced(group, old)
@@ -92,7 +92,7 @@ def test_leader_cut_in_one_direction(group: Group, direction: Direction) -> None
     assert_back(group, old)
 
 
-def test_follower_cut(group: Group) -> None:
+def test_isolated_follower_does_not_disrupt_the_leader(group: Group) -> None:
     leader = group.transfer_to(2)
     group.machines.isolate(4)
     group.wait_for_commands(200)
@@ -105,7 +105,7 @@ def test_follower_cut(group: Group) -> None:
     assert (now.machine, now.term) == (2, leader.term), "nor when it is back"
 
 
-def test_bridge(group: Group) -> None:
+def test_leader_is_stable_in_a_partial_partition(group: Group) -> None:
     """Machines 2 and 4 are cut off from each other, and machine 3 reaches both. There is one leader, and it stays."""
     leader = group.transfer_to(2)
     group.machines.bridge([2], [4])
@@ -115,7 +115,7 @@ def test_bridge(group: Group) -> None:
     assert (now.machine, now.term) == (2, leader.term)
 
 
-def test_leader_cut_from_the_head_only(group: Group) -> None:
+def test_leader_partitioned_only_from_the_ray_head_keeps_serving(group: Group) -> None:
     leader = group.transfer_to(2)
     before = {machine: commands_of(group, machine) for machine in (2, 3, 4)}
     group.machines.cut(1, 2)

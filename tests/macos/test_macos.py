@@ -33,7 +33,7 @@ def python(*arguments: str) -> None:
     assert done.returncode == 0, done.stdout.decode()
 
 
-def test_a_file_that_uses_a_call_of_linux_checks_for_it() -> None:
+def test_every_file_using_a_linux_only_call_has_a_platform_guard() -> None:
     """This finds the calls on paths that the other tests do not take."""
     call = re.compile("|".join(rf"\b{module.__name__}\.(?:{names})\b" for module, names in LINUX_ONLY.items()))
     unchecked = {}
@@ -47,7 +47,7 @@ def test_a_file_that_uses_a_call_of_linux_checks_for_it() -> None:
 
 
 @pytest.mark.long
-def test_every_module_can_be_imported() -> None:
+def test_every_module_imports_without_linux_only_calls() -> None:
     python("-c", IMPORT_ALL)
 
 
@@ -62,13 +62,13 @@ def test_every_module_can_be_imported() -> None:
         "tests/client/test_identity.py -k 'another or other_machines'",
     ],
 )
-def test_the_tests_of_a_layer_pass(tests: str) -> None:
+def test_selected_unit_tests_pass_without_linux_only_calls(tests: str) -> None:
     python("-m", "pytest", "-q", "-m", "not slow and not long", *shlex.split(tests))
 
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_a_local_group_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_group_works_without_linux_only_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_TMPDIR", os.environ.get("RAY_TMPDIR", tempfile.gettempdir()))  # socket paths must be short
     monkeypatch.setenv("TMPDIR", str(tmp_path))  # snapshots do not queue behind those of other tests
     python("-m", "tests.macos.local_group", str(tmp_path))

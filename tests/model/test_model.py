@@ -1,4 +1,4 @@
-"""Generated classes under reshards, upgrades, snapshots, restarts, backups and restores. See docs/testing.md."""
+"""Generated classes under reshards, upgrades, snapshots, restarts, backups and restores. See docs/model-tests.md."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def passed(seed: int, clients: Clients) -> Case:
     return case
 
 
-def test_cases_pass_and_reach_every_kind_of_failure(clients: Clients) -> None:
+def test_random_operation_sequences_match_the_model_and_cover_every_event_type(clients: Clients) -> None:
     events = sum((passed(seed, clients).events for seed in QUICK_SEEDS), Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS
 
 
 @pytest.mark.parametrize("seed", [int(REPLAYED_SEED)] if REPLAYED_SEED else range(3))
-def test_a_seed_replays_its_case(seed: int, clients: Clients) -> None:
+def test_same_seed_reproduces_the_same_trace(seed: int, clients: Clients) -> None:
     first = passed(seed, clients).trace
     assert passed(seed + 1, clients).trace != first
     assert passed(seed, clients).trace == first
@@ -53,6 +53,8 @@ def test_a_seed_replays_its_case(seed: int, clients: Clients) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 5_000, 1_000))
-def test_5000_cases_pass(first: int, clients: Clients) -> None:
+def test_5000_random_operation_sequences_match_the_model_and_cover_every_event_type(
+    first: int, clients: Clients
+) -> None:
     events = sum((passed(seed, clients).events for seed in range(first, first + 1_000)), Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS

@@ -165,7 +165,7 @@ def a_frozen_dataclass_with_slots_is_loaded_without_its_members(patch: Patch) ->
 
 @pytest.mark.long
 @pytest.mark.parametrize(("plant", "symptom", "among"), BUGS)
-def test_a_planted_bug_is_found(
+def test_model_based_test_catches_each_planted_bug(
     plant: Callable[[Patch], None], symptom: str, among: Filter, monkeypatch: Patch, tmp_path: Path
 ) -> None:
     plant(monkeypatch)

@@ -26,12 +26,12 @@ from rayraft.cli.monitoring.dashboard import PANELS
 from rayraft.ray.names import node_handle
 from tests.disks.support import fill
 
-PATIENCE = 120.0
+WAIT_TIMEOUT = 120.0
 FORGOTTEN_SECONDS = 25.0  # after which Ray no longer shows a metric that nobody reports
 
 
 def until(condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while not (found := condition()) and time.monotonic() < deadline:
         time.sleep(0.5)
     return found

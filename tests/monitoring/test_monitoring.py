@@ -16,8 +16,8 @@ from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
 from rayraft.ray.process.metrics import ARCHIVE_GAUGES, COUNTERS, DURATION_HISTOGRAMS, FOLLOWER_LAG_METRIC, GAUGES
 
-STORIES = Path(__file__).with_name("stories.yml")
-MANUAL = Path(__file__).parents[2] / "docs" / "monitoring.md"
+SCENARIOS = Path(__file__).with_name("scenarios.yml")
+MANUAL = Path(__file__).parents[2] / "docs" / "monitoring-reference.md"
 PROMTOOL = shutil.which("promtool")
 REPORTED = {
     *GAUGES,
@@ -29,7 +29,7 @@ REPORTED = {
 
 
 @pytest.mark.parametrize("query", [alerts(), *(panel.query for panel in PANELS)])
-def test_only_metrics_that_exist_are_asked_for(query: str) -> None:
+def test_alerts_and_dashboard_panels_query_only_existing_metrics(query: str) -> None:
     asked = set(re.findall(r"\bray_(rayraft_\w+)", query))
     assert asked
     assert asked <= REPORTED
@@ -39,11 +39,11 @@ def told(tmp_path: Path, rules: str) -> subprocess.CompletedProcess[str]:
     if PROMTOOL is None:
         pytest.skip("needs promtool (Debian: prometheus)")
     (tmp_path / "alerts.yml").write_text(rules)
-    shutil.copy(STORIES, tmp_path)
-    return subprocess.run([PROMTOOL, "test", "rules", STORIES.name], cwd=tmp_path, text=True, capture_output=True)
+    shutil.copy(SCENARIOS, tmp_path)
+    return subprocess.run([PROMTOOL, "test", "rules", SCENARIOS.name], cwd=tmp_path, text=True, capture_output=True)
 
 
-def test_the_alerts_fire_and_end(tmp_path: Path) -> None:
+def test_alert_rules_fire_and_resolve_in_promtool_scenarios(tmp_path: Path) -> None:
     done = told(tmp_path, alerts())
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -62,12 +62,12 @@ def test_the_alerts_fire_and_end(tmp_path: Path) -> None:
         ("for: 1m", "for: 1s"),
     ],
 )
-def test_a_wrong_rule_is_noticed(tmp_path: Path, right: str, wrong: str) -> None:
+def test_promtool_scenarios_fail_for_a_mutated_alert_rule(tmp_path: Path, right: str, wrong: str) -> None:
     assert right in alerts()
     assert told(tmp_path, alerts().replace(right, wrong)).returncode == 1
 
 
-def test_each_panel_shows_a_known_load(tmp_path: Path) -> None:
+def test_each_dashboard_panel_computes_the_expected_value_for_a_known_load(tmp_path: Path) -> None:
     """Three nodes apply 10 requests a second. The leader, node 1, answers 4 reads a second, and node 2 one."""
     if PROMTOOL is None:
         pytest.skip("needs promtool (Debian: prometheus)")
@@ -123,17 +123,17 @@ def test_each_panel_shows_a_known_load(tmp_path: Path) -> None:
         expression = f"count(({low}) and ({high}))"
         sample = {"labels": "{}", "value": len(expected[panel.title])}
         asked = [{"expr": expression, "eval_time": "30m", "exp_samples": [sample]}]
-        story = {"evaluation_interval": "1m", "tests": [{"interval": "1m", "input_series": series}]}
-        story["tests"][0]["promql_expr_test"] = asked  # type: ignore[index]
-        (tmp_path / "story.yml").write_text(json.dumps(story))
-        command = [PROMTOOL, "test", "rules", "story.yml"]
+        scenario = {"evaluation_interval": "1m", "tests": [{"interval": "1m", "input_series": series}]}
+        scenario["tests"][0]["promql_expr_test"] = asked  # type: ignore[index]
+        (tmp_path / "scenario.yml").write_text(json.dumps(scenario))
+        command = [PROMTOOL, "test", "rules", "scenario.yml"]
         done = subprocess.run(command, cwd=tmp_path, text=True, capture_output=True)
         if done.returncode:
             wrong[panel.title] = done.stdout + done.stderr
     assert not wrong
 
 
-def test_edited_files_are_kept(tmp_path: Path) -> None:
+def test_monitoring_command_overwrites_edited_files_only_with_the_replace_flag(tmp_path: Path) -> None:
     directory = tmp_path / "new" / "monitoring"
     command = ["monitoring", str(directory)]
     assert CliRunner().invoke(app, command).exit_code == 0

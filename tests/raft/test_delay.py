@@ -119,15 +119,15 @@ def test_the_nearest_followers_form_the_quorum(round_trips: Mapping[NodeId, int]
     check_nearest_followers_form_the_quorum(round_trips, best)
 
 
-def test_a_near_but_slow_follower_is_passed_over() -> None:
+def test_near_but_slow_follower_does_not_delay_commits() -> None:
     check_a_near_but_slow_follower_is_passed_over()
 
 
-def test_a_long_round_trip_is_not_taken_for_loss() -> None:
+def test_long_round_trip_causes_no_retransmission() -> None:
     check_a_long_round_trip_is_not_taken_for_loss()
 
 
-def test_a_rejection_shrinks_the_window_and_it_recovers() -> None:
+def test_write_latency_returns_to_one_round_trip_after_a_lost_append() -> None:
     group = DelayedGroup({2: 50, 3: 50})
     group.write()
     group.drop(AppendEntries, dst=2)
@@ -139,7 +139,7 @@ def test_a_rejection_shrinks_the_window_and_it_recovers() -> None:
     assert max(group.latencies(group.write)) == 50
 
 
-def test_the_quorum_follows_a_route_that_gets_slower() -> None:
+def test_quorum_switches_to_the_faster_follower_when_a_link_slows() -> None:
     group = DelayedGroup({2: 2, 3: 8})
     group.round_trips[2] = 16
     group.advance(4000)
@@ -157,7 +157,7 @@ def test_the_quorum_follows_a_route_that_gets_slower() -> None:
         (FollowerProgress, "record_round_trip", lambda *_: None, check_a_long_round_trip_is_not_taken_for_loss),
     ],
 )
-def test_a_planted_bug_is_caught(
+def test_latency_checks_catch_each_planted_bug(
     target: object, name: str, bug: object, check: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(target, name, bug)

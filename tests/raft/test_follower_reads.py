@@ -41,7 +41,7 @@ def test_a_follower_reads_at_the_index_that_a_quorum_has_confirmed() -> None:
     assert not group.nodes[1].reads, "the leader's own surroundings have nothing to do with it"
 
 
-def test_one_request_serves_all_reads_that_wait() -> None:
+def test_pending_follower_reads_share_one_read_index_request() -> None:
     group = led_by_1()
     ask(group, "first")
     ask(group, *range(20))
@@ -50,7 +50,7 @@ def test_one_request_serves_all_reads_that_wait() -> None:
     assert group.count_sent(ReadIndexRequest) == 2
 
 
-def test_reads_that_come_after_a_request_left_wait_for_the_next() -> None:
+def test_read_index_response_does_not_confirm_reads_that_arrived_after_its_request() -> None:
     group = led_by_1()
     ask(group, "early")
     group.deliver(ReadIndexRequest)
@@ -63,7 +63,7 @@ def test_reads_that_come_after_a_request_left_wait_for_the_next() -> None:
 
 
 @pytest.mark.parametrize("lost", [ReadIndexRequest, ReadIndexResponse, Heartbeat])
-def test_what_is_lost_is_asked_again(lost: type) -> None:
+def test_follower_read_is_retried_after_a_lost_message(lost: type) -> None:
     group = led_by_1()
     ask(group, "r")
     if lost is not ReadIndexRequest:
@@ -77,7 +77,7 @@ def test_what_is_lost_is_asked_again(lost: type) -> None:
     assert answers(group) == ["r"]
 
 
-def test_repeated_and_late_answers_answer_nothing_else() -> None:
+def test_duplicate_read_index_response_confirms_no_newer_read() -> None:
     group = led_by_1()
     ask(group, "a")
     group.settle()
@@ -92,7 +92,7 @@ def test_repeated_and_late_answers_answer_nothing_else() -> None:
     assert group.nodes[2].reads[-1].index == 2
 
 
-def test_an_answer_to_an_earlier_process_of_the_node_is_for_nobody() -> None:
+def test_read_index_response_from_before_a_restart_is_ignored() -> None:
     group = led_by_1()
     ask(group, "a")
     group.settle()
@@ -109,7 +109,7 @@ def test_an_answer_to_an_earlier_process_of_the_node_is_for_nobody() -> None:
     assert answers(group) == ["b"]
 
 
-def test_without_a_leader_such_a_read_is_refused() -> None:
+def test_follower_read_without_a_leader_raises_not_leader() -> None:
     group = Group(3)
     with pytest.raises(NotLeader):
         ask(group, "r")
@@ -137,7 +137,7 @@ def test_reads_are_refused_when_the_leader_is_reported_down() -> None:
     assert not answers(group)
 
 
-def test_a_cut_off_leader_confirms_no_read_of_its_last_follower() -> None:
+def test_partitioned_leader_confirms_no_follower_read() -> None:
     """Node 2 still follows node 1, and both are cut off from the others, who commit more."""
     group = led_by_1(5)
     lead_on(group[1])
@@ -154,7 +154,7 @@ def test_a_cut_off_leader_confirms_no_read_of_its_last_follower() -> None:
     assert group.nodes[2].refused == ["r"]
 
 
-def test_no_index_is_given_before_the_leaders_noop() -> None:
+def test_leader_gives_no_read_index_before_its_noop_commits() -> None:
     group = led_by_1()
     group.propose(b"x")
     group.settle()
@@ -178,7 +178,7 @@ def test_no_index_is_given_before_the_leaders_noop() -> None:
     assert group.nodes[3].reads == [ReadState(3, ["r"])]
 
 
-def test_the_leader_answers_such_a_read_itself() -> None:
+def test_read_with_follower_consistency_on_the_leader_sends_no_read_index_request() -> None:
     group = led_by_1()
     ask(group, "r", at=1)
     group.settle()
@@ -186,7 +186,7 @@ def test_the_leader_answers_such_a_read_itself() -> None:
     assert not group.count_sent(ReadIndexRequest)
 
 
-def test_a_learner_may_ask() -> None:
+def test_learner_can_serve_follower_reads() -> None:
     group = led_by_1()
     group.commit(b"x")
     group.join(4)
@@ -197,7 +197,7 @@ def test_a_learner_may_ask() -> None:
     assert group.nodes[4].reads == [ReadState(3, ["r"])]
 
 
-def test_reads_of_a_learner_do_not_hang_on_a_leader_that_is_gone() -> None:
+def test_learner_rejects_reads_when_the_leader_stays_unreachable() -> None:
     """A learner never campaigns, so without a limit it would follow a dead leader for ever."""
     group = led_by_1()
     group.join(4)
@@ -212,14 +212,14 @@ def test_reads_of_a_learner_do_not_hang_on_a_leader_that_is_gone() -> None:
         ask(group, "s", at=4)
 
 
-def test_a_request_of_a_stranger_is_left_alone() -> None:
+def test_read_index_request_from_a_non_member_is_ignored() -> None:
     group = led_by_1()
     group.receive(ReadIndexRequest(1, 9, 1, 5))
     group.settle()
     assert not group.count_sent(ReadIndexResponse)
 
 
-def test_a_request_is_repeated_in_time_and_not_more_often() -> None:
+def test_read_index_request_is_resent_only_after_its_timeout() -> None:
     reads = ForwardedReads(first_id=7)
     assert reads.request_id_to_send(0.0, timeout=1.0) is None
     reads.add("a")

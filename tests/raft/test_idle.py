@@ -23,7 +23,7 @@ def idle_group(size: int = 3, **settings: object) -> Group:
     return group
 
 
-def test_an_idle_leader_sends_heartbeats_seldom_and_leads_on() -> None:
+def test_idle_leader_sends_fewer_heartbeats_and_keeps_leadership() -> None:
     group = idle_group()
     term = group[1].term
     group.run(20.0)
@@ -33,14 +33,14 @@ def test_an_idle_leader_sends_heartbeats_seldom_and_leads_on() -> None:
     assert group[1].responsive_peers == (2, 3)
 
 
-def test_a_group_of_one_node_rests_too() -> None:
+def test_single_node_group_quiesces_when_idle() -> None:
     group = Group(1, idle_after=0.0, idle_heartbeat_interval=SILENCE)
     group.elect(1)
     group.run(1.0)
     assert group[1].next_deadline > group.now + 0.5
 
 
-def test_a_command_ends_the_silence_and_followers_expect_the_leader_as_soon_as_usual() -> None:
+def test_command_restores_the_normal_heartbeat_and_election_timeout() -> None:
     group = idle_group()
     group.run(0.5)
     group.propose(b"b")
@@ -52,7 +52,7 @@ def test_a_command_ends_the_silence_and_followers_expect_the_leader_as_soon_as_u
     assert group.leader in (2, 3)
 
 
-def test_a_read_in_the_silence_is_confirmed_at_once() -> None:
+def test_quiesced_leader_confirms_a_read_immediately() -> None:
     group = idle_group()
     group.run(0.5)
     group.read("r")
@@ -60,7 +60,7 @@ def test_a_read_in_the_silence_is_confirmed_at_once() -> None:
     assert [state.tokens for state in group.nodes[1].reads] == [["r"]]
 
 
-def test_a_leader_that_ends_in_silence_is_missed_after_the_silence() -> None:
+def test_isolated_quiesced_leader_is_replaced_only_after_the_idle_interval() -> None:
     group = idle_group()
     group.isolate(1)
     group.run(SILENCE)
@@ -69,14 +69,14 @@ def test_a_leader_that_ends_in_silence_is_missed_after_the_silence() -> None:
     assert group.leader in (2, 3)
 
 
-def test_a_leader_without_a_quorum_steps_down_after_the_silence() -> None:
+def test_quiesced_leader_without_a_quorum_steps_down() -> None:
     group = idle_group()
     group.isolate(1)
     group.run(SILENCE + 2.5)
     assert not group[1].is_leader
 
 
-def test_a_follower_that_is_asked_for_its_leader_looks_for_it_at_once() -> None:
+def test_follower_woken_from_idle_mode_checks_at_once_whether_its_leader_is_alive() -> None:
     group = idle_group()
     group[2].wake()
     group.turn(2)
@@ -93,14 +93,14 @@ def test_a_follower_that_is_asked_for_its_leader_looks_for_it_at_once() -> None:
     assert group.leader in (2, 3), "it is gone, and there is no rest to wait for"
 
 
-def test_a_follower_that_has_lost_its_leader_hears_from_it_at_once() -> None:
+def test_idle_leader_keeps_leadership_when_a_follower_wrongly_reports_it_as_crashed() -> None:
     group = idle_group()
     group.report_down(2, 1)  # only the connection broke
     group.run(0.05)
     assert (group.leader, group[2].leader) == (1, 1)
 
 
-def test_nobody_rests_while_a_member_is_away_or_has_not_agreed() -> None:
+def test_leader_slows_its_heartbeats_only_if_every_member_is_up_and_agrees_to_idle_mode() -> None:
     group = idle_group()
     group.crash(3)
     group.run(SILENCE + 0.1)
@@ -123,7 +123,7 @@ def test_nobody_rests_while_a_member_is_away_or_has_not_agreed() -> None:
     assert group.count_sent(Heartbeat, dst=3) >= 18
 
 
-def test_the_silence_counts_from_when_a_heartbeat_comes_not_from_the_last_look_at_the_clock() -> None:
+def test_idle_follower_measures_its_election_timeout_from_the_arrival_of_the_heartbeat() -> None:
     """An idle node looks at its clock only when something comes, so the time that it knows is seconds old."""
     group = idle_group()
     for _ in range(5):

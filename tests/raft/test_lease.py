@@ -52,7 +52,7 @@ def lease_read(group: Group, token: object, at: int = 1) -> bool:
 # --- reads by lease ---------------------------------------------------------------------------------------------------
 
 
-def test_a_read_by_lease_sends_nothing() -> None:
+def test_lease_read_sends_no_messages() -> None:
     group = led_by_1()
     group.commit(b"x")
     before = len(group.sent)
@@ -61,7 +61,7 @@ def test_a_read_by_lease_sends_nothing() -> None:
     assert len(group.sent) == before
 
 
-def test_without_a_bound_on_clocks_such_a_read_asks_a_quorum() -> None:
+def test_lease_read_falls_back_to_a_quorum_read_if_no_clock_drift_bound_is_configured() -> None:
     group = led_by_1(max_clock_drift=None)
     assert not lease_read(group, "r")
     assert group.pick(Heartbeat)
@@ -69,7 +69,7 @@ def test_without_a_bound_on_clocks_such_a_read_asks_a_quorum() -> None:
     assert group.nodes[1].reads[-1].tokens == ["r"]
 
 
-def test_the_lease_counts_from_when_the_heartbeats_left_and_is_shorter_than_the_promise() -> None:
+def test_lease_expires_before_the_election_timeout_by_the_drift_margin() -> None:
     group = led_by_1()
     group.isolate(1)
     group.tick(0.89)
@@ -83,7 +83,7 @@ def test_the_lease_counts_from_when_the_heartbeats_left_and_is_shorter_than_the_
     assert lease_read(group, "again")
 
 
-def test_a_read_that_waits_for_no_turn_is_judged_by_the_time_at_which_it_came() -> None:
+def test_lease_is_checked_against_the_arrival_time_of_the_read() -> None:
     """The core may have looked at its clock long before."""
     group = led_by_1()
     assert group[1].can_serve_lease_read(group.now + 0.89)
@@ -91,7 +91,7 @@ def test_a_read_that_waits_for_no_turn_is_judged_by_the_time_at_which_it_came() 
     assert not group[2].can_serve_lease_read(group.now), "only a leader has a lease"
 
 
-def test_a_read_waits_for_what_is_committed_and_not_applied() -> None:
+def test_lease_read_waits_until_committed_entries_are_applied() -> None:
     group = led_by_1()
     group[1].apply_limit = group[1].log.applied
     group.commit(b"x")
@@ -101,7 +101,7 @@ def test_a_read_waits_for_what_is_committed_and_not_applied() -> None:
     assert group[1].can_serve_lease_read(group.now)
 
 
-def test_one_answer_of_five_is_no_lease() -> None:
+def test_lease_renewal_needs_heartbeat_responses_from_a_quorum() -> None:
     group = led_by_1(5)
     group.drop()
     group.tick(0.85)
@@ -113,7 +113,7 @@ def test_one_answer_of_five_is_no_lease() -> None:
     assert lease_read(group, "s")
 
 
-def test_a_late_answer_renews_the_lease_as_of_its_heartbeat_only() -> None:
+def test_late_response_renews_the_lease_only_from_the_heartbeat_send_time() -> None:
     group = led_by_1()
     group.tick(0.1)
     group.deliver(Heartbeat)
@@ -129,7 +129,7 @@ def test_a_late_answer_renews_the_lease_as_of_its_heartbeat_only() -> None:
     assert not lease_read(group, "after")
 
 
-def test_answers_to_appends_renew_no_lease() -> None:
+def test_append_responses_do_not_renew_the_lease() -> None:
     """They do not say when the entries were sent."""
     group = led_by_1()
     for _ in range(12):
@@ -143,7 +143,7 @@ def test_answers_to_appends_renew_no_lease() -> None:
     assert not lease_read(group, "r")
 
 
-def test_a_new_leader_has_no_lease_before_its_noop() -> None:
+def test_new_leader_serves_no_lease_read_before_its_noop_entry_commits() -> None:
     group = led_by_1()
     group.commit(b"x")
     group.tick(1.1)
@@ -159,14 +159,14 @@ def test_a_new_leader_has_no_lease_before_its_noop() -> None:
     assert [state.tokens for state in group.nodes[2].reads] == [["r"]]
 
 
-def test_a_leader_alone_always_holds_its_lease() -> None:
+def test_single_node_leader_always_holds_its_lease() -> None:
     group = Group(1, max_clock_drift=DRIFT)
     group.elect(1)
     group.tick(50.0)
     assert lease_read(group, "r")
 
 
-def test_the_members_of_a_lease_are_those_in_force() -> None:
+def test_lease_needs_a_quorum_of_the_latest_configuration() -> None:
     """A member that was just added has promised nothing yet. A leader that is being removed does not count itself."""
     group = led_by_1(2)
     group.cut(1, 2)
@@ -180,7 +180,7 @@ def test_the_members_of_a_lease_are_those_in_force() -> None:
     assert lease_read(group, "t")
 
 
-def test_a_leader_that_slept_looks_at_its_clock_before_it_reads() -> None:
+def test_paused_leader_serves_no_lease_read_after_it_was_deposed() -> None:
     group = led_by_1()
     group.commit(b"old")
     group.pause(1)
@@ -217,13 +217,15 @@ def depose_by_lease(rate_of_voters: float, rate_of_leader: float, *, within: boo
 
 
 @pytest.mark.parametrize(("voters", "leader"), [(1.0, 1.0), (1.0, 0.92), (1.05, 0.96), (0.9, 1.0), (1.1, 1.0)])
-def test_clocks_within_the_bound_give_no_stale_read(voters: float, leader: float) -> None:
+def test_lease_reads_are_never_stale_while_clock_drift_is_within_the_configured_bound(
+    voters: float, leader: float
+) -> None:
     group = depose_by_lease(voters, leader)
     assert group.leader in (2, 3)
     assert not group.nodes[1].reads
 
 
-def test_clocks_beyond_the_bound_may_give_a_stale_read() -> None:
+def test_lease_read_can_be_stale_when_clock_drift_exceeds_the_configured_bound() -> None:
     """This shows that the promise depends on the bound, as operators are told."""
     with pytest.raises(AssertionError, match="misses an acknowledged write"):
         depose_by_lease(1.2, 0.8, within=False)
@@ -257,14 +259,14 @@ def halt_the_leader() -> Group:
     return group
 
 
-def test_a_host_that_halts_the_machine_may_cause_a_stale_read() -> None:
+def test_suspended_vm_can_cause_a_stale_lease_read() -> None:
     """The leader goes on with its lease, and misses what was written meanwhile. Operators are told so."""
     group = halt_the_leader()
     with pytest.raises(AssertionError, match="misses an acknowledged write"):
         lease_read(group, "r")
 
 
-def test_such_a_host_causes_no_stale_read_without_a_lease() -> None:
+def test_suspended_vm_causes_no_stale_quorum_read() -> None:
     group = halt_the_leader()
     group.read("r", 1)
     assert not group.nodes[1].reads, "it asks the others first"
@@ -276,7 +278,7 @@ def test_such_a_host_causes_no_stale_read_without_a_lease() -> None:
 # --- the promise ------------------------------------------------------------------------------------------------------
 
 
-def test_a_promise_holds_when_the_term_was_raised_by_somebody_else() -> None:
+def test_follower_withholds_its_vote_during_a_lease_even_in_a_newer_term() -> None:
     """A late answer has told the voter the candidate's term, so the request for a vote brings no newer one."""
     group = led_by_1(5)
     group.receive(VoteResponse(2, 5, 2, granted=False))
@@ -285,7 +287,7 @@ def test_a_promise_holds_when_the_term_was_raised_by_somebody_else() -> None:
     assert not group.pick(VoteResponse, src=2, granted=True)
 
 
-def test_a_promise_counts_from_its_answer_not_from_the_last_look_at_the_clock() -> None:
+def test_follower_measures_the_leader_lease_from_the_time_of_its_heartbeat_response() -> None:
     """A node that was idle takes in messages before it looks at its clock.
 
     Only `ready` knows the time of its answer.
@@ -308,7 +310,7 @@ def asks_in_vain(group: Group, voter: int = 2) -> bool:
     return not group.pick(VoteResponse, src=voter, granted=True)
 
 
-def test_a_promise_holds_for_an_election_timeout_and_no_longer() -> None:
+def test_follower_withholds_its_vote_for_exactly_one_election_timeout() -> None:
     group = led_by_1()
     group.isolate(1)
     group.tick(0.99)
@@ -317,7 +319,7 @@ def test_a_promise_holds_for_an_election_timeout_and_no_longer() -> None:
     assert not asks_in_vain(group)
 
 
-def test_a_promise_survives_a_restart() -> None:
+def test_restarted_node_withholds_its_vote_for_one_election_timeout() -> None:
     """A node that restarts does not know what it has promised, so it waits for as long as any promise can last."""
     group = led_by_1()
     group.crash(2)
@@ -331,12 +333,12 @@ def test_a_promise_survives_a_restart() -> None:
     assert not asks_in_vain(group)
 
 
-def test_a_node_that_never_heard_of_a_term_has_promised_nothing() -> None:
+def test_new_node_votes_without_waiting_for_a_lease_to_expire() -> None:
     group = Group(3, max_clock_drift=DRIFT)
     assert not asks_in_vain(group)
 
 
-def test_a_promise_survives_the_report_that_the_leader_is_down() -> None:
+def test_crash_report_triggers_no_election_before_the_lease_expires() -> None:
     """The report may be wrong, and the leader may still read by its lease, so the election must wait."""
     group = led_by_1()
     group.isolate(1)
@@ -350,7 +352,7 @@ def test_a_promise_survives_the_report_that_the_leader_is_down() -> None:
     assert group.leader in (2, 3), "it is answered as soon as the promise ends"
 
 
-def test_a_node_that_was_told_of_a_crash_before_it_looked_at_its_clock_campaigns_in_time() -> None:
+def test_follower_honors_the_lease_if_a_leader_crash_is_reported_right_after_a_heartbeat() -> None:
     group = led_by_1()
     group.now += 0.9
     group[2].step(Heartbeat(1, 1, 2, commit=0))
@@ -361,7 +363,7 @@ def test_a_node_that_was_told_of_a_crash_before_it_looked_at_its_clock_campaigns
     assert asks_in_vain(group)
 
 
-def test_a_promise_does_not_outlive_the_leaders_own_order_to_campaign() -> None:
+def test_leadership_transfer_does_not_wait_for_the_lease_to_expire() -> None:
     group = led_by_1()
     group.transfer(3)
     group.settle()
@@ -372,7 +374,7 @@ def test_a_promise_does_not_outlive_the_leaders_own_order_to_campaign() -> None:
 
 
 @pytest.mark.parametrize("now", [0.0, 0.1, 1 / 3, 86_400.7, 1.7e9 + 1 / 7])
-def test_a_stamp_that_comes_back_names_no_later_moment_and_is_never_lost(now: float) -> None:
+def test_timestamp_converted_back_to_local_time_is_accurate_and_never_in_the_future(now: float) -> None:
     for seed in range(50):
         group = Group(3, seed=seed, max_clock_drift=DRIFT, clocks={1: Clock(start=now)})
         raft = group[1]
@@ -381,7 +383,7 @@ def test_a_stamp_that_comes_back_names_no_later_moment_and_is_never_lost(now: fl
             assert raft.now - 1e-6 <= raft.timestamp_to_local_time(raft.new_timestamp()) <= raft.now
 
 
-def test_a_stamp_of_an_earlier_process_names_no_moment() -> None:
+def test_timestamp_from_before_a_restart_counts_as_infinitely_old() -> None:
     group = led_by_1()
     old = group[2].new_timestamp()
     group.crash(2)
@@ -394,7 +396,7 @@ def test_a_stamp_of_an_earlier_process_names_no_moment() -> None:
 # --- how fresh a follower is ------------------------------------------------------------------------------------------
 
 
-def test_a_follower_allows_for_a_leader_whose_clock_is_slow() -> None:
+def test_follower_staleness_bound_allows_for_a_slow_leader_clock() -> None:
     """Node 1 was deposed and does not know it. It tells the age of its state by a clock that is slow."""
     group = led_by_1(5, clocks={1: Clock(rate=1 - DRIFT)}, heartbeat_interval=0.02)
     group.transfer(3)
@@ -411,7 +413,7 @@ def test_a_follower_allows_for_a_leader_whose_clock_is_slow() -> None:
     assert not group.data(2)
 
 
-def test_a_follower_is_as_fresh_as_the_last_heartbeats_say() -> None:
+def test_heartbeats_keep_follower_staleness_bounded() -> None:
     group = led_by_1()
     group.run(1.0)
     for id in (2, 3):
@@ -419,7 +421,7 @@ def test_a_follower_is_as_fresh_as_the_last_heartbeats_say() -> None:
     assert group[1].fresh_as_of >= group.now - 0.11
 
 
-def test_a_node_that_was_told_nothing_claims_nothing() -> None:
+def test_staleness_is_unbounded_until_a_node_hears_from_a_leader() -> None:
     group = Group(3)
     assert group[1].fresh_as_of == float("-inf")
     group = led_by_1()
@@ -430,7 +432,7 @@ def test_a_node_that_was_told_nothing_claims_nothing() -> None:
     assert group[2].fresh_as_of > group.now - 0.35
 
 
-def test_a_follower_that_is_cut_off_grows_old() -> None:
+def test_partitioned_follower_keeps_growing_staler_while_it_cannot_hear_from_the_leader() -> None:
     group = led_by_1()
     group.run(0.5)
     group.isolate(3)
@@ -440,7 +442,7 @@ def test_a_follower_that_is_cut_off_grows_old() -> None:
     assert group[3].fresh_as_of == before
 
 
-def test_a_deposed_leader_makes_nobody_fresh() -> None:
+def test_heartbeats_of_a_deposed_leader_do_not_make_any_replica_appear_less_stale() -> None:
     """Node 1 does not know that it was deposed, and still sends heartbeats to node 2."""
     group = led_by_1(5, max_clock_drift=None)
     lead_on(group[1])
@@ -456,7 +458,7 @@ def test_a_deposed_leader_makes_nobody_fresh() -> None:
     assert group[2].fresh_as_of <= cut_at + 0.11
 
 
-def test_late_and_repeated_heartbeats_make_nobody_fresher_than_they_were() -> None:
+def test_late_or_duplicate_heartbeats_do_not_make_a_follower_appear_less_stale() -> None:
     group = led_by_1()
     group.run(0.5)
     old = [m for m in group.sent if isinstance(m, Heartbeat) and m.dst == 2][-3:]
@@ -470,7 +472,7 @@ def test_late_and_repeated_heartbeats_make_nobody_fresher_than_they_were() -> No
     assert group[2].fresh_as_of == before
 
 
-def test_a_follower_that_lags_is_not_fresh_before_it_has_applied_what_a_heartbeat_vouches_for() -> None:
+def test_lagging_follower_counts_as_stale_until_it_applies_the_leaders_commit_index() -> None:
     group = led_by_1()
     group.run(0.5)
     group.propose(b"x")
@@ -491,7 +493,7 @@ def test_a_follower_that_lags_is_not_fresh_before_it_has_applied_what_a_heartbea
     assert group[3].fresh_as_of <= heard + 0.35
 
 
-def test_a_follower_whose_machine_is_slow_is_as_fresh_as_what_it_applied() -> None:
+def test_replica_counts_as_fresh_as_of_the_newest_commit_index_that_it_has_applied() -> None:
     freshness = StalenessBound()
     freshness.record_commit(commit=5, moment=1.0, applied=5)
     freshness.record_commit(commit=9, moment=2.0, applied=5)
@@ -506,7 +508,7 @@ def test_a_follower_whose_machine_is_slow_is_as_fresh_as_what_it_applied() -> No
 
 
 @pytest.mark.parametrize("restarted", [1, 2])
-def test_heartbeats_of_before_a_restart_make_nobody_fresh(restarted: int) -> None:
+def test_heartbeats_sent_before_a_restart_do_not_make_a_follower_appear_less_stale(restarted: int) -> None:
     group = led_by_1()
     group.run(0.5)
     old = [m for m in group.sent if isinstance(m, Heartbeat) and m.dst == 2][-5:]

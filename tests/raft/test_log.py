@@ -28,27 +28,27 @@ def entries(first: int, *terms: int) -> list[Entry]:
 # --- examples ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_empty_log_matches_at_its_beginning() -> None:
+def test_empty_log_matches_index_zero_and_term_zero() -> None:
     log = log_with()
     assert (log.first_index(), log.last_index(), log.last_term()) == (1, 0, 0)
     assert log.matches(0, 0)
     assert log.term(1) is None
 
 
-def test_entries_after_a_match_are_appended() -> None:
+def test_entries_are_appended_when_the_previous_index_and_term_match() -> None:
     log = log_with(1, 1)
     assert log.accept_from_leader(2, 1, entries(3, 2, 2)) == 4
     assert terms_of(log) == [1, 1, 2, 2]
 
 
 @pytest.mark.parametrize(("prev_index", "prev_term"), [(3, 1), (2, 2), (9, 9)])
-def test_entries_after_a_gap_or_a_difference_are_refused(prev_index: int, prev_term: int) -> None:
+def test_append_after_a_gap_or_a_term_mismatch_is_rejected(prev_index: int, prev_term: int) -> None:
     log = log_with(1, 1)
     assert log.accept_from_leader(prev_index, prev_term, entries(prev_index + 1, 2)) is None
     assert terms_of(log) == [1, 1]
 
 
-def test_a_conflict_replaces_the_log_from_there_on() -> None:
+def test_conflicting_entry_truncates_and_replaces_the_log_suffix() -> None:
     log = log_with(1, 1, 1, 1)
     assert log.accept_from_leader(1, 1, entries(2, 1, 2)) == 3
     assert terms_of(log) == [1, 1, 2]
@@ -56,7 +56,7 @@ def test_a_conflict_replaces_the_log_from_there_on() -> None:
     assert log.take_unwritten_entries() == entries(3, 2)
 
 
-def test_entries_that_are_there_already_erase_nothing() -> None:
+def test_duplicate_append_does_not_truncate_the_log() -> None:
     log = log_with(1, 1, 1, 1)
     assert log.accept_from_leader(1, 1, entries(2, 1)) == 2
     assert log.accept_from_leader(0, 0, []) == 0
@@ -64,7 +64,7 @@ def test_entries_that_are_there_already_erase_nothing() -> None:
     assert log.take_unwritten_entries() == []
 
 
-def test_what_is_committed_is_never_replaced() -> None:
+def test_committed_entries_are_never_replaced() -> None:
     log = log_with(1, 1)
     log.commit_to(2)
     with pytest.raises(AssertionError, match="conflicts with a committed entry"):
@@ -80,7 +80,7 @@ def test_the_commit_index_never_passes_the_log_nor_goes_back() -> None:
         log.commit_to(3)
 
 
-def test_applied_stays_within_what_is_committed() -> None:
+def test_applied_index_never_passes_the_commit_index_or_regresses() -> None:
     log = log_with(1, 1)
     log.commit_to(1)
     with pytest.raises(AssertionError):
@@ -90,7 +90,7 @@ def test_applied_stays_within_what_is_committed() -> None:
         log.applied_to(0)
 
 
-def test_a_restart_knows_the_commit_index_as_far_as_the_log_reaches() -> None:
+def test_commit_index_is_restored_on_restart_and_capped_at_the_last_index() -> None:
     store = store_with([1, 1])
     store.write(HardState(1, 0, commit=2), [])
     assert RaftLog(store).commit == 2
@@ -98,7 +98,7 @@ def test_a_restart_knows_the_commit_index_as_far_as_the_log_reaches() -> None:
     assert RaftLog(store).commit == 2
 
 
-def test_each_entry_is_offered_once() -> None:
+def test_each_unwritten_entry_is_handed_to_storage_once() -> None:
     log = log_with()
     log.append(entries(1, 1, 1))
     assert log.take_unwritten_entries() == entries(1, 1, 1)
@@ -107,7 +107,7 @@ def test_each_entry_is_offered_once() -> None:
     assert log.take_unwritten_entries() == []
 
 
-def test_a_write_of_replaced_entries_makes_nothing_stable() -> None:
+def test_finished_disk_write_of_truncated_entries_does_not_advance_the_durable_index() -> None:
     log = log_with(1)
     log.append(entries(2, 2, 2))
     log.take_unwritten_entries()
@@ -119,7 +119,7 @@ def test_a_write_of_replaced_entries_makes_nothing_stable() -> None:
     assert log.durable_index == 3
 
 
-def test_reading_stops_at_the_limit_but_never_at_nothing() -> None:
+def test_log_read_respects_the_byte_limit_but_returns_at_least_one_entry() -> None:
     for log in (log_with(1, 1, 1), log_with()):
         if not log.last_index():
             log.append(entries(1, 1, 1, 1))
@@ -131,7 +131,7 @@ def test_reading_stops_at_the_limit_but_never_at_nothing() -> None:
         assert log.entries(4, EVERYTHING) == []
 
 
-def test_a_follower_says_where_its_conflicting_term_begins() -> None:
+def test_conflict_hint_gives_the_first_index_of_the_conflicting_term() -> None:
     log = log_with(1, 1, 2, 2, 2, 3)
     assert log.conflict_hint(9) == (0, 7), "too short"
     assert log.conflict_hint(6) == (3, 6)
@@ -155,7 +155,7 @@ def test_a_log_is_up_to_date_by_term_first_and_length_second() -> None:
     assert [log.is_up_to_date(*last) for last in ((2, 2), (9, 1), (0, 0))] == [False] * 3
 
 
-def test_memory_is_given_back_for_what_is_durable_and_applied() -> None:
+def test_log_cache_evicts_entries_once_they_are_durable_and_applied() -> None:
     store = MemoryLogStore()
     log = RaftLog(store, cache_bytes=100)
     log.append(entries(1, *[1] * 20))
@@ -170,7 +170,7 @@ def test_memory_is_given_back_for_what_is_durable_and_applied() -> None:
     log.check()
 
 
-def test_a_snapshot_starts_the_log_over() -> None:
+def test_restoring_a_snapshot_resets_the_log_to_the_snapshot_index() -> None:
     store = store_with([1, 1, 1])
     log = RaftLog(store)
     log.append(entries(4, 2))

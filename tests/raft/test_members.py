@@ -77,7 +77,7 @@ def test_a_node_joins_as_a_learner_and_becomes_a_voter() -> None:
     assert group.data(4) == [b"old", b"three of four"]
 
 
-def test_a_configuration_is_in_force_as_soon_as_it_is_in_the_log() -> None:
+def test_configuration_takes_effect_when_it_is_appended() -> None:
     group = with_learner()
     group.change(add(4))
     assert voters(group, 1) == (1, 2, 3, 4)
@@ -87,7 +87,7 @@ def test_a_configuration_is_in_force_as_soon_as_it_is_in_the_log() -> None:
     assert group[2].log.commit < group[2].log.last_index()
 
 
-def test_a_configuration_counts_for_its_own_entry() -> None:
+def test_configuration_entry_needs_a_quorum_of_the_new_configuration() -> None:
     """Four voters need three. Two of the old three are not enough."""
     group = with_learner()
     index = group.change(add(4))
@@ -99,7 +99,7 @@ def test_a_configuration_counts_for_its_own_entry() -> None:
     assert group[1].log.commit == index
 
 
-def test_a_removed_voter_is_not_needed_for_its_removal() -> None:
+def test_removal_commits_without_the_removed_voter() -> None:
     group = led_by_1()
     group.isolate(3)
     index = group.change(remove(3))
@@ -108,7 +108,7 @@ def test_a_removed_voter_is_not_needed_for_its_removal() -> None:
     assert voters(group, 2) == (1, 2)
 
 
-def test_a_configuration_that_is_truncated_is_not_in_force_any_longer() -> None:
+def test_truncated_configuration_entry_is_rolled_back() -> None:
     group = with_learner(4)
     group.isolate(1, 5)
     group.change(add(5), careful=False)
@@ -124,7 +124,7 @@ def test_a_configuration_that_is_truncated_is_not_in_force_any_longer() -> None:
     assert group.data(1) == group.data(2)
 
 
-def test_the_known_bug_of_single_server_changes() -> None:
+def test_new_leader_must_commit_in_its_term_before_a_single_server_change() -> None:
     """Without a committed entry of its own term, a leader could overlook a change by its predecessor (Ongaro, 2015)."""
     group = led_by_1(4)
     group.isolate(1)
@@ -150,7 +150,7 @@ def test_the_known_bug_of_single_server_changes() -> None:
     assert voters(group, 4) == (1, 2, 4)
 
 
-def test_no_change_before_the_leaders_first_commit() -> None:
+def test_membership_change_is_rejected_before_the_leaders_first_commit() -> None:
     group = led_by_1()
     group.tick(1.0)
     group.drop()
@@ -164,7 +164,7 @@ def test_no_change_before_the_leaders_first_commit() -> None:
     assert group.change(remove(3), at=2)
 
 
-def test_one_change_at_a_time() -> None:
+def test_membership_change_is_rejected_while_another_is_uncommitted() -> None:
     group = with_learner()
     group.change(add(4))
     with pytest.raises(ChangeRefused, match="not committed yet"):
@@ -176,7 +176,7 @@ def test_one_change_at_a_time() -> None:
     assert voters(group, 2) == (1, 2, 4)
 
 
-def test_more_than_one_voter_at_a_time_goes_jointly_by_itself() -> None:
+def test_changing_several_voters_uses_joint_consensus_automatically() -> None:
     group = with_learner()
     group.change(add(4), remove(3))
     assert group[1].configuration.is_joint
@@ -184,7 +184,7 @@ def test_more_than_one_voter_at_a_time_goes_jointly_by_itself() -> None:
     assert group[1].configuration == Configuration(voters=(1, 2, 4), highest_id=4)
 
 
-def test_only_the_leader_changes_the_members() -> None:
+def test_membership_change_on_a_follower_raises_not_leader() -> None:
     with pytest.raises(NotLeader):
         led_by_1().change(remove(3), at=2)
 
@@ -192,7 +192,7 @@ def test_only_the_leader_changes_the_members() -> None:
 # --- catching up (thesis §4.2.1) --------------------------------------------------------------------------------------
 
 
-def test_a_learner_never_counts() -> None:
+def test_learner_never_counts_toward_a_quorum() -> None:
     """It does not count for a commit, an election, the leader's authority or a read."""
     group = with_learner(2)
     group.isolate(2)
@@ -217,7 +217,7 @@ def test_a_learner_does_not_campaign() -> None:
     assert not [m for m in group.sent if isinstance(m, RequestVote) and m.src == 4 and m.term > 0]
 
 
-def test_a_learner_that_was_promoted_unawares_votes() -> None:
+def test_learner_votes_before_it_learns_of_its_promotion() -> None:
     """It does not know yet that it is a voter, but the candidate does, and may need its vote (thesis §4.2.1)."""
     group = with_learner(2)
     group.change(add(3))
@@ -241,7 +241,7 @@ def test_a_lagging_learner_is_not_promoted() -> None:
     assert group.change(add(4))
 
 
-def test_a_lagging_learner_is_promoted_if_one_insists() -> None:
+def test_lagging_learner_is_promoted_when_forced() -> None:
     group = with_learner(max_promotion_lag=0)
     group.isolate(4)
     group.commit(b"x")
@@ -249,7 +249,7 @@ def test_a_lagging_learner_is_promoted_if_one_insists() -> None:
     assert voters(group, 2) == (1, 2, 3, 4)
 
 
-def test_a_change_to_voters_that_are_silent_is_refused() -> None:
+def test_change_whose_quorum_needs_an_unreachable_voter_is_rejected() -> None:
     group = led_by_1()
     group.isolate(3)
     group.run(1.5)
@@ -260,7 +260,7 @@ def test_a_change_to_voters_that_are_silent_is_refused() -> None:
     assert group[1].log.commit < group[1].log.last_index()
 
 
-def test_a_learner_that_never_answered_does_not_pass_for_alive() -> None:
+def test_learner_that_never_responded_is_not_promoted() -> None:
     """That it was added a moment ago does not mean that it runs."""
     group = led_by_1(1)
     group.change(learn(2))
@@ -273,7 +273,7 @@ def test_a_learner_that_never_answered_does_not_pass_for_alive() -> None:
     assert voters(group, 2) == (1, 2)
 
 
-def test_a_new_leader_does_not_take_the_dead_for_alive() -> None:
+def test_new_leader_rejects_a_change_that_relies_on_a_crashed_voter() -> None:
     group = led_by_1(3)
     group.crash(1)
     group.elect(2)
@@ -281,7 +281,7 @@ def test_a_new_leader_does_not_take_the_dead_for_alive() -> None:
         group.change(remove(3))
 
 
-def test_a_voter_that_is_demoted_learns_on() -> None:
+def test_demoted_voter_keeps_replicating_but_leaves_the_quorum() -> None:
     group = led_by_1()
     change_and_settle(group, learn(3))
     assert group[3].configuration == Configuration(voters=(1, 2), learners=(3,), highest_id=3)
@@ -311,7 +311,7 @@ SWAP = (add(4), add(5), remove(2), remove(3))
 
 
 @pytest.mark.parametrize("cut", [(2, 3), (4, 5)])
-def test_a_joint_phase_needs_both_halves(cut: tuple[int, ...]) -> None:
+def test_joint_consensus_commit_needs_both_majorities(cut: tuple[int, ...]) -> None:
     """The old voters are 1, 2 and 3, the new ones 1, 4 and 5. Neither half decides alone."""
     group = joined(3, 4, 5)
     group.isolate(*cut)
@@ -324,7 +324,7 @@ def test_a_joint_phase_needs_both_halves(cut: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("cut", [(2, 3), (4, 5)])
-def test_a_leader_of_a_joint_phase_needs_the_votes_of_both_halves(cut: tuple[int, ...]) -> None:
+def test_joint_consensus_election_needs_both_majorities(cut: tuple[int, ...]) -> None:
     group = joined(3, 4, 5)
     group.hold_joint(*SWAP)
     assert group[1].configuration.is_joint
@@ -337,14 +337,14 @@ def test_a_leader_of_a_joint_phase_needs_the_votes_of_both_halves(cut: tuple[int
     assert group.leader
 
 
-def test_the_joint_phase_ends_by_itself() -> None:
+def test_joint_configuration_is_left_automatically() -> None:
     group = joined(3, 4, 5)
     change_and_settle(group, *SWAP)
     assert voters(group, 1) == voters(group, 4) == voters(group, 5) == (1, 4, 5)
     assert not any(raft.configuration.is_joint for _, raft in group.up())
 
 
-def test_an_explicit_joint_phase_lasts_until_somebody_leaves_it() -> None:
+def test_joint_configuration_without_auto_leave_lasts_until_it_is_ended_explicitly() -> None:
     group = joined(3, 4, 5)
     group.hold_joint(*SWAP)
     group.run(5.0)
@@ -356,7 +356,7 @@ def test_an_explicit_joint_phase_lasts_until_somebody_leaves_it() -> None:
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_a_new_leader_ends_the_joint_phase(known: bool) -> None:
+def test_new_leader_completes_a_pending_joint_consensus_change(known: bool) -> None:
     """It does so whether it already knows that the joint configuration is committed, or learns that with its no-op."""
     group = joined(3, 4, 5)
     joint = group.change(*SWAP)
@@ -374,7 +374,7 @@ def test_a_new_leader_ends_the_joint_phase(known: bool) -> None:
     assert not group[group.leader].configuration.is_joint
 
 
-def test_a_joint_phase_is_rolled_back_by_a_leader_that_never_heard_of_it() -> None:
+def test_uncommitted_joint_configuration_is_rolled_back_by_a_new_leader() -> None:
     group = joined(3, 4, 5)
     group.isolate(1)
     group.change(*SWAP, careful=False)
@@ -385,7 +385,7 @@ def test_a_joint_phase_is_rolled_back_by_a_leader_that_never_heard_of_it() -> No
     assert not group[1].configuration.is_joint
 
 
-def test_from_five_nodes_to_two_in_one_change() -> None:
+def test_group_shrinks_from_five_voters_to_two_in_one_change() -> None:
     group = led_by_1(5)
     change_and_settle(group, remove(3), remove(4), remove(5))
     assert voters(group, 1) == voters(group, 2) == (1, 2)
@@ -396,7 +396,7 @@ def test_from_five_nodes_to_two_in_one_change() -> None:
     assert group.data(2) == [b"two are enough"]
 
 
-def test_from_one_node_to_five_in_one_change() -> None:
+def test_group_grows_from_one_voter_to_five_in_one_change() -> None:
     group = joined(1, 2, 3, 4, 5)
     change_and_settle(group, add(2), add(3), add(4), add(5))
     group.crash(1)
@@ -421,7 +421,7 @@ def test_a_voter_that_is_demoted_votes_until_the_joint_phase_ends() -> None:
 
 
 @pytest.mark.parametrize("compact", [False, True])
-def test_the_members_survive_a_restart(compact: bool) -> None:
+def test_joint_configuration_survives_a_restart(compact: bool) -> None:
     group = joined(3, 4, 5)
     group.hold_joint(*SWAP)
     before = group[4].configuration
@@ -434,7 +434,7 @@ def test_the_members_survive_a_restart(compact: bool) -> None:
     assert before.is_joint
 
 
-def test_a_change_that_is_not_committed_survives_a_restart_and_can_be_truncated_after_it() -> None:
+def test_uncommitted_change_survives_a_restart_and_can_still_be_truncated() -> None:
     group = led_by_1()
     group.compact(1)
     group.isolate(1)
@@ -448,7 +448,7 @@ def test_a_change_that_is_not_committed_survives_a_restart_and_can_be_truncated_
     assert voters(group, 1) == (1, 2, 3)
 
 
-def test_a_snapshot_brings_the_members() -> None:
+def test_installed_snapshot_updates_the_configuration() -> None:
     group = led_by_1()
     group.isolate(3)
     group.join(4)
@@ -480,7 +480,7 @@ def test_a_new_node_joins_by_a_snapshot() -> None:
 # --- removal (thesis §4.2.2, §4.2.3) ----------------------------------------------------------------------------------
 
 
-def test_a_removed_node_learns_of_it() -> None:
+def test_removed_node_learns_of_its_removal_and_does_not_campaign() -> None:
     group = led_by_1()
     assert not group[3].removed
     change_and_settle(group, remove(3))
@@ -492,7 +492,7 @@ def test_a_removed_node_learns_of_it() -> None:
     assert group[3].term == group[1].term, "who is removed does not campaign"
 
 
-def test_a_node_that_is_to_be_removed_is_served_until_that_is_committed() -> None:
+def test_leader_replicates_to_a_removed_node_until_the_removal_commits() -> None:
     group = led_by_1()
     group.isolate(2)
     group.change(remove(3))
@@ -504,7 +504,7 @@ def test_a_node_that_is_to_be_removed_is_served_until_that_is_committed() -> Non
     assert group[3].removed
 
 
-def test_a_node_that_was_removed_while_it_was_away_is_told() -> None:
+def test_node_removed_while_partitioned_is_notified_when_it_returns() -> None:
     group = led_by_1(4)
     group.isolate(4)
     change_and_settle(group, remove(4))
@@ -520,7 +520,7 @@ def test_a_node_that_was_removed_while_it_was_away_is_told() -> None:
 
 
 @pytest.mark.parametrize("silent", ["learner", "witness", "voter that has the change in its log"])
-def test_a_node_that_may_not_campaign_is_told_too(silent: str) -> None:
+def test_removed_node_that_cannot_campaign_still_learns_of_its_removal(silent: str) -> None:
     witness = Configuration((1, 2, 3, 4), witnesses=(4,))
     group = with_learner() if silent == "learner" else led_by_1(4, configuration=None if "voter" in silent else witness)
     if "voter" not in silent:
@@ -538,7 +538,7 @@ def test_a_node_that_may_not_campaign_is_told_too(silent: str) -> None:
     assert group[1].term == term
 
 
-def test_who_asks_only_whether_it_was_removed_gets_no_vote_and_changes_nothing() -> None:
+def test_vote_request_from_a_learner_gets_no_vote_and_does_not_raise_the_term() -> None:
     group = with_learner()
     group.isolate(4)
     group.run(2.5)
@@ -556,7 +556,7 @@ def test_who_asks_only_whether_it_was_removed_gets_no_vote_and_changes_nothing()
     assert max(raft.term for _, raft in group.up()) == term
 
 
-def test_late_messages_of_a_removed_node_change_nothing() -> None:
+def test_late_messages_from_a_removed_node_do_not_depose_the_leader() -> None:
     group = led_by_1()
     group.propose(b"x")
     group.deliver(AppendEntries)
@@ -574,7 +574,7 @@ def test_late_messages_of_a_removed_node_change_nothing() -> None:
     assert (group.leader, group[2].term) == (1, term)
 
 
-def test_a_removed_node_gets_no_vote_and_gives_no_news_of_its_term() -> None:
+def test_vote_request_from_a_removed_node_gets_no_vote_and_raises_no_term() -> None:
     group = led_by_1()
     change_and_settle(group, remove(3))
     term = group[2].term
@@ -584,7 +584,7 @@ def test_a_removed_node_gets_no_vote_and_gives_no_news_of_its_term() -> None:
     assert group.pick(Removed, dst=3)
 
 
-def test_a_removed_node_disturbs_nobody_while_the_next_change_is_under_way() -> None:
+def test_removed_node_cannot_raise_the_term_while_a_later_membership_change_is_pending() -> None:
     """Seed 100906 of the simulator: an uncommitted change must not make the others forget its removal."""
     group = led_by_1(4)
     change_and_settle(group, remove(4))
@@ -597,7 +597,7 @@ def test_a_removed_node_disturbs_nobody_while_the_next_change_is_under_way() -> 
     assert group.pick(Removed, dst=4)
 
 
-def test_the_answer_of_a_removed_node_that_is_still_served_deposes_nobody() -> None:
+def test_higher_term_response_from_a_removed_node_does_not_depose_the_leader() -> None:
     """Seed 308 of the simulator: a node that was paused for long campaigns, and only then learns of its removal."""
     group = led_by_1(4)
     group.isolate(4)
@@ -613,7 +613,7 @@ def test_the_answer_of_a_removed_node_that_is_still_served_deposes_nobody() -> N
     assert group.pick(Removed, dst=4)
 
 
-def test_a_removal_that_is_not_committed_is_told_to_nobody() -> None:
+def test_node_is_not_notified_of_an_uncommitted_removal() -> None:
     """It may be rolled back, and then the node is still a member."""
     group = led_by_1()
     group.isolate(1)
@@ -628,7 +628,7 @@ def test_a_removal_that_is_not_committed_is_told_to_nobody() -> None:
     assert voters(group, 1) == (1, 2, 3)
 
 
-def test_ids_are_never_used_again() -> None:
+def test_reusing_a_node_id_is_rejected() -> None:
     group = led_by_1()
     change_and_settle(group, remove(3))
     for change in (add(3), learn(3), MembershipChange(ChangeKind.ADD_WITNESS, 3)):
@@ -646,7 +646,7 @@ def test_ids_are_never_used_again() -> None:
 # --- removal of the leader (thesis §4.2.2) ----------------------------------------------------------------------------
 
 
-def test_a_leader_that_is_removed_serves_the_change_and_hands_over() -> None:
+def test_removed_leader_commits_the_change_and_transfers_leadership() -> None:
     group = led_by_1()
     index = group.change(remove(1))
     assert group[1].is_leader
@@ -662,7 +662,7 @@ def test_a_leader_that_is_removed_serves_the_change_and_hands_over() -> None:
     assert group.data(1) == []
 
 
-def test_a_leader_that_is_removed_does_not_count_itself() -> None:
+def test_removed_leader_does_not_count_itself_toward_the_quorum() -> None:
     group = led_by_1()
     group.isolate(3)
     index = group.change(remove(1))
@@ -684,7 +684,7 @@ def test_a_leader_that_is_removed_steps_down_even_if_nobody_can_take_over() -> N
     assert not group[1].is_leader
 
 
-def test_a_leader_that_was_removed_during_a_transfer_steps_down_when_that_fails() -> None:
+def test_removed_leader_steps_down_when_its_leadership_transfer_fails() -> None:
     group = led_by_1()
     group.change(remove(1))
     group.transfer(2)
@@ -700,7 +700,9 @@ def test_a_leader_that_was_removed_during_a_transfer_steps_down_when_that_fails(
 
 
 @pytest.mark.parametrize("change", [remove(1), learn(1)])
-def test_who_alone_has_the_entry_that_removes_it_still_brings_it_to_the_others(change: MembershipChange) -> None:
+def test_leader_that_crashed_before_replicating_its_own_removal_completes_it_on_restart(
+    change: MembershipChange,
+) -> None:
     """As far as node 2 knows, it needs the vote of node 1, which has more entries.
 
     So only node 1 can win (thesis §4.2.2).
@@ -716,7 +718,7 @@ def test_who_alone_has_the_entry_that_removes_it_still_brings_it_to_the_others(c
     assert group[1].configuration == group[2].configuration
 
 
-def test_a_leader_that_leaves_by_joint_consensus() -> None:
+def test_leader_removed_by_joint_consensus_is_replaced_by_a_new_voter() -> None:
     group = joined(3, 4, 5)
     change_and_settle(group, add(4), add(5), remove(1), remove(2))
     group.run(3.0)
@@ -726,7 +728,7 @@ def test_a_leader_that_leaves_by_joint_consensus() -> None:
     assert group[2].removed
 
 
-def test_a_leader_that_is_demoted_hands_over_and_learns_on() -> None:
+def test_demoted_leader_transfers_leadership_and_becomes_a_learner() -> None:
     group = led_by_1()
     change_and_settle(group, learn(1))
     assert group.leader in (2, 3)
@@ -744,7 +746,7 @@ def with_witness(**settings: object) -> Group:
     return led_by_1(configuration=TWO_AND_A_WITNESS, **settings)
 
 
-def test_a_witness_acknowledges_and_keeps_no_data() -> None:
+def test_witness_acknowledges_entries_without_storing_their_payloads() -> None:
     group = with_witness()
     group.isolate(2)
     group.commit(b"x")
@@ -753,7 +755,7 @@ def test_a_witness_acknowledges_and_keeps_no_data() -> None:
     assert [e.kind for e in entries_of(group[3])] == [EntryKind.NOOP, EntryKind.COMMAND]
 
 
-def test_a_witness_keeps_the_members() -> None:
+def test_witness_persists_the_configuration_across_a_restart() -> None:
     group = with_witness()
     group.join(4)
     change_and_settle(group, learn(4))
@@ -786,7 +788,7 @@ def test_a_witness_never_campaigns() -> None:
     assert not [m for m in group.sent if isinstance(m, RequestVote) and m.src == 3 and m.term > 0]
 
 
-def test_a_full_node_without_what_the_witness_acknowledged_can_not_win() -> None:
+def test_node_missing_entries_that_the_witness_acked_cannot_be_elected() -> None:
     group = with_witness()
     group.isolate(2)
     group.commit(b"x")
@@ -800,7 +802,7 @@ def test_a_full_node_without_what_the_witness_acknowledged_can_not_win() -> None
     assert group.data(2) == [b"x"]
 
 
-def test_a_witness_gets_nothing_that_its_leader_may_still_lose() -> None:
+def test_witness_gets_no_entry_before_the_leader_has_persisted_it() -> None:
     """Otherwise the witness could have more entries than node 1, the only full node left, which then could not win."""
     group = with_witness()
     group.isolate(2)
@@ -826,7 +828,7 @@ def test_a_witness_gets_an_entry_as_soon_as_its_leader_has_written_it() -> None:
     assert group.data(1) == [b"x"]
 
 
-def test_a_witness_joins_and_goes() -> None:
+def test_witness_can_be_added_and_removed() -> None:
     group = led_by_1(2)
     group.commit(b"x")
     group.join(3)
@@ -844,7 +846,7 @@ def test_a_witness_joins_and_goes() -> None:
     assert group.data(2) == [b"x", b"y", b"z"]
 
 
-def test_a_crash_is_answered_at_once_by_the_full_nodes_only() -> None:
+def test_witness_is_skipped_in_the_campaign_order_after_a_leader_crash() -> None:
     """A witness does not take part in the order in which nodes campaign after a reported crash."""
     group = Group(configuration=Configuration(voters=(1, 2, 3), witnesses=(1,)))
     group.elect(2)
@@ -875,7 +877,7 @@ def test_leadership_moves_to_the_preferred_node() -> None:
     assert (group.leader, group[3].term) == (3, term), "it does not flap"
 
 
-def test_leadership_moves_to_the_preferred_node_also_while_reads_never_pause() -> None:
+def test_leadership_moves_to_the_preferred_node_under_constant_reads() -> None:
     """Each round of reads sends a heartbeat early, so no regular heartbeat is ever due."""
     group = led_by_1()
     prefer(group, 3)
@@ -885,7 +887,7 @@ def test_leadership_moves_to_the_preferred_node_also_while_reads_never_pause() -
     assert group.leader == 3
 
 
-def test_leadership_moves_to_the_next_preferred_node_while_the_first_is_down_and_then_to_the_first() -> None:
+def test_second_choice_preferred_leader_leads_until_the_first_choice_restarts() -> None:
     group = led_by_1()
     prefer(group, 3, 2)
     group.crash(3)
@@ -912,7 +914,7 @@ def test_leadership_does_not_move_to_a_preferred_node_that_lags() -> None:
     assert group.count_sent(TimeoutNow) == 0
 
 
-def test_a_transfer_to_the_preferred_node_that_fails_is_not_repeated_at_once() -> None:
+def test_failed_leadership_transfer_to_the_preferred_leader_is_retried_only_after_a_delay() -> None:
     group = led_by_1()
     prefer(group, 3)
     for _ in range(120):
@@ -937,7 +939,7 @@ def test_a_learner_or_witness_is_never_made_leader_by_preference() -> None:
     assert group.leader == 4, "a preference waits for the learner to become a voter"
 
 
-def test_a_preferred_node_that_is_removed_is_preferred_no_longer() -> None:
+def test_removed_node_is_dropped_from_the_preferred_leaders() -> None:
     group = led_by_1()
     prefer(group, 3, 2)
     change_and_settle(group, remove(3))
@@ -950,7 +952,7 @@ def test_a_preferred_node_that_is_removed_is_preferred_no_longer() -> None:
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_read_that_the_new_quorum_has_confirmed_is_answered() -> None:
+def test_pending_reads_complete_when_a_removal_shrinks_the_quorum() -> None:
     """Seed 51200 (20 s) of the simulator: the last confirmation had already arrived, and would not come again."""
     group = led_by_1(4)
     group.cut(1, 3)

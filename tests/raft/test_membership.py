@@ -33,7 +33,7 @@ from rayraft.raft.ready import ProposalRefused
 from rayraft.raft.types import Configuration, NodeId
 from tests.raft import scenarios
 from tests.raft.scenarios import ScenarioError, Stanza, changes_of
-from tests.raft.test_quorum import check_overlap
+from tests.raft.support import check_overlap
 
 # --- the reference library's files ------------------------------------------------------------------------------------
 
@@ -112,12 +112,12 @@ def run(stanzas: Sequence[Stanza]) -> int:
 
 
 @pytest.mark.parametrize("path", scenarios.scenario_files("confchange"))
-def test_reference_files(path: Path) -> None:
+def test_configuration_changes_match_the_etcd_test_data(path: Path) -> None:
     assert run(scenarios.read(path)) > 0
 
 
 @pytest.mark.parametrize("path", scenarios.scenario_files("confchange"))
-def test_every_expected_line_is_compared(path: Path) -> None:
+def test_etcd_comparison_fails_if_any_expected_line_changes(path: Path) -> None:
     """Changing any of these lines makes the comparison fail."""
     stanzas = scenarios.read(path)
     for position, stanza in enumerate(stanzas):
@@ -132,7 +132,7 @@ def test_every_expected_line_is_compared(path: Path) -> None:
 # --- cases ------------------------------------------------------------------------------------------------------------
 
 
-def test_witnesses_vote_and_never_become_anything_else() -> None:
+def test_witness_is_a_voter_and_cannot_change_its_role() -> None:
     group = apply_simple_change(Configuration((1, 2)), changes_of("w3"))
     assert (group.voters, group.witnesses) == ((1, 2, 3), (3,))
     assert apply_simple_change(group, changes_of("w3")) == group
@@ -149,7 +149,7 @@ def test_witnesses_vote_and_never_become_anything_else() -> None:
         enter_joint(group, changes_of("r3 v3"), auto_leave=True)
 
 
-def test_every_majority_stores_the_data() -> None:
+def test_change_that_gives_witnesses_a_majority_is_rejected() -> None:
     """Otherwise two witnesses of three could commit the removal of the only node that has the data."""
     with pytest.raises(ChangeRefused, match="witnesses alone would be a majority"):
         apply_simple_change(Configuration((1, 2), witnesses=(2,)), changes_of("w3"))
@@ -158,7 +158,7 @@ def test_every_majority_stores_the_data() -> None:
     assert apply_simple_change(Configuration((1, 2, 3), witnesses=(3,)), changes_of("w4")).witnesses == (3, 4)
 
 
-def test_somebody_must_be_able_to_lead() -> None:
+def test_change_that_leaves_only_witness_voters_is_rejected() -> None:
     with pytest.raises(ChangeRefused, match="only witnesses would vote"):
         apply_simple_change(Configuration((1, 2), witnesses=(2,)), changes_of("r1"))
     with pytest.raises(ChangeRefused, match="only witnesses would vote"):
@@ -167,7 +167,7 @@ def test_somebody_must_be_able_to_lead() -> None:
         apply_simple_change(Configuration(), changes_of("w1"))
 
 
-def test_ids_are_never_used_again() -> None:
+def test_reusing_a_node_id_is_rejected() -> None:
     group = apply_simple_change(apply_simple_change(Configuration((1, 2, 3)), changes_of("v7")), changes_of("r7"))
     assert (group.voters, group.highest_id) == ((1, 2, 3), 7)
     for word in ("v7", "l5", "w4", "v8 v6", "r3 v3"):
@@ -180,7 +180,7 @@ def test_ids_are_never_used_again() -> None:
     check_ids_not_reused(Configuration(), changes_of("v1"))
 
 
-def test_preferred_are_members_that_can_lead() -> None:
+def test_preferred_leaders_must_be_members_and_not_witnesses() -> None:
     group = with_preferred_leaders(Configuration((1, 2, 3), learners=(4,), witnesses=(3,)), [4, 2, 4])
     assert group.preferred == (4, 2)
     check(group)
@@ -201,7 +201,7 @@ def test_a_demoted_voter_votes_until_the_joint_configuration_is_left() -> None:
 
 
 @pytest.mark.parametrize("words", ["v5", "v5 r2"])
-def test_who_comes_during_a_joint_phase_that_ends_by_itself_is_to_ask_again(words: str) -> None:
+def test_change_during_joint_consensus_gets_a_retryable_error_only_if_auto_leave_is_set(words: str) -> None:
     """The phase belongs to another operator's change, so this operator cannot end it, and should try again."""
     change = enter_joint if " " in words else apply_simple_change
     options = {"auto_leave": True} if " " in words else {}
@@ -212,7 +212,7 @@ def test_who_comes_during_a_joint_phase_that_ends_by_itself_is_to_ask_again(word
         assert refused.type is error
 
 
-def test_a_refusal_is_a_refused_proposal() -> None:
+def test_rejected_membership_change_raises_proposal_refused() -> None:
     with pytest.raises(ProposalRefused):
         leave_joint(Configuration((1,)))
 
@@ -281,19 +281,21 @@ def check_joint_is_one_by_one(before: Configuration, changes: Sequence[Membershi
 
 
 @given(configurations(), change_lists)
-def test_consecutive_configurations_overlap_and_hold_the_invariants(
+def test_consecutive_configurations_are_valid_and_their_quorums_overlap(
     before: Configuration, changes: list[MembershipChange]
 ) -> None:
     check_steps(before, changes)
 
 
 @given(configurations(), change_lists)
-def test_joint_consensus_gets_where_simple_changes_get(before: Configuration, changes: list[MembershipChange]) -> None:
+def test_joint_change_gives_the_same_result_as_one_by_one_changes(
+    before: Configuration, changes: list[MembershipChange]
+) -> None:
     check_joint_is_one_by_one(before, changes)
 
 
 @given(configurations(), change_lists)
-def test_simple_is_refused_for_its_size_exactly_when_joint_is_needed(
+def test_single_server_change_is_rejected_exactly_when_joint_consensus_is_needed(
     before: Configuration, changes: list[MembershipChange]
 ) -> None:
     try:
@@ -310,7 +312,7 @@ def test_simple_is_refused_for_its_size_exactly_when_joint_is_needed(
 
 
 @given(configurations(), change_lists)
-def test_a_configuration_survives_its_entry(before: Configuration, changes: list[MembershipChange]) -> None:
+def test_configuration_round_trips_through_its_encoding(before: Configuration, changes: list[MembershipChange]) -> None:
     for _, after in successors(before, changes):
         assert decode_configuration(encode_configuration(after)) == after
 
@@ -318,7 +320,7 @@ def test_a_configuration_survives_its_entry(before: Configuration, changes: list
 # --- do the checks above see a mistake? -------------------------------------------------------------------------------
 
 
-def test_two_voters_at_once_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_simple_change_of_two_voters_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     before, changes = Configuration((1, 2, 3)), changes_of("v4 v5")
     check_steps(before, changes)
     monkeypatch.setattr(membership, "len", lambda _: 1, raising=False)
@@ -326,7 +328,7 @@ def test_two_voters_at_once_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
         check_steps(before, changes)
 
 
-def test_a_joint_configuration_without_the_old_voters_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_joint_configuration_without_old_voters_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(
         configuration: Configuration, changes: Sequence[MembershipChange], *, auto_leave: bool
     ) -> Configuration:
@@ -342,7 +344,9 @@ def test_a_joint_configuration_without_the_old_voters_is_caught(monkeypatch: pyt
         check_steps(before, changes)
 
 
-def test_a_demotion_that_forgets_the_learner_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_removing_a_demoted_voter_instead_of_making_it_a_learner_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def forgetful(configuration: Configuration) -> Configuration:
         return membership.leave_joint(msgspec.structs.replace(configuration, learners_next=()))
 
@@ -353,7 +357,7 @@ def test_a_demotion_that_forgets_the_learner_is_caught(monkeypatch: pytest.Monke
         check_joint_is_one_by_one(before, changes)
 
 
-def test_a_learner_that_counts_as_a_voter_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_learner_added_as_a_voter_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def add_learner_as_voter(self: membership._ConfigurationDraft, changes: Sequence[MembershipChange]) -> None:
         for change in changes:
             self.voters.add(change.node)
@@ -388,11 +392,11 @@ def test_a_learner_that_counts_as_a_voter_is_caught(monkeypatch: pytest.MonkeyPa
         (Configuration(learners=(1,)), 8),
     ],
 )
-def test_check_names_the_invariant_that_is_broken(broken: Configuration, number: int) -> None:
+def test_configuration_check_names_the_violated_invariant(broken: Configuration, number: int) -> None:
     with pytest.raises(AssertionError, match=f"^{number}:"):
         check(broken)
 
 
-def test_check_takes_what_is_no_group_yet() -> None:
+def test_empty_configuration_is_valid() -> None:
     check(Configuration())
     assert list(Configuration().members()) == []

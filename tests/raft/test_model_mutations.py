@@ -15,7 +15,7 @@ from rayraft.raft.log import RaftLog
 from rayraft.raft.progress import FollowerProgress, Inflights, ProgressState
 from rayraft.raft.types import Entry, SnapshotMeta
 from tests.raft.test_log import LogAgainstList
-from tests.raft.test_progress import FollowerOnALine, WindowAgainstList
+from tests.raft.test_progress import FollowerProgressModel, WindowAgainstList
 from tests.stateful import run_machine
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -137,7 +137,7 @@ def sent_is_taken_for_received(patch: pytest.MonkeyPatch) -> None:
 
 def a_lost_probe_is_waited_for(patch: pytest.MonkeyPatch) -> None:
     """The answer to a heartbeat does not allow a new probe."""
-    patch.setattr(FollowerProgress, "on_heartbeat_response", lambda self, now, patience: None)
+    patch.setattr(FollowerProgress, "on_heartbeat_response", lambda self, now, timeout: None)
 
 
 FINDS: list[tuple[Plant, type[RuleBasedStateMachine]]] = [
@@ -148,16 +148,18 @@ FINDS: list[tuple[Plant, type[RuleBasedStateMachine]]] = [
     (the_first_of_a_term_is_taken_for_the_last, LogAgainstList),
     (bytes_are_not_freed, WindowAgainstList),
     (one_answer_frees_one_message, WindowAgainstList),
-    (match_regresses, FollowerOnALine),
-    (sent_is_taken_for_received, FollowerOnALine),
-    (a_lost_probe_is_waited_for, FollowerOnALine),
+    (match_regresses, FollowerProgressModel),
+    (sent_is_taken_for_received, FollowerProgressModel),
+    (a_lost_probe_is_waited_for, FollowerProgressModel),
 ]
 
 
 @pytest.mark.parametrize(
     ("plant", "machine"), FINDS, ids=[f"{plant.__name__}-{machine.__name__}" for plant, machine in FINDS]
 )
-def test_the_model_finds(plant: Plant, machine: type[RuleBasedStateMachine], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_based_tests_catch_each_planted_bug(
+    plant: Plant, machine: type[RuleBasedStateMachine], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises((AssertionError, pytest.fail.Exception, KeyError, ValueError)):
         run(machine)

@@ -39,8 +39,8 @@ from rayraft.raft.types import (
     VoteResponse,
 )
 from tests.raft import (
+    test_failover,
     test_follower_reads,
-    test_hunt,
     test_idle,
     test_lease,
     test_members,
@@ -60,7 +60,7 @@ class Bug:
     target: type | ModuleType
     method: str
     mutant: Any
-    story: Callable[[], Any]
+    test: Callable[[], Any]
 
 
 hand_over_if_ready = LeaderRole._send_timeout_now_if_ready
@@ -133,7 +133,7 @@ def add_without_end(self: Inflights, last_index: int, size: int) -> None:
     self._bytes += size
 
 
-def notice_a_stall_in_every_answer(self: FollowerProgress, now: float, patience: float) -> None:
+def notice_a_stall_in_every_answer(self: FollowerProgress, now: float, timeout: float) -> None:
     self.probe_sent = False
     if self.state is ProgressState.REPLICATE and self.next > self.match + 1:
         self.become_probe()
@@ -243,7 +243,7 @@ def know_no_tails(self: Failover, message: RequestVote | VoteResponse) -> None:
     pass
 
 
-def never_lose_patience(self: Failover) -> int:
+def never_back_off(self: Failover) -> int:
     return 1
 
 
@@ -373,7 +373,7 @@ def free_only_its_own(self: Inflights, index: int) -> None:
         free_to(self, index)
 
 
-def never_notice_a_stall(self: FollowerProgress, now: float, patience: float) -> None:
+def never_notice_a_stall(self: FollowerProgress, now: float, timeout: float) -> None:
     self.probe_sent = False
 
 
@@ -479,7 +479,7 @@ BUGS = [
         LeaderRole,
         "_append_configuration",
         append_configuration_alone,
-        m.test_a_read_that_the_new_quorum_has_confirmed_is_answered,
+        m.test_pending_reads_complete_when_a_removal_shrinks_the_quorum,
     ),
     Bug(
         "election timer reset by a denied vote",
@@ -487,7 +487,7 @@ BUGS = [
         Elections,
         "on_request_vote",
         reset_the_timer_always,
-        p.test_a_vote_that_is_refused_does_not_delay_the_voter,
+        p.test_rejecting_a_vote_does_not_reset_the_election_timer,
     ),
     Bug(
         "a repeated vote counts twice",
@@ -495,7 +495,7 @@ BUGS = [
         Elections,
         "on_vote_response",
         count_every_response,
-        p.test_one_voter_can_not_be_counted_twice,
+        p.test_duplicate_votes_from_one_node_are_counted_once,
     ),
     Bug(
         "a vote before its write",
@@ -503,7 +503,7 @@ BUGS = [
         Raft,
         "ready",
         send_before_the_write,
-        p.test_a_vote_leaves_only_after_its_write,
+        p.test_vote_is_sent_only_after_it_is_persisted,
     ),
     Bug(
         "acknowledged before the write",
@@ -511,7 +511,7 @@ BUGS = [
         Raft,
         "ready",
         send_before_the_write,
-        p.test_an_acknowledgement_leaves_only_after_the_write,
+        p.test_follower_acknowledges_entries_only_after_persisting_them,
     ),
     Bug(
         "acknowledged and replaced in one turn",
@@ -519,7 +519,7 @@ BUGS = [
         Raft,
         "become_follower",
         keep_answers_of_the_old_term,
-        p.test_a_follower_withdraws_what_it_accepted_and_never_wrote,
+        p.test_follower_does_not_ack_entries_replaced_before_they_were_written,
     ),
     Bug(
         "no check-quorum",
@@ -535,7 +535,7 @@ BUGS = [
         Raft,
         "_on_stale_term",
         leave_stale_leaders_in_the_dark,
-        p.test_a_node_whose_term_ran_ahead_can_come_back,
+        p.test_node_with_a_higher_term_rejoins_after_a_partition,
     ),
     Bug(
         "a follower commits past what it verified",
@@ -543,7 +543,7 @@ BUGS = [
         Raft,
         "_adopt_leader_commit",
         commit_all_i_have,
-        p.test_a_follower_commits_no_more_than_it_has_verified,
+        p.test_follower_commits_only_entries_known_to_match_the_leaders_log,
     ),
     Bug(
         "no no-op",
@@ -551,7 +551,7 @@ BUGS = [
         LeaderRole,
         "append",
         append_no_noop,
-        p.test_a_new_leader_commits_a_noop_and_with_it_all_that_its_predecessors_left,
+        p.test_new_leader_noop_commits_the_entries_of_earlier_terms,
     ),
     Bug(
         "back-off entry by entry",
@@ -559,7 +559,7 @@ BUGS = [
         LeaderRole,
         "_next_after_conflict",
         back_off_one_by_one,
-        p.test_backing_off_takes_one_round_per_conflicting_term,
+        p.test_log_backtracking_takes_one_round_per_conflicting_term,
     ),
     Bug(
         "the slowest follower decides when to commit",
@@ -583,7 +583,7 @@ BUGS = [
         Inflights,
         "add",
         add_without_end,
-        test_progress.test_a_follower_that_never_answers_gets_one_window_of_entries_and_no_more,
+        test_progress.test_unresponsive_follower_gets_only_one_window_of_entries,
     ),
     Bug(
         "a window that counts no bytes",
@@ -591,7 +591,7 @@ BUGS = [
         Inflights,
         "add",
         count_messages_only,
-        test_progress.test_a_follower_that_never_answers_gets_one_window_of_entries_and_no_more,
+        test_progress.test_unresponsive_follower_gets_only_one_window_of_entries,
     ),
     Bug(
         "a window that opens by itself",
@@ -599,7 +599,7 @@ BUGS = [
         LeaderRole,
         "_broadcast_heartbeat",
         ask_again_without_an_answer,
-        test_progress.test_a_follower_that_never_answers_gets_one_window_of_entries_and_no_more,
+        test_progress.test_unresponsive_follower_gets_only_one_window_of_entries,
     ),
     Bug(
         "every heartbeat answer sends all again",
@@ -607,7 +607,7 @@ BUGS = [
         FollowerProgress,
         "on_heartbeat_response",
         notice_a_stall_in_every_answer,
-        p.test_a_heartbeat_answer_says_nothing_about_entries_that_were_sent_after_it,
+        p.test_heartbeat_response_does_not_trigger_a_resend_of_inflight_entries,
     ),
     Bug(
         "a removed leader goes on after a failed transfer",
@@ -615,7 +615,7 @@ BUGS = [
         LeaderRole,
         "_abort_transfer",
         lead_on_after_a_failed_transfer,
-        m.test_a_leader_that_was_removed_during_a_transfer_steps_down_when_that_fails,
+        m.test_removed_leader_steps_down_when_its_leadership_transfer_fails,
     ),
     Bug(
         "a joint phase elects by one half",
@@ -623,7 +623,7 @@ BUGS = [
         Elections,
         "_count_votes",
         elect_by_one_half,
-        partial(m.test_a_leader_of_a_joint_phase_needs_the_votes_of_both_halves, (4, 5)),
+        partial(m.test_joint_consensus_election_needs_both_majorities, (4, 5)),
     ),
     Bug(
         "a removal is forgotten while the next change is under way",
@@ -631,7 +631,7 @@ BUGS = [
         Configurations,
         "has_removed",
         remember_only_the_newest_removal,
-        m.test_a_removed_node_disturbs_nobody_while_the_next_change_is_under_way,
+        m.test_removed_node_cannot_raise_the_term_while_a_later_membership_change_is_pending,
     ),
     Bug(
         "an id comes back",
@@ -639,7 +639,7 @@ BUGS = [
         raft_module,
         "check_ids_not_reused",
         lambda *_: None,
-        m.test_ids_are_never_used_again,
+        m.test_reusing_a_node_id_is_rejected,
     ),
     Bug(
         "a transfer does not wait for the target",
@@ -647,7 +647,7 @@ BUGS = [
         LeaderRole,
         "_send_timeout_now_if_ready",
         hand_over_at_once,
-        t.test_the_target_catches_up_first,
+        t.test_transfer_target_catches_up_before_timeout_now_is_sent,
     ),
     Bug(
         "a read by lease before all is applied",
@@ -655,15 +655,15 @@ BUGS = [
         Raft,
         "can_serve_lease_read",
         read_before_it_is_applied,
-        lease.test_a_read_waits_for_what_is_committed_and_not_applied,
+        lease.test_lease_read_waits_until_committed_entries_are_applied,
     ),
     Bug(
         "a survivor that can not win asks on and on",
         "After a crash, a node that cannot win goes on asking for votes at full speed, and delays the others.",
         Failover,
         "campaign_backoff_slots",
-        never_lose_patience,
-        test_hunt.test_a_survivor_whose_questions_lead_nowhere_asks_less_and_less,
+        never_back_off,
+        test_failover.test_isolated_node_backs_off_its_vote_requests_after_a_leader_crash,
     ),
     Bug(
         "a voter gives its candidate no time",
@@ -671,7 +671,7 @@ BUGS = [
         Failover,
         "campaign_backoff_slots",
         count_only_pre_votes,
-        test_hunt.test_a_voter_waits_for_its_slow_candidate,
+        test_failover.test_voter_delays_its_own_campaign_after_granting_a_vote,
     ),
     Bug(
         "the winner probes beyond the log of its rival",
@@ -679,7 +679,7 @@ BUGS = [
         LeaderRole,
         "__init__",
         start_where_the_log_ends,
-        p.test_the_first_in_rank_gives_way_to_a_survivor_that_has_more,
+        p.test_up_to_date_follower_wins_failover_when_the_first_candidate_lags,
     ),
     Bug(
         "what a rival said of its log is believed for ever",
@@ -687,7 +687,7 @@ BUGS = [
         LeaderRole,
         "__init__",
         believe_every_tail,
-        test_hunt.test_what_a_rival_said_of_its_log_may_be_old,
+        test_failover.test_new_leader_ignores_a_followers_reported_last_index_that_is_not_in_its_own_log,
     ),
     Bug(
         "the stagger of a stale clock",
@@ -695,7 +695,7 @@ BUGS = [
         Raft,
         "report_down",
         count_the_stagger_from_the_last_turn,
-        test_hunt.test_the_stagger_counts_from_the_news_and_not_from_the_last_turn,
+        test_failover.test_staggered_election_delays_are_measured_from_the_report_of_the_leader_crash,
     ),
     Bug(
         "nobody offers a pre-vote",
@@ -703,7 +703,7 @@ BUGS = [
         Raft,
         "report_down",
         offer_nothing,
-        test_hunt.test_the_first_in_rank_is_offered_what_it_would_ask_for,
+        test_failover.test_candidate_skips_the_pre_vote_round_if_peers_already_sent_unsolicited_pre_votes,
     ),
     Bug(
         "an offer against a promise",
@@ -711,7 +711,7 @@ BUGS = [
         Raft,
         "report_down",
         offer_whatever_was_promised,
-        test_hunt.test_a_node_bound_by_a_promise_offers_nothing,
+        test_failover.test_follower_sends_no_unsolicited_pre_vote_during_a_leader_lease,
     ),
     Bug(
         "an offer of a node with more counts",
@@ -719,7 +719,7 @@ BUGS = [
         Elections,
         "_is_valid_pre_vote",
         take_any_offer,
-        test_hunt.test_an_offer_of_a_node_with_more_is_no_vote,
+        test_failover.test_unsolicited_pre_vote_from_a_longer_log_is_not_counted,
     ),
     Bug(
         "an offer of an older term counts",
@@ -727,7 +727,7 @@ BUGS = [
         Elections,
         "_is_valid_pre_vote",
         take_offers_of_any_term,
-        test_hunt.test_an_offer_of_an_older_term_is_void,
+        test_failover.test_unsolicited_pre_vote_from_an_older_term_is_ignored,
     ),
     Bug(
         "offers outlive the news that the leader lives",
@@ -735,7 +735,7 @@ BUGS = [
         Elections,
         "on_leader_contact",
         remember_offers,
-        test_hunt.test_offers_for_a_leader_that_lives_are_forgotten,
+        test_failover.test_separate_false_crash_reports_do_not_depose_a_live_leader,
     ),
     Bug(
         "an offer counts only before the campaign",
@@ -743,7 +743,7 @@ BUGS = [
         Elections,
         "on_vote_response",
         count_no_offer_that_comes_late,
-        test_hunt.test_offers_that_come_later_count_too,
+        test_failover.test_unsolicited_pre_votes_count_after_the_campaign_has_started,
     ),
     Bug(
         "the dead are asked for their vote",
@@ -751,7 +751,7 @@ BUGS = [
         Failover,
         "crashed_node_to_skip",
         property(lambda self: NO_NODE),
-        test_hunt.test_nobody_asks_the_one_that_is_gone,
+        test_failover.test_candidate_requests_no_vote_from_the_crashed_leader,
     ),
     Bug(
         "the dead are never asked again",
@@ -759,7 +759,7 @@ BUGS = [
         Failover,
         "crashed_node_to_skip",
         property(lambda self: self.crashed_leader if self.expires_at != NEVER else NO_NODE),
-        test_hunt.test_a_node_that_came_back_is_asked_when_the_hunt_is_over,
+        test_failover.test_restarted_former_leader_gets_no_vote_request_until_the_fast_failover_period_ends,
     ),
     Bug(
         "what voters say of their logs is not listened to",
@@ -767,7 +767,7 @@ BUGS = [
         Failover,
         "record_log_tail",
         know_no_tails,
-        test_hunt.test_the_new_leader_goes_on_where_the_voters_logs_end,
+        test_failover.test_new_leader_starts_replication_at_the_end_of_each_voters_log,
     ),
     Bug(
         "a promise from a stale clock",
@@ -775,7 +775,7 @@ BUGS = [
         Elections,
         "on_leader_contact",
         promise_from_the_last_look_at_the_clock,
-        lease.test_a_promise_counts_from_its_answer_not_from_the_last_look_at_the_clock,
+        lease.test_follower_measures_the_leader_lease_from_the_time_of_its_heartbeat_response,
     ),
     Bug(
         "fresh without the drift of the leader's clock",
@@ -783,7 +783,7 @@ BUGS = [
         Raft,
         "_on_heartbeat",
         fresh_without_the_drift,
-        lease.test_a_follower_allows_for_a_leader_whose_clock_is_slow,
+        lease.test_follower_staleness_bound_allows_for_a_slow_leader_clock,
     ),
     Bug(
         "follower reads hang when the leader changes",
@@ -799,7 +799,7 @@ BUGS = [
         Standbys,
         "delay_entries",
         lambda self, nodes: None,
-        standby.test_a_quorum_gets_entries_at_once_and_the_others_get_many_together,
+        standby.test_followers_not_needed_for_the_quorum_get_their_entries_in_delayed_batches,
     ),
     Bug(
         "standbys of one half of a joint quorum",
@@ -807,7 +807,7 @@ BUGS = [
         Standbys,
         "choose_standbys",
         standbys_without_the_old_half,
-        standby.test_in_a_joint_phase_both_quorums_get_entries_at_once,
+        standby.test_leader_in_joint_consensus_replicates_immediately_to_both_majorities,
     ),
     Bug(
         "nobody but the first is asked to confirm a read",
@@ -815,7 +815,7 @@ BUGS = [
         LeaderRole,
         "_request_read_confirmation",
         ask_the_first_only,
-        standby.test_reads_ask_the_first_followers_and_the_others_only_when_they_do_not_answer,
+        standby.test_leader_asks_a_standby_follower_to_confirm_a_read_only_if_the_others_do_not_reply,
     ),
     Bug(
         "silent without an agreement",
@@ -823,14 +823,14 @@ BUGS = [
         LeaderRole,
         "_all_agreed_to_quiesce",
         lambda self: True,
-        test_idle.test_nobody_rests_while_a_member_is_away_or_has_not_agreed,
+        test_idle.test_leader_slows_its_heartbeats_only_if_every_member_is_up_and_agrees_to_idle_mode,
     ),
 ]
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
-def test_its_story_catches(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
-    bug.story()
+def test_raft_tests_catch_each_planted_bug(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
+    bug.test()
     monkeypatch.setattr(bug.target, bug.method, bug.mutant)
     with pytest.raises(CAUGHT):
-        bug.story()
+        bug.test()

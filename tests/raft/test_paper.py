@@ -59,7 +59,7 @@ def test_a_higher_term_makes_a_leader_step_down(message: AnyMessage) -> None:
     assert (group[1].term, group[1].vote) == (9, NO_NODE)
 
 
-def test_a_stale_leader_is_refused_and_told() -> None:
+def test_stale_term_append_is_rejected_with_the_current_term() -> None:
     group = Group(logs={2: [1, 1]}, term=5)
     group.receive(AppendEntries(3, 1, 2, prev_index=1, prev_term=1, commit=2, entries=(entry(2, 3),)))
     assert group.terms(2) == [1, 1]
@@ -79,7 +79,7 @@ def test_a_cut_off_leader_steps_down_when_it_hears_of_the_new_term() -> None:
     assert group[1].leader == 2
 
 
-def test_a_stale_candidate_is_refused_and_told() -> None:
+def test_stale_term_vote_request_is_rejected_with_the_current_term() -> None:
     group = Group(term=5)
     group.receive(RequestVote(3, 1, 2, last_index=9, last_term=3))
     assert group.pick() == [VoteResponse(5, 2, 1, granted=False)]
@@ -100,7 +100,7 @@ def answers(group: Group) -> dict[int, bool]:
     return told
 
 
-def test_one_vote_a_term_first_come_first_served() -> None:
+def test_node_votes_only_for_the_first_candidate_of_a_term() -> None:
     group = Group()
     group.receive(ask(1, voter=3))
     assert answers(group) == {1: True}
@@ -120,7 +120,7 @@ def test_a_vote_survives_a_crash() -> None:
     assert answers(group) == {2: False}
 
 
-def test_a_vote_leaves_only_after_its_write() -> None:
+def test_vote_is_sent_only_after_it_is_persisted() -> None:
     group = Group()
     group.hold_disk(3)
     group.receive(ask(1, voter=3))
@@ -129,7 +129,7 @@ def test_a_vote_leaves_only_after_its_write() -> None:
     assert answers(group) == {1: True}
 
 
-def test_a_vote_that_was_never_written_was_never_given() -> None:
+def test_node_can_vote_again_after_crashing_before_persisting_its_vote() -> None:
     group = Group()
     group.hold_disk(3)
     group.receive(ask(1, voter=3))
@@ -139,7 +139,7 @@ def test_a_vote_that_was_never_written_was_never_given() -> None:
     assert answers(group) == {2: True}
 
 
-def test_a_candidate_votes_for_itself_durably_before_it_asks() -> None:
+def test_candidate_persists_its_own_vote_before_requesting_votes() -> None:
     group = Group()
     group.hold_disk(1)
     group.stand(1)
@@ -152,7 +152,7 @@ def test_a_candidate_votes_for_itself_durably_before_it_asks() -> None:
     assert not group.pick(VoteResponse, granted=True)
 
 
-def test_a_majority_elects_and_less_does_not() -> None:
+def test_candidate_becomes_leader_only_with_a_majority() -> None:
     group = Group(5)
     group.stand(1)
     group.deliver(RequestVote, dst=2)
@@ -164,7 +164,7 @@ def test_a_majority_elects_and_less_does_not() -> None:
     assert group[1].is_leader
 
 
-def test_one_voter_can_not_be_counted_twice() -> None:
+def test_duplicate_votes_from_one_node_are_counted_once() -> None:
     group = Group(5)
     group.stand(1)
     group.deliver(RequestVote, dst=2)
@@ -197,7 +197,7 @@ def test_a_split_vote_is_resolved_by_new_random_timeouts() -> None:
     assert group.leader
 
 
-def test_election_timeouts_are_spread_over_one_to_two_times_the_setting() -> None:
+def test_election_timeout_is_random_between_one_and_two_times_the_setting() -> None:
     group = Group(1, election_timeout=1.0)
     timeouts = []
     for seed in range(500):
@@ -215,7 +215,7 @@ def test_a_candidate_follows_a_leader_of_its_own_term() -> None:
     assert (group[1].role, group[1].leader, group[1].term) == (Role.FOLLOWER, 2, 1)
 
 
-def test_a_vote_that_is_refused_does_not_delay_the_voter() -> None:
+def test_rejecting_a_vote_does_not_reset_the_election_timer() -> None:
     group = Group(logs={3: [1, 1]})
     due = group[3].next_deadline
     group.tick(0.5)
@@ -224,7 +224,7 @@ def test_a_vote_that_is_refused_does_not_delay_the_voter() -> None:
     assert group[3].next_deadline == due
 
 
-def test_a_vote_that_is_given_gives_the_candidate_time() -> None:
+def test_granting_a_vote_resets_the_election_timer() -> None:
     group = Group()
     group.tick(0.5)
     group.receive(ask(1, voter=3))
@@ -240,14 +240,14 @@ def test_a_command_is_committed_by_a_majority_and_applied_by_all() -> None:
     assert [group.data(id) for id in (1, 2, 3)] == [[b"x", b"y"]] * 3
 
 
-def test_only_the_leader_takes_proposals_and_the_others_say_who_that_is() -> None:
+def test_proposal_on_a_follower_raises_not_leader_with_a_leader_hint() -> None:
     group = led_by_1()
     with pytest.raises(NotLeader) as refusal:
         group.propose(b"x", at=2)
     assert refusal.value.leader == 1
 
 
-def test_entries_that_do_not_follow_the_log_are_refused() -> None:
+def test_append_with_a_mismatched_previous_entry_is_rejected() -> None:
     group = Group(logs={2: [1, 1]}, term=3)
     for prev_index, prev_term in ((5, 1), (2, 2)):
         group.receive(AppendEntries(3, 1, 2, prev_index, prev_term, commit=9, entries=(entry(prev_index + 1, 3),)))
@@ -268,7 +268,7 @@ FIGURE_7 = {
 
 
 @pytest.mark.parametrize("max_append_bytes", [1, 60, 1 << 20])
-def test_every_log_of_figure_7_is_repaired(max_append_bytes: int) -> None:
+def test_leader_repairs_every_follower_log_of_figure_7(max_append_bytes: int) -> None:
     group = Group(7, logs=FIGURE_7, term=7, max_append_bytes=max_append_bytes)
     group.elect(1)
     group.run(0.2)
@@ -277,21 +277,21 @@ def test_every_log_of_figure_7_is_repaired(max_append_bytes: int) -> None:
         assert group[id].log.commit == 11
 
 
-def test_backing_off_takes_one_round_per_conflicting_term() -> None:
+def test_log_backtracking_takes_one_round_per_conflicting_term() -> None:
     group = Group(logs={1: [1] + [5] * 60, 2: [1] + [2] * 20 + [3] * 20 + [4] * 20, 3: [1] + [5] * 60})
     group.elect(1)
     assert group.terms(2) == [1] + [5] * 60 + [6]
     assert group.count_sent(AppendResponse, src=2, success=False) == 3
 
 
-def test_the_followers_longer_term_is_kept_as_far_as_the_leader_has_it() -> None:
+def test_log_backtracking_keeps_the_shared_prefix_of_a_conflicting_term() -> None:
     group = Group(logs={1: [1] * 5 + [3] * 5, 2: [1] * 40, 3: [1] * 5 + [3] * 5}, term=3)
     group.elect(1)
     assert group.terms(2) == [1] * 5 + [3] * 5 + [4]
     assert group.count_sent(AppendResponse, src=2, success=False) == 1
 
 
-def test_fifty_divergent_entries_cost_one_round() -> None:
+def test_fifty_divergent_entries_are_repaired_after_one_rejection() -> None:
     group = Group(logs={1: [1] + [3] * 50, 2: [1] + [2] * 50, 3: [1]})
     group.elect(1)
     check_everywhere(group, lambda raft: raft.log.last_index() == 52)
@@ -299,7 +299,7 @@ def test_fifty_divergent_entries_cost_one_round() -> None:
     assert group.count_sent(AppendResponse, src=3, success=False) == 1
 
 
-def test_leaders_that_come_and_go_leave_no_divergence() -> None:
+def test_logs_converge_after_successive_leaders_are_partitioned() -> None:
     """Leaders are cut off in turn, with fifty entries on one side and fifty others on the other."""
     group = led_by_1(5)
     group.isolate(1, 2)
@@ -319,7 +319,7 @@ def test_leaders_that_come_and_go_leave_no_divergence() -> None:
     assert all(group.data(id) == [b"kept"] * 50 + [b"end"] for id in group.nodes)
 
 
-def test_a_late_short_append_erases_nothing() -> None:
+def test_delayed_shorter_append_does_not_truncate_the_log() -> None:
     group = led_by_1(5)
     group.isolate(1, 2)  # so that nothing commits: committed entries are never replaced
     group.propose(b"a")
@@ -335,7 +335,7 @@ def test_a_late_short_append_erases_nothing() -> None:
     assert group.data(2) == [b"a", b"b", b"c"]
 
 
-def test_appends_may_be_repeated_and_reordered() -> None:
+def test_replication_tolerates_duplicated_and_reordered_appends() -> None:
     for seed in range(20):
         rng = random.Random(seed)
         group = led_by_1(max_append_bytes=1, max_inflight_messages=64)
@@ -349,7 +349,7 @@ def test_appends_may_be_repeated_and_reordered() -> None:
         assert group.data(2) == group.data(3) == commands
 
 
-def test_a_late_answer_does_not_take_back_what_is_known() -> None:
+def test_late_append_response_does_not_regress_follower_progress() -> None:
     group = led_by_1()
     group.propose(b"a")
     group.deliver(AppendEntries, dst=2)
@@ -364,7 +364,7 @@ def test_a_late_answer_does_not_take_back_what_is_known() -> None:
     assert not group.wire, "and nothing is sent again"
 
 
-def test_a_follower_withdraws_what_it_accepted_and_never_wrote() -> None:
+def test_follower_does_not_ack_entries_replaced_before_they_were_written() -> None:
     """In one turn, a second leader replaces entries of the first before they are written.
 
     They must not be acknowledged.
@@ -377,7 +377,7 @@ def test_a_follower_withdraws_what_it_accepted_and_never_wrote() -> None:
     assert [(answer.term, answer.index) for answer in group.pick(AppendResponse)] == [(3, 2)]
 
 
-def test_an_acknowledgement_leaves_only_after_the_write() -> None:
+def test_follower_acknowledges_entries_only_after_persisting_them() -> None:
     group = led_by_1()
     group.hold_disk(2)
     group.propose(b"x")
@@ -387,7 +387,7 @@ def test_an_acknowledgement_leaves_only_after_the_write() -> None:
     assert group.pick(AppendResponse, src=2, success=True, index=2)
 
 
-def test_a_leader_sends_before_its_own_write_and_counts_itself_after_it() -> None:
+def test_leader_counts_itself_toward_the_commit_quorum_only_after_its_own_disk_write() -> None:
     group = led_by_1()
     group.isolate(3)
     group.hold_disk(1)
@@ -407,7 +407,7 @@ def test_a_majority_of_followers_commits_while_the_leaders_disk_hangs() -> None:
     assert group[1].log.commit == 2
 
 
-def test_a_write_of_entries_that_were_replaced_meanwhile_vouches_for_nothing() -> None:
+def test_slow_disk_write_of_truncated_entries_does_not_mark_their_replacements_durable() -> None:
     """The disk of node 1 hangs while it writes entries of one leader. The next leader replaces them meanwhile."""
     group = Group(logs={1: [1]}, term=1)
     group.hold_disk(1)
@@ -449,7 +449,7 @@ def test_votes_go_only_to_logs_that_are_up_to_date(
     assert answers(group) == {1: granted}
 
 
-def test_a_node_without_the_committed_entries_can_not_win() -> None:
+def test_node_missing_committed_entries_cannot_win_an_election() -> None:
     group = led_by_1()
     group.isolate(3)
     group.commit(b"x")
@@ -483,14 +483,14 @@ def figure_8() -> Group:
     return group
 
 
-def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
+def test_figure_8_entry_of_an_older_term_is_not_committed_by_counting_its_replicas() -> None:
     group = figure_8()
     group.deliver(AppendResponse)
     assert [group[1].progress[id].match for id in (2, 3)] == [2, 2]
     assert group[1].log.commit == 0
 
 
-def test_figure_8_so_another_leader_may_still_replace_it() -> None:
+def test_figure_8_replicated_entry_of_an_older_term_can_be_overwritten() -> None:
     group = figure_8()
     group.deliver(AppendResponse)
     group.drop()
@@ -502,7 +502,7 @@ def test_figure_8_so_another_leader_may_still_replace_it() -> None:
     check_everywhere(group, lambda raft: raft.log.term(2) == 3 and raft.log.commit == 3)
 
 
-def test_figure_8_an_entry_of_the_own_term_commits_all_before_it() -> None:
+def test_figure_8_current_term_entry_commits_all_earlier_entries() -> None:
     group = figure_8()
     group.settle()
     assert group.terms(2) == [1, 2, 4]
@@ -517,13 +517,13 @@ def test_figure_8_an_entry_of_the_own_term_commits_all_before_it() -> None:
 # --- §5.3, §5.4.3 a follower's commit index ---------------------------------------------------------------------------
 
 
-def test_a_follower_commits_no_more_than_it_has_verified() -> None:
+def test_follower_commits_only_entries_known_to_match_the_leaders_log() -> None:
     group = Group(logs={2: [1, 1, 1]}, term=1)
     group.receive(AppendEntries(2, 1, 2, prev_index=1, prev_term=1, commit=3))
     assert group[2].log.commit == 1, "entries 2 and 3 may not be what the leader has"
 
 
-def test_a_cut_off_leaders_entries_are_not_committed_by_the_next_leaders_commit_index() -> None:
+def test_rejoining_old_leader_does_not_commit_its_own_conflicting_entries() -> None:
     """In the whole protocol: node 1 comes back with entries in places where others were committed."""
     group = led_by_1()
     group.isolate(1)
@@ -536,7 +536,7 @@ def test_a_cut_off_leaders_entries_are_not_committed_by_the_next_leaders_commit_
     assert group.data(1) == [b"x", b"y"]
 
 
-def test_a_heartbeat_claims_no_more_than_the_follower_is_known_to_hold() -> None:
+def test_heartbeat_commit_index_is_capped_at_the_followers_match_index() -> None:
     group = led_by_1()
     group.cut(1, 3)
     group.commit(b"x")
@@ -545,7 +545,7 @@ def test_a_heartbeat_claims_no_more_than_the_follower_is_known_to_hold() -> None
     assert [heartbeat.commit for heartbeat in group.pick(Heartbeat, dst=2)] == [2]
 
 
-def test_a_leader_tells_that_entries_of_earlier_terms_are_committed_before_it_applies_them() -> None:
+def test_new_leader_sends_the_commit_index_before_applying_entries_of_earlier_terms() -> None:
     """One of them may end the process: then all nodes find out together, not one leader after the other."""
     group = Group(logs={1: [1, 1], 2: [1, 1], 3: [1, 1]}, term=1)
     group.campaign(1)
@@ -560,7 +560,7 @@ def test_a_leader_tells_that_entries_of_earlier_terms_are_committed_before_it_ap
     assert [m.commit for m in ready.messages if isinstance(m, Heartbeat)] == [3]
 
 
-def test_news_of_a_commit_does_not_wait_for_the_next_command() -> None:
+def test_followers_learn_of_a_commit_without_a_further_command() -> None:
     group = led_by_1(heartbeat_interval=0.9, commit_notice_delay=0.01)
     group.propose(b"x")
     group.settle()
@@ -594,7 +594,7 @@ def test_the_group_survives_power_loss_everywhere() -> None:
     assert all(group.data(id) == [b"x", b"y"] for id in group.nodes)
 
 
-def test_a_restarted_node_applies_from_its_snapshot_on() -> None:
+def test_restarted_node_replays_the_log_from_its_snapshot() -> None:
     group = led_by_1()
     group.commit(b"a", b"b")
     group.compact(2)
@@ -606,7 +606,7 @@ def test_a_restarted_node_applies_from_its_snapshot_on() -> None:
     assert group.data(2) == [b"a", b"b", b"c"]
 
 
-def test_a_living_leader_is_never_challenged() -> None:
+def test_healthy_leader_causes_no_elections() -> None:
     group = led_by_1(5)
     sent = group.count_sent(RequestVote)
     group.run(30.0)
@@ -614,7 +614,7 @@ def test_a_living_leader_is_never_challenged() -> None:
     assert (group.leader, group[1].term) == (1, 1)
 
 
-def test_an_idle_second_costs_few_messages() -> None:
+def test_idle_group_sends_at_most_60_messages_per_second() -> None:
     group = led_by_1()
     sent = len(group.sent)
     group.run(1.0)
@@ -636,7 +636,7 @@ def behind_the_log() -> Group:
     return group
 
 
-def test_a_follower_too_far_behind_gets_a_snapshot_and_goes_on_from_there() -> None:
+def test_follower_behind_the_compacted_log_catches_up_from_a_snapshot() -> None:
     group = behind_the_log()
     group.run(0.5)
     assert group.count_sent(InstallSnapshot) == 1
@@ -656,7 +656,7 @@ def test_a_lost_snapshot_is_sent_again() -> None:
 
 
 @pytest.mark.parametrize("delivered", [True, False])
-def test_a_lost_answer_to_a_snapshot_does_not_stop_replication(delivered: bool) -> None:
+def test_replication_continues_after_the_response_to_install_snapshot_is_lost(delivered: bool) -> None:
     group = behind_the_log()
     while not group.pick(InstallSnapshot):
         group.tick(0.1)
@@ -669,7 +669,7 @@ def test_a_lost_answer_to_a_snapshot_does_not_stop_replication(delivered: bool) 
     assert group.data(3) == group.data(1)
 
 
-def test_a_stale_snapshot_is_ignored_and_answered() -> None:
+def test_stale_snapshot_is_acknowledged_but_not_installed() -> None:
     group = led_by_1()
     group.commit(b"a", b"b", b"c")
     group.receive(InstallSnapshot(1, 1, 2, SnapshotMeta(2, 1, group.configuration)))
@@ -685,21 +685,21 @@ def test_a_stale_snapshot_is_ignored_and_answered() -> None:
         InstallSnapshot(2, 3, 2, SnapshotMeta(3, 2)),
     ],
 )
-def test_a_leader_that_contradicts_committed_entries_is_not_acknowledged(message: AnyMessage) -> None:
+def test_leader_that_contradicts_committed_entries_raises_history_forked(message: AnyMessage) -> None:
     group = led_by_1()
     group.commit(b"a", b"b", b"c")
     with pytest.raises(HistoryForked):
         group[2].step(message)
 
 
-def test_committed_entries_that_a_new_leader_has_not_sent_are_not_acknowledged() -> None:
+def test_follower_acknowledges_only_entries_known_to_match_the_new_leaders_log() -> None:
     group = led_by_1()
     group.commit(b"a", b"b", b"c")
     group.receive(AppendEntries(2, 3, 2, prev_index=1, prev_term=1, commit=1))
     assert group.pick(AppendResponse, src=2) == [AppendResponse(2, 2, 3, success=True, index=1)]
 
 
-def test_a_snapshot_that_the_log_matches_only_commits() -> None:
+def test_snapshot_matching_the_log_only_advances_the_commit_index() -> None:
     group = led_by_1()
     group.propose(b"a", b"b", b"c")
     group.deliver(AppendEntries, dst=2)
@@ -727,7 +727,7 @@ def test_a_snapshot_replaces_a_log_that_conflicts_with_it() -> None:
     assert group.data(1) == [b"%d" % i for i in range(10)] + [b"end"]
 
 
-def test_entries_may_follow_a_snapshot_before_the_disk_does() -> None:
+def test_follower_accepts_appends_before_its_snapshot_is_persisted() -> None:
     """The follower gets a snapshot, entries after it, an older append and a request for a vote in a single turn."""
     group = behind_the_log()
     while not (snapshots := group.pick(InstallSnapshot)):
@@ -759,7 +759,7 @@ def test_entries_may_follow_a_snapshot_before_the_disk_does() -> None:
 # --- §8, thesis §6.4 clients and reads --------------------------------------------------------------------------------
 
 
-def test_a_new_leader_commits_a_noop_and_with_it_all_that_its_predecessors_left() -> None:
+def test_new_leader_noop_commits_the_entries_of_earlier_terms() -> None:
     group = Group(logs={1: [1, 2], 2: [1, 2], 3: [1]}, term=2)
     group.elect(1)
     assert group.terms(3) == [1, 2, 3]
@@ -834,7 +834,7 @@ def test_answers_to_older_heartbeats_do_not_confirm_a_read() -> None:
     assert not reads_of(group)
 
 
-def test_a_round_for_one_read_does_not_confirm_a_later_one() -> None:
+def test_heartbeat_round_does_not_confirm_a_read_that_arrived_later() -> None:
     group = led_by_1()
     group.read("first")
     group.deliver(Heartbeat)
@@ -845,7 +845,7 @@ def test_a_round_for_one_read_does_not_confirm_a_later_one() -> None:
     assert reads_of(group) == ["first", "second"]
 
 
-def test_a_lost_round_delays_reads_and_never_hangs_them() -> None:
+def test_read_completes_after_its_heartbeat_round_is_lost() -> None:
     group = led_by_1()
     group.read("r")
     group.drop()
@@ -853,7 +853,7 @@ def test_a_lost_round_delays_reads_and_never_hangs_them() -> None:
     assert reads_of(group) == ["r"]
 
 
-def test_reads_under_load_share_rounds() -> None:
+def test_concurrent_reads_share_heartbeat_rounds() -> None:
     group = led_by_1()
     for i in range(50):
         group.read(i)
@@ -887,14 +887,14 @@ def test_a_leader_without_a_quorum_steps_down_within_two_election_timeouts() -> 
         assert not group[1].is_leader
 
 
-def test_a_leader_with_a_bare_quorum_stays() -> None:
+def test_leader_with_a_minimal_quorum_keeps_leadership() -> None:
     group = led_by_1(5)
     group.isolate(4, 5)
     group.run(20.0)
     assert (group.leader, group[1].term) == (1, 1)
 
 
-def test_who_hears_from_a_leader_ignores_candidates_and_their_terms() -> None:
+def test_node_with_a_live_leader_ignores_higher_term_vote_requests() -> None:
     group = led_by_1()
     group.run(1.0)
     for id in (1, 2):
@@ -903,7 +903,7 @@ def test_who_hears_from_a_leader_ignores_candidates_and_their_terms() -> None:
     assert [group[id].term for id in (1, 2)] == [1, 1]
 
 
-def test_who_has_not_heard_from_a_leader_for_an_election_timeout_votes() -> None:
+def test_follower_votes_after_an_election_timeout_without_a_leader() -> None:
     group = led_by_1(election_timeout=1.0)
     group.isolate(1)
     heard = group.now
@@ -918,7 +918,7 @@ def test_who_has_not_heard_from_a_leader_for_an_election_timeout_votes() -> None
 # --- thesis §9.6 pre-vote ---------------------------------------------------------------------------------------------
 
 
-def test_a_pre_vote_changes_nothing_at_the_voter() -> None:
+def test_pre_vote_leaves_the_voters_term_vote_and_timer_unchanged() -> None:
     group = Group(term=4)
     due = group[3].next_deadline
     group.tick(0.5)
@@ -946,7 +946,7 @@ def test_a_node_that_was_cut_off_comes_back_without_deposing_the_leader() -> Non
     assert group.data(3) == [b"x"]
 
 
-def test_a_node_whose_term_ran_ahead_can_come_back() -> None:
+def test_node_with_a_higher_term_rejoins_after_a_partition() -> None:
     """Nobody grants it a vote, and the leader's messages have an older term.
 
     Its answer to them makes the leader step down.
@@ -963,7 +963,7 @@ def test_a_node_whose_term_ran_ahead_can_come_back() -> None:
     assert group.data(3) == [b"x"]
 
 
-def test_a_higher_term_with_a_shorter_log_does_not_block_elections() -> None:
+def test_node_with_a_higher_term_but_a_shorter_log_does_not_block_elections() -> None:
     for dead in (None, 3):
         group = Group(logs={1: [1], 2: [1, 1, 1], 3: [1, 1, 1]}, term=1)
         for _ in range(7):
@@ -977,7 +977,7 @@ def test_a_higher_term_with_a_shorter_log_does_not_block_elections() -> None:
         assert group.terms(1)[:3] == [1, 1, 1]
 
 
-def test_late_answers_to_a_pre_vote_are_no_votes() -> None:
+def test_late_pre_vote_responses_are_not_counted_as_votes() -> None:
     group = Group()
     group.campaign(1)
     group.deliver(RequestVote)
@@ -992,7 +992,7 @@ def test_late_answers_to_a_pre_vote_are_no_votes() -> None:
 # --- crashes that are reported ----------------------------------------------------------------------------------------
 
 
-def test_a_reported_crash_leads_to_an_election_at_once() -> None:
+def test_reported_leader_crash_starts_an_election_without_waiting_for_the_timeout() -> None:
     group = led_by_1()
     group.crash_noticed(1)
     group.tick()
@@ -1000,7 +1000,7 @@ def test_a_reported_crash_leads_to_an_election_at_once() -> None:
     assert group.leader == 2, "the first in rank does not wait"
 
 
-def test_the_next_in_rank_waits_one_stagger() -> None:
+def test_second_ranked_follower_wins_after_a_short_delay_if_the_first_ranked_is_also_down() -> None:
     group = led_by_1(5, crash_stagger=0.015)
     group.crash(1)
     group.crash(2)
@@ -1010,7 +1010,7 @@ def test_the_next_in_rank_waits_one_stagger() -> None:
     assert group.leader == 3
 
 
-def test_who_learns_of_the_crash_first_asks_again_until_the_others_know() -> None:
+def test_election_succeeds_once_a_quorum_has_detected_the_leader_crash() -> None:
     group = led_by_1()
     group.crash(1)
     group.report_down(3, 1)
@@ -1021,7 +1021,7 @@ def test_who_learns_of_the_crash_first_asks_again_until_the_others_know() -> Non
     assert group.leader
 
 
-def test_the_first_in_rank_gives_way_to_a_survivor_that_has_more() -> None:
+def test_up_to_date_follower_wins_failover_when_the_first_candidate_lags() -> None:
     """Node 2 lacks an entry and cannot win. It must not delay node 3, which can."""
     group = led_by_1()
     group.cut(1, 2)
@@ -1034,7 +1034,7 @@ def test_the_first_in_rank_gives_way_to_a_survivor_that_has_more() -> None:
     assert group.count_sent(AppendResponse, src=2, success=False) == 0, "it goes on where the log of its rival ends"
 
 
-def test_a_false_alarm_does_not_depose_the_leader() -> None:
+def test_false_crash_report_does_not_depose_the_leader() -> None:
     group = led_by_1(5)
     group.run(0.55)
     group.report_down(2, 1)
@@ -1044,7 +1044,7 @@ def test_a_false_alarm_does_not_depose_the_leader() -> None:
     assert group[2].next_deadline - group.now > 0.5, "and its patience is back"
 
 
-def test_hunting_ends_after_an_election_timeout() -> None:
+def test_fast_failover_retries_stop_after_an_election_timeout() -> None:
     group = led_by_1()
     group.crash(1)
     group.crash(2)
@@ -1081,7 +1081,7 @@ def test_proposals_are_bounded_without_a_quorum() -> None:
     assert group[1].log.commit == 1
 
 
-def test_the_room_for_proposals_comes_back_with_commits_and_with_a_new_leadership() -> None:
+def test_uncommitted_byte_budget_is_freed_by_commits_and_by_reelection() -> None:
     group = led_by_1(max_uncommitted_bytes=100)
     group.propose(b"x" * 100)
     group.settle()
@@ -1100,7 +1100,7 @@ def test_the_room_for_proposals_comes_back_with_commits_and_with_a_new_leadershi
 # --- one node alone ---------------------------------------------------------------------------------------------------
 
 
-def test_a_group_of_one_elects_commits_and_reads_alone() -> None:
+def test_single_node_group_commits_writes_and_serves_reads_without_sending_messages() -> None:
     group = Group(1)
     group.run(2.5)
     assert group.leader == 1
@@ -1113,7 +1113,7 @@ def test_a_group_of_one_elects_commits_and_reads_alone() -> None:
     assert not group.sent
 
 
-def test_a_group_of_one_keeps_everything_in_a_crash() -> None:
+def test_single_node_group_keeps_committed_entries_after_a_crash() -> None:
     group = led_by_1(1)
     group.propose(b"x")
     group.crash(1)
@@ -1125,7 +1125,7 @@ def test_a_group_of_one_keeps_everything_in_a_crash() -> None:
 # --- pipelining and flow control (thesis §10.2.1) ---------------------------------------------------------------------
 
 
-def test_no_more_messages_are_in_flight_than_the_window_holds() -> None:
+def test_unacknowledged_appends_to_a_follower_are_limited_by_max_inflight_messages() -> None:
     group = led_by_1(max_inflight_messages=3)
     for _ in range(10):
         group.propose(b"x")
@@ -1134,7 +1134,7 @@ def test_no_more_messages_are_in_flight_than_the_window_holds() -> None:
     assert group[2].log.last_index() == 11
 
 
-def test_no_more_bytes_are_in_flight_than_the_window_holds() -> None:
+def test_unacknowledged_appends_to_a_follower_are_limited_by_max_inflight_bytes() -> None:
     group = led_by_1(max_inflight_bytes=100)
     for _ in range(10):
         group.propose(b"x" * 34)  # 50 bytes each
@@ -1143,7 +1143,7 @@ def test_no_more_bytes_are_in_flight_than_the_window_holds() -> None:
     assert group[2].log.last_index() == 11
 
 
-def test_what_waits_for_the_window_goes_together() -> None:
+def test_entries_waiting_for_the_inflight_window_are_batched() -> None:
     group = led_by_1(max_inflight_messages=1)
     for _ in range(10):
         group.propose(b"x")
@@ -1151,7 +1151,7 @@ def test_what_waits_for_the_window_goes_together() -> None:
     assert group.count_sent(AppendEntries, dst=2) <= 3 + 1
 
 
-def test_a_follower_that_is_not_known_to_match_gets_one_message_at_a_time() -> None:
+def test_leader_sends_one_append_at_a_time_to_a_follower_in_the_probe_state() -> None:
     group = Group()
     group.campaign(1)
     while not group[1].is_leader:
@@ -1183,7 +1183,7 @@ def test_replication_survives_the_loss_of_every_second_message() -> None:
     assert group.data(2) == group.data(3) == [b"%d" % i for i in range(40)]
 
 
-def test_a_heartbeat_answer_says_nothing_about_entries_that_were_sent_after_it() -> None:
+def test_heartbeat_response_does_not_trigger_a_resend_of_inflight_entries() -> None:
     """Reads cause many heartbeats. Their answers must not make a leader send again what is still on its way."""
     group = led_by_1()
     group.tick(0.1)
@@ -1195,7 +1195,7 @@ def test_a_heartbeat_answer_says_nothing_about_entries_that_were_sent_after_it()
     assert group[1].progress[2].state is ProgressState.REPLICATE
 
 
-def test_a_lost_call_that_is_reported_is_repeated_at_once() -> None:
+def test_append_is_resent_at_once_when_a_follower_is_reported_unreachable() -> None:
     group = led_by_1()
     group.propose(b"x")
     group.drop(AppendEntries, dst=2)
@@ -1205,7 +1205,7 @@ def test_a_lost_call_that_is_reported_is_repeated_at_once() -> None:
     assert group[2].log.last_index() == 2
 
 
-def test_a_follower_whose_disk_hangs_is_not_flooded_and_holds_up_nobody() -> None:
+def test_follower_with_a_hung_disk_is_not_flooded_and_blocks_no_commit() -> None:
     group = led_by_1(max_inflight_messages=2, max_uncommitted_bytes=100)
     group.hold_disk(3)
     for i in range(50):

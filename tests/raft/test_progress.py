@@ -30,7 +30,7 @@ def progress(state: ProgressState = ProgressState.REPLICATE, match: int = 5, win
 # --- examples ---------------------------------------------------------------------------------------------------------
 
 
-def test_the_window_is_bounded_in_messages_and_in_bytes() -> None:
+def test_inflight_window_is_full_at_either_its_message_limit_or_its_byte_limit() -> None:
     by_count, by_bytes = Inflights(2, 1000), Inflights(100, 50)
     for window in (by_count, by_bytes):
         window.add(1, 30)
@@ -39,7 +39,7 @@ def test_the_window_is_bounded_in_messages_and_in_bytes() -> None:
         assert window.full
 
 
-def test_one_answer_frees_every_message_before_it() -> None:
+def test_ack_frees_all_earlier_inflight_messages() -> None:
     window = Inflights(8, 1000)
     for index in (3, 5, 9):
         window.add(index, 10)
@@ -53,7 +53,7 @@ def test_one_answer_frees_every_message_before_it() -> None:
     assert len(window) == 0
 
 
-def test_a_probe_waits_for_its_answer() -> None:
+def test_probe_pauses_replication_until_a_response_arrives() -> None:
     follower = progress(ProgressState.PROBE)
     follower.record_sent(11, 1, 10)
     assert follower.paused
@@ -62,7 +62,7 @@ def test_a_probe_waits_for_its_answer() -> None:
     assert not follower.paused
 
 
-def test_replication_runs_ahead_of_the_answers_up_to_the_window() -> None:
+def test_replication_pipelines_appends_up_to_the_inflight_window() -> None:
     follower = progress(window=2)
     follower.record_sent(6, 1, 10)
     follower.record_sent(8, 2, 20)
@@ -72,7 +72,7 @@ def test_replication_runs_ahead_of_the_answers_up_to_the_window() -> None:
     assert not follower.paused
 
 
-def test_a_late_answer_changes_nothing() -> None:
+def test_stale_response_does_not_change_match_or_next_index() -> None:
     follower = progress()
     follower.record_sent(7, 2, 10)
     assert follower.acknowledge(7)
@@ -81,7 +81,7 @@ def test_a_late_answer_changes_nothing() -> None:
     assert not follower.on_rejection(rejected=6, next_index=1)
 
 
-def test_a_refusal_falls_back_to_what_is_known() -> None:
+def test_rejection_resets_next_index_to_just_after_the_match_index() -> None:
     follower = progress()
     follower.record_sent(9, 4, 10)
     assert follower.on_rejection(rejected=9, next_index=2)
@@ -89,14 +89,14 @@ def test_a_refusal_falls_back_to_what_is_known() -> None:
 
 
 @pytest.mark.parametrize(("hint", "expected"), [(3, 6), (8, 8), (10, 10), (99, 10)])
-def test_a_refused_probe_goes_back_at_least_one_and_never_behind_the_match(hint: int, expected: int) -> None:
+def test_rejected_probe_lowers_next_index_but_keeps_it_above_match_index(hint: int, expected: int) -> None:
     follower = progress(ProgressState.PROBE)
     assert follower.on_rejection(rejected=10, next_index=hint)
     assert follower.next == expected
     assert not follower.on_rejection(rejected=10, next_index=hint), "its repetition is stale"
 
 
-def test_a_snapshot_pauses_entries_until_it_has_ended() -> None:
+def test_replication_is_paused_during_a_snapshot_transfer() -> None:
     follower = progress(ProgressState.SNAPSHOT)
     assert follower.paused
     follower.on_heartbeat_response(0.0, 0.1)
@@ -106,7 +106,7 @@ def test_a_snapshot_pauses_entries_until_it_has_ended() -> None:
     assert (follower.next, follower.paused) == (9, False), "it holds at least what the snapshot held"
 
 
-def test_a_pipeline_without_headway_for_a_while_is_probed_again() -> None:
+def test_stalled_pipeline_falls_back_to_probing_after_a_timeout() -> None:
     follower = progress()
     follower.record_sent(7, 2, 10)
     for now in (1.0, 1.001, 1.05):
@@ -116,7 +116,7 @@ def test_a_pipeline_without_headway_for_a_while_is_probed_again() -> None:
     assert (follower.state, follower.next, follower.paused) == (ProgressState.PROBE, 6, False)
 
 
-def test_a_pipeline_with_headway_or_nothing_under_way_is_left_alone() -> None:
+def test_progressing_or_idle_pipeline_stays_in_the_replicate_state() -> None:
     follower = progress(window=100)
     follower.on_heartbeat_response(0.0, timeout=0.1)
     for step in range(1, 20):
@@ -232,7 +232,7 @@ def test_a_slow_follower_never_slows_the_quorum(trouble: Trouble) -> None:
     check_the_window(group, load)
 
 
-def test_a_follower_that_never_answers_gets_one_window_of_entries_and_no_more() -> None:
+def test_unresponsive_follower_gets_only_one_window_of_entries() -> None:
     for size, messages in ((1, WINDOW_MESSAGES), (290, WINDOW_MESSAGES), (600, 2)):
         group, load = under_load(standing_still, size=size)
         sent = entries_for_3(group, group.nodes[3].waiting)
@@ -241,7 +241,7 @@ def test_a_follower_that_never_answers_gets_one_window_of_entries_and_no_more() 
         assert sum(entry.size for message in sent for entry in message.entries) == load.open_bytes
 
 
-def test_a_follower_that_answers_now_and_then_never_slows_the_quorum() -> None:
+def test_intermittently_responsive_follower_never_slows_the_quorum() -> None:
     """Its answers open its window, and it catches up. The quorum needs no more rounds and messages for that."""
     _, without = under_load(gone)
     group, load = under_load(standing_still, wakes_every=20)
@@ -253,7 +253,7 @@ def test_a_follower_that_answers_now_and_then_never_slows_the_quorum() -> None:
     assert group.data(3) == group.data(1)
 
 
-def test_a_follower_that_never_answered_catches_up_when_it_does() -> None:
+def test_unresponsive_follower_catches_up_after_it_resumes() -> None:
     group, _ = under_load(standing_still)
     group.resume(3)
     group.run(0.5)
@@ -299,7 +299,7 @@ class WindowAgainstList(RuleBasedStateMachine):
 # --- one follower against a real log on the other side ----------------------------------------------------------------
 
 
-class FollowerOnALine(RuleBasedStateMachine):
+class FollowerProgressModel(RuleBasedStateMachine):
     """A leader's log of ``last`` entries, a follower that agrees on ``holds`` of them, and honest messages.
 
     Answers may be lost, late or repeated. The leader must never believe more than is true, and must go on after two
@@ -409,6 +409,6 @@ class FollowerOnALine(RuleBasedStateMachine):
 
 
 TestWindowAgainstList = WindowAgainstList.TestCase
-TestFollowerOnALine = FollowerOnALine.TestCase
+TestFollowerProgressModel = FollowerProgressModel.TestCase
 TestWindowAgainstList.settings = settings(max_examples=50, stateful_step_count=40, deadline=None)
-TestFollowerOnALine.settings = settings(max_examples=100, stateful_step_count=50, deadline=None)
+TestFollowerProgressModel.settings = settings(max_examples=100, stateful_step_count=50, deadline=None)

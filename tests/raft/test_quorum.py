@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from itertools import chain, combinations
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,12 +14,13 @@ from rayraft.raft.quorum import UNBOUNDED_INDEX, VoteResult, committed_index, ma
 from rayraft.raft.types import Configuration, NodeId
 from tests.raft import scenarios
 from tests.raft.scenarios import Stanza
+from tests.raft.support import check_overlap
 
 # --- the reference library's tables -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("path", scenarios.scenario_files("quorum"))
-def test_reference_tables(path: Path) -> None:
+def test_quorum_results_match_the_etcd_test_data(path: Path) -> None:
     stanzas = scenarios.read(path)
     assert stanzas
     for stanza in stanzas:
@@ -59,7 +59,7 @@ def answers_by_node(stanza: Stanza, key: str) -> dict[NodeId, str]:
     return {n: v for n, v in zip(nodes, stanza.options.get(key, ()), strict=True) if v != "_"}
 
 
-def test_the_parser_reads_every_part_of_a_stanza() -> None:
+def test_scenario_parser_reads_commands_options_input_and_expected_output() -> None:
     text = """# a comment
 first 1 2 key=value list=(a, b) none=()
 input
@@ -91,7 +91,7 @@ third
 
 
 @pytest.mark.parametrize("text", ["no separator", "open bracket=(1\n----\n", "twice a=1 a=2\n----\n"])
-def test_the_parser_refuses_what_it_can_not_read(text: str) -> None:
+def test_scenario_parser_rejects_malformed_input(text: str) -> None:
     with pytest.raises(scenarios.ScenarioError, match=r"scenario:1"):
         list(scenarios.parse(text))
 
@@ -103,22 +103,6 @@ some_nodes = st.sets(st.integers(1, 7), min_size=1, max_size=7).map(lambda nodes
 configurations = st.builds(Configuration, voters=some_nodes, outgoing=node_sets)
 matches = st.dictionaries(st.integers(1, 7), st.integers(0, 9))
 ballots = st.dictionaries(st.integers(1, 7), st.booleans())
-
-
-def subsets(nodes: frozenset[NodeId]) -> Iterator[frozenset[NodeId]]:
-    ordered = sorted(nodes)
-    return map(frozenset, chain.from_iterable(combinations(ordered, size) for size in range(len(ordered) + 1)))
-
-
-def is_quorum(configuration: Configuration, nodes: frozenset[NodeId]) -> bool:
-    return vote_result(configuration, dict.fromkeys(nodes, True)) is VoteResult.WON
-
-
-def check_overlap(one: Configuration, other: Configuration) -> None:
-    """Check that every quorum of ``one`` shares a node with every quorum of ``other``."""
-    for nodes in subsets(one.all_voters()):
-        if is_quorum(one, nodes):
-            assert not is_quorum(other, other.all_voters() - nodes)
 
 
 def check_committed_is_held(configuration: Configuration, match: dict[NodeId, int]) -> None:
@@ -134,7 +118,7 @@ def check_committed_is_held(configuration: Configuration, match: dict[NodeId, in
 
 
 @given(some_nodes, st.integers(1, 7))
-def test_quorums_of_neighbouring_configurations_overlap(voters: tuple[NodeId, ...], changed: NodeId) -> None:
+def test_quorums_overlap_when_configurations_differ_by_one_voter(voters: tuple[NodeId, ...], changed: NodeId) -> None:
     neighbour = tuple(sorted(set(voters) ^ {changed}))
     if neighbour:
         check_overlap(Configuration(voters), Configuration(voters))
@@ -142,7 +126,7 @@ def test_quorums_of_neighbouring_configurations_overlap(voters: tuple[NodeId, ..
 
 
 @given(some_nodes, some_nodes)
-def test_joint_quorums_overlap_with_those_before_and_after(old: tuple[NodeId, ...], new: tuple[NodeId, ...]) -> None:
+def test_joint_quorums_overlap_with_old_and_new_quorums(old: tuple[NodeId, ...], new: tuple[NodeId, ...]) -> None:
     joint = Configuration(voters=new, outgoing=old)
     check_overlap(joint, joint)
     check_overlap(joint, Configuration(old))
@@ -150,14 +134,14 @@ def test_joint_quorums_overlap_with_those_before_and_after(old: tuple[NodeId, ..
 
 
 @given(configurations, matches)
-def test_committed_index_is_held_by_a_quorum_and_the_next_is_not(
+def test_commit_index_is_the_highest_index_replicated_on_a_quorum(
     configuration: Configuration, match: dict[NodeId, int]
 ) -> None:
     check_committed_is_held(configuration, match)
 
 
 @given(node_sets, node_sets, matches, ballots)
-def test_joint_result_is_the_lesser_of_its_halves(
+def test_joint_consensus_commits_and_elects_only_as_far_as_both_majorities_agree(
     voters: tuple[NodeId, ...], outgoing: tuple[NodeId, ...], match: dict[NodeId, int], votes: dict[NodeId, bool]
 ) -> None:
     joint, first, second = Configuration(voters, outgoing), Configuration(voters), Configuration(outgoing)
@@ -166,7 +150,7 @@ def test_joint_result_is_the_lesser_of_its_halves(
 
 
 @given(configurations, matches, st.integers(1, 7), st.integers(0, 9))
-def test_committed_index_grows_with_each_report(
+def test_committed_index_is_monotonic_in_the_match_indexes(
     configuration: Configuration, match: dict[NodeId, int], node: NodeId, more: int
 ) -> None:
     later = match | {node: match.get(node, 0) + more}
@@ -174,7 +158,9 @@ def test_committed_index_grows_with_each_report(
 
 
 @given(configurations, st.permutations(range(1, 8)), st.lists(st.booleans(), min_size=7, max_size=7))
-def test_a_decided_vote_stays_decided(configuration: Configuration, order: list[NodeId], answers: list[bool]) -> None:
+def test_won_or_lost_election_result_is_not_changed_by_later_votes(
+    configuration: Configuration, order: list[NodeId], answers: list[bool]
+) -> None:
     votes: dict[NodeId, bool] = {}
     results = [vote_result(configuration, votes)]
     for node, answer in zip(order, answers, strict=True):
@@ -187,7 +173,9 @@ def test_a_decided_vote_stays_decided(configuration: Configuration, order: list[
 
 
 @given(configurations, ballots)
-def test_pending_means_that_either_may_still_happen(configuration: Configuration, votes: dict[NodeId, bool]) -> None:
+def test_vote_is_pending_only_while_it_can_still_be_won_or_lost(
+    configuration: Configuration, votes: dict[NodeId, bool]
+) -> None:
     best, worst = (
         vote_result(configuration, dict.fromkeys(configuration.all_voters(), answer) | votes)
         for answer in (True, False)
@@ -197,7 +185,7 @@ def test_pending_means_that_either_may_still_happen(configuration: Configuration
 
 
 @given(configurations, matches, ballots)
-def test_learners_and_strangers_do_not_count(
+def test_learners_and_non_members_do_not_count_toward_a_quorum(
     configuration: Configuration, match: dict[NodeId, int], votes: dict[NodeId, bool]
 ) -> None:
     with_learner = Configuration(configuration.voters, configuration.outgoing, learners=(8,), learners_next=(9,))
@@ -206,7 +194,7 @@ def test_learners_and_strangers_do_not_count(
     assert vote_result(with_learner, heard_votes) is vote_result(configuration, votes)
 
 
-def test_an_empty_configuration_decides_everything() -> None:
+def test_empty_configuration_commits_any_index_and_wins_any_vote() -> None:
     assert committed_index(Configuration(), {}) == UNBOUNDED_INDEX
     assert vote_result(Configuration(), {}) is VoteResult.WON
 
@@ -215,7 +203,7 @@ def test_an_empty_configuration_decides_everything() -> None:
 
 
 @pytest.mark.parametrize("wrong", [lambda n: n // 2, lambda n: (n + 1) // 2], ids=["half", "half-rounded-up"])
-def test_too_small_a_majority_is_caught(monkeypatch: pytest.MonkeyPatch, wrong: Callable[[int], int]) -> None:
+def test_planted_too_small_majority_is_caught(monkeypatch: pytest.MonkeyPatch, wrong: Callable[[int], int]) -> None:
     voters = Configuration((1, 2, 3, 4))
     check_overlap(voters, voters)
     check_committed_is_held(voters, {1: 5, 2: 5, 3: 3, 4: 3})
@@ -226,14 +214,16 @@ def test_too_small_a_majority_is_caught(monkeypatch: pytest.MonkeyPatch, wrong: 
         check_committed_is_held(voters, {1: 5, 2: 5, 3: 3, 4: 3})
 
 
-def test_deciding_by_one_half_of_a_joint_configuration_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_accepting_one_majority_as_a_joint_consensus_quorum_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     joint, old = Configuration(voters=(4, 5, 6), outgoing=(1, 2, 3)), Configuration((1, 2, 3))
     monkeypatch.setattr(quorum, "min", max, raising=False)
     with pytest.raises(AssertionError):
         check_overlap(joint, old)
 
 
-def test_too_large_a_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_too_large_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quorum, "majority", lambda n: n)
     with pytest.raises(AssertionError):
         check_committed_is_held(Configuration((1, 2, 3)), {1: 5, 2: 5})

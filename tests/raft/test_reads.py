@@ -15,20 +15,20 @@ def rounds_with(*tokens: str, max_open: int = 2) -> ReadRounds:
     return rounds
 
 
-def test_without_reads_there_is_no_round() -> None:
+def test_no_confirmation_round_starts_without_pending_reads() -> None:
     rounds = rounds_with()
     assert rounds.begin_round(commit=5) is None
     assert rounds.pending_round_id == 0
     assert rounds.confirm(99) == []
 
 
-def test_reads_that_wait_together_share_a_round() -> None:
+def test_pending_reads_share_one_confirmation_round() -> None:
     rounds = rounds_with("a", "b")
     assert rounds.begin_round(commit=5) == 1
     assert rounds.confirm(1) == [ReadState(5, ["a", "b"])]
 
 
-def test_a_read_never_joins_a_round_whose_heartbeats_have_left() -> None:
+def test_read_never_joins_a_confirmation_round_already_in_flight() -> None:
     rounds = rounds_with("early")
     rounds.begin_round(commit=5)
     rounds.add("late")
@@ -37,7 +37,7 @@ def test_a_read_never_joins_a_round_whose_heartbeats_have_left() -> None:
     assert rounds.confirm(2) == [ReadState(7, ["late"])]
 
 
-def test_a_round_confirms_the_earlier_ones_at_their_own_index() -> None:
+def test_confirming_a_heartbeat_round_also_releases_reads_of_earlier_rounds() -> None:
     rounds = rounds_with("a")
     rounds.begin_round(commit=5)
     rounds.add("b")
@@ -45,14 +45,14 @@ def test_a_round_confirms_the_earlier_ones_at_their_own_index() -> None:
     assert rounds.confirm(2) == [ReadState(5, ["a"]), ReadState(6, ["b"])]
 
 
-def test_an_older_answer_confirms_no_newer_round() -> None:
+def test_response_to_an_older_read_round_does_not_confirm_a_newer_one() -> None:
     rounds = rounds_with("a")
     assert rounds.begin_round(commit=5) == 1
     assert rounds.confirm(0) == []
     assert rounds.pending_round_id == 1
 
 
-def test_reads_wait_while_enough_rounds_are_open() -> None:
+def test_reads_queue_while_the_maximum_number_of_rounds_is_in_flight() -> None:
     rounds = rounds_with("a", max_open=1)
     rounds.begin_round(commit=5)
     rounds.add("b")
@@ -63,14 +63,14 @@ def test_reads_wait_while_enough_rounds_are_open() -> None:
     assert rounds.confirm(2) == [ReadState(6, ["b", "c"])]
 
 
-def test_a_confirmation_comes_once() -> None:
+def test_confirming_a_heartbeat_round_twice_releases_its_reads_only_once() -> None:
     rounds = rounds_with("a")
     rounds.begin_round(commit=5)
     assert rounds.confirm(1)
     assert rounds.confirm(1) == []
 
 
-def test_dropping_names_every_read_that_is_open_or_waits() -> None:
+def test_dropping_all_pending_reads_returns_both_in_flight_and_queued_reads() -> None:
     rounds = rounds_with("a", max_open=1)
     rounds.begin_round(commit=5)
     rounds.add("b")
@@ -80,9 +80,7 @@ def test_dropping_names_every_read_that_is_open_or_waits() -> None:
 
 
 @given(st.lists(st.sampled_from(["read", "begin", "confirm", "commit", "drop"]), max_size=60), st.integers(1, 3))
-def test_every_read_is_answered_or_dropped_once_at_an_index_no_older_than_itself(
-    acts: list[str], max_open: int
-) -> None:
+def test_every_read_is_answered_or_dropped_once_and_never_at_a_stale_index(acts: list[str], max_open: int) -> None:
     rounds, commit, began = ReadRounds(max_open), 0, {}
     settled: list[int] = []
     for act in [*acts, "confirm", "drop"]:

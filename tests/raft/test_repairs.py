@@ -27,7 +27,7 @@ def command(index: int) -> Entry:
     return Entry(index, 1, EntryKind.COMMAND, b"x")
 
 
-def test_who_does_not_have_the_repair_may_not_apply_the_entry() -> None:
+def test_commit_index_stops_before_an_entry_until_the_later_entry_repairing_it_commits() -> None:
     repairs = Repairs([repair(8, 5), repair(9, 3)])
     assert repairs.lowest_target_index == 3
     assert repairs.safe_commit_index(2, 2) == 2
@@ -38,7 +38,7 @@ def test_who_does_not_have_the_repair_may_not_apply_the_entry() -> None:
     assert (repairs.last_repair_up_to(3), repairs.last_repair_up_to(5), repairs.last_repair_up_to(2)) == (9, 9, 0)
 
 
-def test_what_was_truncated_repairs_nothing() -> None:
+def test_truncated_repair_entry_no_longer_limits_the_commit_index() -> None:
     repairs = Repairs([repair(8, 5), repair(9, 3)])
     repairs.truncate(9)
     assert (repairs.lowest_target_index, repairs.safe_commit_index(8, 7)) == (5, 4)
@@ -46,7 +46,7 @@ def test_what_was_truncated_repairs_nothing() -> None:
     assert repairs.lowest_target_index == UNBOUNDED_INDEX
 
 
-def test_an_entry_is_held_back_until_its_repair_is_committed_also_after_a_restart() -> None:
+def test_restarted_node_applies_an_entry_only_after_the_later_entry_repairing_it_commits() -> None:
     store = MemoryLogStore(Configuration((1, 2, 3)))
     store.write(HardState(1, 0, 3), [command(1), command(2), command(3), repair(4, 2)])
     store.sync()
@@ -61,7 +61,7 @@ def test_an_entry_is_held_back_until_its_repair_is_committed_also_after_a_restar
     assert [entry.index for entry in ready.committed] == [2, 3, 4]
 
 
-def test_a_leader_tells_of_a_commit_together_with_the_repair() -> None:
+def test_follower_is_not_told_an_entry_is_committed_until_it_has_the_entry_repairing_it() -> None:
     """A follower that lacks the repair learns of no commit at that entry or after it."""
     store = MemoryLogStore(Configuration((1, 2, 3)))
     store.write(HardState(1, 0, 4), [command(1), command(2), command(3), repair(4, 2)])

@@ -28,7 +28,7 @@ def appended(group: Group, to: int) -> list[bytes]:
     ]
 
 
-def test_a_quorum_gets_entries_at_once_and_the_others_get_many_together() -> None:
+def test_followers_not_needed_for_the_quorum_get_their_entries_in_delayed_batches() -> None:
     group = led_by_1()
     for data in (b"a", b"b", b"c"):
         group.propose(data)
@@ -42,7 +42,7 @@ def test_a_quorum_gets_entries_at_once_and_the_others_get_many_together() -> Non
     assert group.data(3) == [b"a", b"b", b"c"]
 
 
-def test_the_news_of_a_commit_rides_on_what_waits_for_a_standby() -> None:
+def test_commit_index_piggybacks_on_the_batched_append_to_a_standby() -> None:
     group = led_by_1()
     group.propose(b"a")
     group.run(DELAY * 1.01)
@@ -53,7 +53,7 @@ def test_the_news_of_a_commit_rides_on_what_waits_for_a_standby() -> None:
     assert not group.count_sent(Heartbeat, dst=3)
 
 
-def test_a_quorum_that_falls_silent_costs_one_delay_and_then_another_follower_takes_its_place() -> None:
+def test_standby_follower_replaces_an_unresponsive_one_in_the_quorum_after_a_short_delay() -> None:
     group = led_by_1()
     group.cut(1, 2)
     group.propose(b"a")
@@ -66,7 +66,7 @@ def test_a_quorum_that_falls_silent_costs_one_delay_and_then_another_follower_ta
     assert group[1].log.commit == group[1].log.last_index(), "and is asked first from now on"
 
 
-def test_a_follower_that_was_not_heard_of_for_long_is_none_of_the_first() -> None:
+def test_commit_does_not_wait_for_a_long_unresponsive_follower() -> None:
     group = led_by_1()
     group.cut(1, 2)
     group.run(0.35)
@@ -75,7 +75,7 @@ def test_a_follower_that_was_not_heard_of_for_long_is_none_of_the_first() -> Non
     assert group[1].log.commit == group[1].log.last_index()
 
 
-def test_five_nodes_need_two_followers() -> None:
+def test_leader_of_five_nodes_replicates_immediately_to_only_two_followers() -> None:
     group = led_by_1(5)
     group.propose(b"a")
     assert [len(appended(group, node)) for node in (2, 3, 4, 5)] == [1, 1, 0, 0]
@@ -83,7 +83,7 @@ def test_five_nodes_need_two_followers() -> None:
     assert [len(appended(group, node)) for node in (2, 3, 4, 5)] == [1, 1, 1, 1]
 
 
-def test_in_a_joint_phase_both_quorums_get_entries_at_once() -> None:
+def test_leader_in_joint_consensus_replicates_immediately_to_both_majorities() -> None:
     group = led_by_1(5)
     swap = [MembershipChange(ChangeKind.REMOVE, 2), MembershipChange(ChangeKind.REMOVE, 3)]
     group.hold_joint(*swap)
@@ -96,7 +96,7 @@ def test_in_a_joint_phase_both_quorums_get_entries_at_once() -> None:
     assert group[1].log.commit == group[1].log.last_index()
 
 
-def test_a_full_node_comes_before_a_witness() -> None:
+def test_full_node_is_preferred_over_a_witness_for_the_quorum() -> None:
     group = Group(configuration=Configuration((1, 2, 3), witnesses=(2,), highest_id=3), standby_delay=DELAY)
     group.elect(1)
     group.run(0.2)
@@ -107,7 +107,7 @@ def test_a_full_node_comes_before_a_witness() -> None:
     assert not group.count_sent(AppendEntries, dst=2)
 
 
-def test_nobody_waits_while_leadership_is_handed_over() -> None:
+def test_leadership_transfer_flushes_delayed_entries_to_the_standby() -> None:
     group = led_by_1()
     group.propose(b"a")
     assert not appended(group, 3)
@@ -117,7 +117,7 @@ def test_nobody_waits_while_leadership_is_handed_over() -> None:
     assert group.leader == 3
 
 
-def test_reads_ask_the_first_followers_and_the_others_only_when_they_do_not_answer() -> None:
+def test_leader_asks_a_standby_follower_to_confirm_a_read_only_if_the_others_do_not_reply() -> None:
     group = led_by_1(heartbeat_interval=0.5)  # so that no heartbeats interfere
     group.read("r")
     assert [message.dst for message in group.pick(Heartbeat)] == [2]
@@ -131,7 +131,7 @@ def test_reads_ask_the_first_followers_and_the_others_only_when_they_do_not_answ
     assert [state.tokens for state in group.nodes[1].reads] == [["r"], ["s"]]
 
 
-def test_many_reads_do_not_keep_the_standbys_from_hearing_of_their_leader() -> None:
+def test_standbys_still_get_heartbeats_under_constant_reads() -> None:
     group = led_by_1()
     for number in range(300):
         group.read(number)
@@ -143,7 +143,7 @@ def test_many_reads_do_not_keep_the_standbys_from_hearing_of_their_leader() -> N
     assert group.count_sent(RequestVote) == 0
 
 
-def test_a_standby_that_never_quite_has_what_is_committed_stays_fresh_for_stale_reads() -> None:
+def test_standby_staleness_stays_bounded_under_constant_writes() -> None:
     group = led_by_1()
     for _ in range(200):
         group.propose(b"x")
@@ -153,7 +153,7 @@ def test_a_standby_that_never_quite_has_what_is_committed_stays_fresh_for_stale_
         group.run(0.005)
 
 
-def test_a_standby_that_reads_gets_what_it_lacks_with_the_answer() -> None:
+def test_read_on_a_standby_follower_makes_the_leader_send_its_delayed_entries_immediately() -> None:
     group = led_by_1()
     group.propose(b"a")
     group.settle()
@@ -165,7 +165,7 @@ def test_a_standby_that_reads_gets_what_it_lacks_with_the_answer() -> None:
     assert [entry.data for entry in group.nodes[3].applied if entry.data] == [b"a"], "no timer had to run out"
 
 
-def test_a_node_that_is_gone_when_its_read_is_confirmed_is_brought_nothing() -> None:
+def test_leader_confirms_a_read_for_a_removed_node_without_crashing() -> None:
     """Seed 40654 of the simulator: the node was removed meanwhile, so the leader has no progress for it."""
     group = led_by_1()
     leading = group[1].leading
@@ -177,7 +177,7 @@ def test_a_node_that_is_gone_when_its_read_is_confirmed_is_brought_nothing() -> 
     assert group.leader == 1
 
 
-def test_after_a_crash_the_survivor_that_holds_more_campaigns_as_soon_as_the_other_asks() -> None:
+def test_up_to_date_follower_wins_failover_quickly_if_the_standby_lags() -> None:
     """The standby may be the first to campaign, and cannot win.
 
     Its request tells the other node that it must campaign.

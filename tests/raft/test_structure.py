@@ -34,7 +34,7 @@ def test_only_transition_methods_assign_role_term_and_vote() -> None:
     assert not {file.name: names for file in files if (names := illegal_assignments(file.read_text()))}
 
 
-def test_an_assignment_elsewhere_is_detected() -> None:
+def test_role_term_or_vote_assignment_outside_transitions_is_detected() -> None:
     source = """
 class Raft:
     def become_candidate(self): self.term += 1

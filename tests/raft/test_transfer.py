@@ -31,7 +31,7 @@ def lagging(**settings: object) -> Group:
 
 
 @pytest.mark.parametrize("settings", SETTINGS, ids=str)
-def test_leadership_goes_where_it_is_sent_in_one_election_and_at_once(settings: dict[str, object]) -> None:
+def test_leadership_transfer_completes_at_once_in_one_election(settings: dict[str, object]) -> None:
     """The voters disregard that they hear from the leader, and their promises to it."""
     group = led_by_1(5, **settings)
     group.tick(0.1)
@@ -44,7 +44,7 @@ def test_leadership_goes_where_it_is_sent_in_one_election_and_at_once(settings: 
     assert group.data(1) == [b"x"]
 
 
-def test_the_target_catches_up_first() -> None:
+def test_transfer_target_catches_up_before_timeout_now_is_sent() -> None:
     group = lagging()
     assert not group.count_sent(TimeoutNow)
     group.drop()
@@ -54,7 +54,7 @@ def test_the_target_catches_up_first() -> None:
     assert group.data(3) == [b"x"]
 
 
-def test_meanwhile_proposals_are_refused() -> None:
+def test_proposals_are_rejected_during_a_leadership_transfer() -> None:
     group = lagging()
     assert group[1].transferring
     with pytest.raises(TransferInProgress) as refused:
@@ -72,7 +72,7 @@ def test_meanwhile_proposals_are_refused() -> None:
 
 
 @pytest.mark.parametrize("target", [3])
-def test_a_transfer_to_a_dead_node_is_given_up_after_an_election_timeout(target: int) -> None:
+def test_transfer_to_a_dead_node_is_aborted_after_an_election_timeout(target: int) -> None:
     group = led_by_1()
     group.crash(target)
     group.transfer(target)
@@ -85,7 +85,7 @@ def test_a_transfer_to_a_dead_node_is_given_up_after_an_election_timeout(target:
     assert group[1].term == 1
 
 
-def test_a_lost_order_to_campaign_is_given_up() -> None:
+def test_transfer_with_a_lost_timeout_now_is_aborted_and_can_be_retried() -> None:
     group = led_by_1()
     group.transfer(2)
     group.drop(TimeoutNow)
@@ -96,7 +96,7 @@ def test_a_lost_order_to_campaign_is_given_up() -> None:
     assert group.leader == 2
 
 
-def test_only_a_voter_that_keeps_the_log_can_be_the_target() -> None:
+def test_transfer_to_a_witness_learner_or_non_member_is_rejected() -> None:
     group = Group(configuration=Configuration((1, 2, 3), learners=(4,), witnesses=(3,)))
     group.elect(1)
     group.run(0.1)
@@ -106,7 +106,7 @@ def test_only_a_voter_that_keeps_the_log_can_be_the_target() -> None:
     assert not group[1].transferring
 
 
-def test_a_transfer_to_itself_is_nothing() -> None:
+def test_transfer_to_the_current_leader_is_a_noop() -> None:
     group = led_by_1()
     group.transfer(1)
     assert not group[1].transferring
@@ -114,14 +114,14 @@ def test_a_transfer_to_itself_is_nothing() -> None:
     assert group.data(1) == [b"x"]
 
 
-def test_only_the_leader_hands_over() -> None:
+def test_leadership_transfer_on_a_follower_raises_not_leader() -> None:
     group = led_by_1()
     with pytest.raises(NotLeader):
         group.transfer(3, at=2)
     assert group[2].transfer_to_best_follower() == 0
 
 
-def test_an_unfit_leader_hands_over_to_the_live_node_that_has_most() -> None:
+def test_transfer_to_best_follower_picks_the_most_up_to_date_node() -> None:
     group = led_by_1(5)
     group.isolate(2, 3)
     group.commit(b"x")
@@ -133,7 +133,7 @@ def test_an_unfit_leader_hands_over_to_the_live_node_that_has_most() -> None:
     assert group.leader == 4
 
 
-def test_an_unfit_leader_without_a_live_follower_hands_over_to_nobody() -> None:
+def test_transfer_to_best_follower_does_nothing_without_a_live_follower() -> None:
     group = led_by_1()
     lead_on(group[1])
     group.isolate(1)
@@ -145,7 +145,7 @@ def test_an_unfit_leader_without_a_live_follower_hands_over_to_nobody() -> None:
 # --- orders that come late, twice, or to nobody -----------------------------------------------------------------------
 
 
-def test_a_repeated_order_makes_one_election() -> None:
+def test_duplicate_timeout_now_causes_only_one_election() -> None:
     group = led_by_1()
     group.transfer(2)
     [order] = group.pick(TimeoutNow)
@@ -155,7 +155,7 @@ def test_a_repeated_order_makes_one_election() -> None:
     assert (group.leader, group[2].term) == (2, 2)
 
 
-def test_an_order_of_an_old_term_is_ignored() -> None:
+def test_timeout_now_from_an_old_term_is_ignored() -> None:
     group = led_by_1()
     group.elect(2)
     group.receive(TimeoutNow(1, 1, 3))
@@ -163,7 +163,7 @@ def test_an_order_of_an_old_term_is_ignored() -> None:
     assert group[3].term == 2
 
 
-def test_a_late_order_to_a_node_that_lags_costs_an_election_and_no_entry() -> None:
+def test_late_timeout_now_to_a_lagging_node_loses_no_committed_entry() -> None:
     """The target had all entries when the order was sent. With fewer than the others it cannot win."""
     group = led_by_1()
     group.transfer(3)
@@ -178,7 +178,7 @@ def test_a_late_order_to_a_node_that_lags_costs_an_election_and_no_entry() -> No
     assert group.data(3) == [b"x"]
 
 
-def test_an_order_to_a_leader_a_learner_or_a_stranger_changes_nothing() -> None:
+def test_timeout_now_to_a_leader_learner_or_non_member_is_ignored() -> None:
     group = Group(configuration=Configuration((1, 2), learners=(3,)))
     group.elect(1)
     group.run(0.1)
@@ -190,7 +190,7 @@ def test_an_order_to_a_leader_a_learner_or_a_stranger_changes_nothing() -> None:
     assert group.leader == 1
 
 
-def test_who_was_asked_to_campaign_and_lost_tries_again_as_anyone_does() -> None:
+def test_transfer_target_that_loses_its_election_falls_back_to_normal_vote_requests() -> None:
     group = led_by_1()
     group.transfer(2)
     group.deliver(TimeoutNow)
@@ -203,7 +203,7 @@ def test_who_was_asked_to_campaign_and_lost_tries_again_as_anyone_does() -> None
     assert [m for m in group.sent if isinstance(m, RequestVote) and m.transfer and m.term > term] == []
 
 
-def test_reads_go_on_during_a_transfer() -> None:
+def test_read_during_a_leadership_transfer_is_answered_or_rejected_once() -> None:
     group = lagging()
     group.read("r")
     group.settle()
@@ -212,7 +212,7 @@ def test_reads_go_on_during_a_transfer() -> None:
     assert answered + group.nodes[1].refused == ["r"]
 
 
-def test_a_change_of_members_that_is_pending_does_not_stop_a_transfer() -> None:
+def test_pending_membership_change_does_not_block_a_leadership_transfer() -> None:
     group = led_by_1(4)
     group.change(MembershipChange(ChangeKind.REMOVE, 4))
     group.transfer(2)
@@ -223,7 +223,7 @@ def test_a_change_of_members_that_is_pending_does_not_stop_a_transfer() -> None:
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_a_joint_phase_does_not_end_during_a_transfer_but_after_it(lost: bool) -> None:
+def test_joint_configuration_is_left_only_after_a_leadership_transfer_ends(lost: bool) -> None:
     """Ending it would add an entry that the target lacks, so that the target could not win."""
     group = led_by_1(5)
     group.change(MembershipChange(ChangeKind.REMOVE, 4), MembershipChange(ChangeKind.REMOVE, 5))
@@ -244,7 +244,7 @@ def test_a_joint_phase_does_not_end_during_a_transfer_but_after_it(lost: bool) -
 # --- under lease ------------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_that_has_ordered_an_election_reads_by_no_lease_any_more() -> None:
+def test_leader_serves_no_lease_read_after_sending_timeout_now() -> None:
     """The order may arrive late, and a new leader may exist, even after the transfer was given up."""
     group = led_by_1(max_clock_drift=0.1)
     group.tick(0.1)
@@ -265,7 +265,7 @@ def test_a_leader_that_has_ordered_an_election_reads_by_no_lease_any_more() -> N
     assert group.nodes[1].refused == ["r"]
 
 
-def test_the_order_may_be_obeyed_after_the_transfer_was_given_up() -> None:
+def test_lease_stays_revoked_after_an_aborted_leadership_transfer() -> None:
     group = led_by_1(max_clock_drift=0.1)
     group.transfer(2)
     late = group._take(TimeoutNow, {})[0]
@@ -282,7 +282,7 @@ def test_the_order_may_be_obeyed_after_the_transfer_was_given_up() -> None:
     assert not group.nodes[1].reads
 
 
-def test_a_promise_to_the_leader_stands_against_everybody_else() -> None:
+def test_only_a_transfer_vote_request_overrides_the_leader_lease() -> None:
     group = led_by_1(max_clock_drift=0.1)
     group.tick(0.1)
     group.settle()
@@ -292,7 +292,7 @@ def test_a_promise_to_the_leader_stands_against_everybody_else() -> None:
     assert group[2].vote == 3
 
 
-def test_entries_that_the_target_lacks_are_replicated_although_its_disk_was_slow() -> None:
+def test_transfer_waits_for_a_target_with_a_slow_disk_to_catch_up() -> None:
     group = led_by_1()
     group.hold_disk(3)
     group.propose(b"x")

@@ -28,7 +28,7 @@ from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.storage.identity import create_identity, seal
 
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 
 
 class Method:
@@ -121,7 +121,7 @@ class Loops:
         """Wait until a node leads, and return it."""
         view = View()
         while not view.leader:
-            view = self.loops[self.voters[-1]].wait_for_view(view.term, view.leader, PATIENCE)
+            view = self.loops[self.voters[-1]].wait_for_view(view.term, view.leader, WAIT_TIMEOUT)
         return self.loops[view.leader]
 
     def close(self) -> None:
@@ -132,7 +132,7 @@ class Loops:
         """Store a value, and return the node that led. Leadership may move before the answer on a busy machine."""
         while True:
             asked = next(loop for loop in self.loops.values() if not loop.stopped.is_set())
-            leader = self.loops.get(asked.wait_for_view(0, 0, PATIENCE).leader)
+            leader = self.loops.get(asked.wait_for_view(0, 0, WAIT_TIMEOUT).leader)
             if leader is None or leader.stopped.is_set():
                 asked.wait_for_view(asked.view.term, asked.view.leader, 0.1)
                 continue
@@ -171,7 +171,7 @@ class Caller:
             call = self.link.call(kind, request, answers.put)
             assert call is not None, "the link has ended"
             call.wait()
-            answer: bytes = answers.get(timeout=PATIENCE)
+            answer: bytes = answers.get(timeout=WAIT_TIMEOUT)
             if answer[0] != Status.BUSY:
                 return answer
 

@@ -47,7 +47,7 @@ def _run(test: Callable[[Path], None], path: Path, outcome: Connection) -> None:
         outcome.send(traceback.format_exc())
 
 
-def patiently(begin: Callable[[], Any]) -> Any:
+def retry_startup(begin: Callable[[], Any]) -> Any:
     """Try again if a node does not start within Ray's 30 s, as may happen on a busy machine."""
     for _ in range(4):
         try:
@@ -65,7 +65,7 @@ class Machines:
         from ray.cluster_utils import Cluster
 
         head = {"num_cpus": 1, "include_dashboard": False, "labels": {MACHINE_LABEL: "m0"}}
-        self._cluster = patiently(lambda: Cluster(initialize_head=True, head_node_args=head))
+        self._cluster = retry_startup(lambda: Cluster(initialize_head=True, head_node_args=head))
         self._nodes: dict[str, Any] = {}
 
     @property
@@ -73,7 +73,7 @@ class Machines:
         return str(self._cluster.address)
 
     def add(self, name: str) -> None:
-        self._nodes[name] = patiently(lambda: self._cluster.add_node(num_cpus=1, labels={MACHINE_LABEL: name}))
+        self._nodes[name] = retry_startup(lambda: self._cluster.add_node(num_cpus=1, labels={MACHINE_LABEL: name}))
 
     def lose(self, name: str) -> None:
         """Stop a machine as a power loss does."""

@@ -30,7 +30,7 @@ Start = Callable[..., rayraft.Handle]
 PAGE = Path(__file__).parents[2] / "docs" / "applications.md"
 FILES = {block.title: block.text for block in blocks(PAGE) if block.title}
 SERVERS = [line for block in blocks(PAGE) if block.language == "sh" for line in block.text.splitlines()]
-PATIENCE = 120.0
+WAIT_TIMEOUT = 120.0
 
 
 def in_the_cluster() -> dict[str, str]:
@@ -72,7 +72,7 @@ HOST = """
 @pytest.mark.cluster
 @pytest.mark.long
 @pytest.mark.parametrize("thread", ["main", "others"])
-def test_connecting_leaves_the_process_as_it_was(start_group: Start, thread: str) -> None:
+def test_connect_has_no_side_effects_on_the_host_process(start_group: Start, thread: str) -> None:
     kv = start_group(rayraft.KeyValue, "kv", nodes=1)
     environment = {name: value for name, value in in_the_cluster().items() if name != "PYTHONBREAKPOINT"}
     command = [sys.executable, "-c", textwrap.dedent(HOST), thread]
@@ -119,12 +119,14 @@ def count_under(lock: rayraft.Lock, kv: rayraft.Handle) -> Any:
 @pytest.mark.cluster
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_a_child_process_connects_by_itself(start_group: Start, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spawned_child_process_connects_through_a_pickled_handle(
+    start_group: Start, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lock = rayraft.Lock(start_group(rayraft.Coordinator, "coord", nodes=1), "count")
     kv = start_group(rayraft.KeyValue, "kv", nodes=1)
     monkeypatch.setenv("RAY_ADDRESS", "local")  # it names no cluster, so only the handle can
     with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
-        assert [pool.submit(count_under, lock, kv).result(PATIENCE) for _ in range(2)] == [1, 2]
+        assert [pool.submit(count_under, lock, kv).result(WAIT_TIMEOUT) for _ in range(2)] == [1, 2]
 
 
 # --- the examples of the manual ---------------------------------------------------------------------------------------
@@ -145,7 +147,7 @@ async def slow() -> int:
 def post(port: int, path: str) -> Any:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(
-        urllib.request.Request(f"http://127.0.0.1:{port}{path}", method="POST"), timeout=PATIENCE
+        urllib.request.Request(f"http://127.0.0.1:{port}{path}", method="POST"), timeout=WAIT_TIMEOUT
     ) as answer:
         return json.load(answer)
 
@@ -182,30 +184,34 @@ def test_a_server_finishes_its_request_after_sigterm(start_group: Start, tmp_pat
     kv, port = start_group(rayraft.KeyValue, "visits", nodes=1), free_port()
     (tmp_path / "web.py").write_text(FILES["web.py"] + SLOW_ENDPOINT)
     with serving(command, tmp_path, port) as server, ThreadPoolExecutor() as pool:
-        wait_until(lambda: listens(port) or server.poll() is not None, timeout_s=PATIENCE, what="the server")
+        wait_until(lambda: listens(port) or server.poll() is not None, timeout_s=WAIT_TIMEOUT, what="the server")
         assert post(port, "/visits/home") == 1
         slow = pool.submit(post, port, "/slow")
-        wait_until(lambda: kv.get("slow") == "begun", timeout_s=PATIENCE, what="a request in flight")
+        wait_until(lambda: kv.get("slow") == "begun", timeout_s=WAIT_TIMEOUT, what="a request in flight")
         server.terminate()
-        wait_until(lambda: "Shutting down" in (tmp_path / "log").read_text(), timeout_s=PATIENCE, what="the shutdown")
+        wait_until(
+            lambda: "Shutting down" in (tmp_path / "log").read_text(), timeout_s=WAIT_TIMEOUT, what="the shutdown"
+        )
         kv.put("slow", "go on")
         assert slow.result() == 2
-        assert server.wait(PATIENCE) in (0, -signal.SIGTERM)  # uvicorn raises the signal again when it is done
+        assert server.wait(WAIT_TIMEOUT) in (0, -signal.SIGTERM)  # uvicorn raises the signal again when it is done
     assert "Application shutdown complete" in (tmp_path / "log").read_text()
 
 
 @pytest.mark.cluster
 @pytest.mark.long
-def test_connecting_before_gunicorn_forks_names_the_fix(start_group: Start, tmp_path: Path) -> None:
+def test_connecting_before_gunicorn_forks_logs_advice_to_use_the_post_fork_hook(
+    start_group: Start, tmp_path: Path
+) -> None:
     start_group(rayraft.KeyValue, "visits", nodes=1)
     (tmp_path / "web.py").write_text(FILES["web.py"] + '\nearly = rayraft.connect("visits")\n')
     with serving(SERVERS[1], tmp_path, free_port()):
-        wait_until(lambda: "post_fork" in (tmp_path / "log").read_text(), timeout_s=PATIENCE, what="the advice")
+        wait_until(lambda: "post_fork" in (tmp_path / "log").read_text(), timeout_s=WAIT_TIMEOUT, what="the advice")
 
 
 @pytest.mark.cluster
 @pytest.mark.long
-def test_the_serve_example_counts_visits(start_group: Start, tmp_path: Path) -> None:
+def test_ray_serve_example_app_counts_visits(start_group: Start, tmp_path: Path) -> None:
     pytest.importorskip("ray.serve")
     kv, port = start_group(rayraft.KeyValue, "visits", nodes=1), free_port()
     driver = f"""

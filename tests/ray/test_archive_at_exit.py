@@ -43,7 +43,7 @@ finally:
         pytest.param("raise RuntimeError", 1, id="exception"),
     ],
 )
-def test_the_last_commands_are_archived(tmp_path: Path, ending: str, status: int) -> None:
+def test_last_commands_are_archived_on_sigterm_or_an_exception(tmp_path: Path, ending: str, status: int) -> None:
     command = [sys.executable, "-c", JOB.format(ending=ending), str(tmp_path)]
     job = subprocess.run(command, capture_output=True, text=True, timeout=240)
     assert job.returncode == status, job.stderr

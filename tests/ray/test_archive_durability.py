@@ -23,7 +23,7 @@ from rayraft.storage.identity import new_cluster_id
 from tests.ray.support import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
-PATIENCE = 90.0
+WAIT_TIMEOUT = 90.0
 Start = Callable[..., Any]
 
 
@@ -61,7 +61,7 @@ def put_in_task(kv: Any, key: str) -> None:
     kv.put(key, 1)
 
 
-def test_acknowledged_commands_are_restored(start_archived: Start) -> None:
+def test_commands_with_archive_durability_survive_losing_all_disks(start_archived: Start) -> None:
     kv = start_archived(rayraft.KeyValue, "durable").options(durability="archive")
     changes, traces = rayraft.watch(kv, key="watched"), list[Any]()
     with ThreadPoolExecutor(16) as pool:
@@ -75,7 +75,7 @@ def test_acknowledged_commands_are_restored(start_archived: Start) -> None:
     assert kv.get("large") == large
     ray.get(put_in_task.remote(kv, "task"))
     kv.options(durability="quorum").put("watched", 1)
-    assert changes.next(PATIENCE).value == 1
+    assert changes.next(WAIT_TIMEOUT).value == 1
     destroy("durable")
     kv.close()
     restored = start_archived(rayraft.KeyValue, "durable")
@@ -83,7 +83,7 @@ def test_acknowledged_commands_are_restored(start_archived: Start) -> None:
     assert len(traces) == 1
 
 
-def test_calls_are_refused_until_the_archive_is_switched_on(start_group: Start, tmp_path: Path) -> None:
+def test_archive_durability_is_rejected_until_an_archive_is_configured(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "late", nodes=1).options(durability="archive")
     lock, jobs = rayraft.Lock(coord, "lock"), rayraft.Queue(coord, "jobs")
     for call in (lock.acquire, jobs.qsize, lambda: coord.withdraw("nobody#1")):
@@ -138,18 +138,20 @@ def test_jobs_and_workflow_steps_are_not_repeated_after_a_restore(start_archived
     held: Any = rayraft.Lock(coord, "lock").acquire()
     rayraft.Flow(coord, "run", workflow).start()
     for name in ("first", "second"):  # the second step runs in workers that `start` has created
-        wait_until((tmp_path / name).exists, PATIENCE)
+        wait_until((tmp_path / name).exists, WAIT_TIMEOUT)
         destroy("work")
         coord.close()
         gate.write_text("first" if name == "first" else "first second")
         coord = start_archived(rayraft.Coordinator, "work")
-    assert rayraft.Flow(coord, "run").result(PATIENCE) == "done"
+    assert rayraft.Flow(coord, "run").result(WAIT_TIMEOUT) == "done"
     assert effects.read_text().split() == ["first", "second"]
-    assert rayraft.Queue(coord, "jobs").get(timeout=PATIENCE) == "b"
+    assert rayraft.Queue(coord, "jobs").get(timeout=WAIT_TIMEOUT) == "b"
     assert held.lost.is_set()
 
 
-def test_a_takeover_fails_all_waiters_and_takes_locks_away(start_archived: Start, tmp_path: Path) -> None:
+def test_archive_takeover_by_another_cluster_fails_blocked_calls_and_revokes_held_locks(
+    start_archived: Start, tmp_path: Path
+) -> None:
     ordinary = start_archived(rayraft.Coordinator, "fenced")
     handles = ordinary, ordinary.options(durability="archive")
     locks = [rayraft.Lock(handle, f"lock {number}") for number, handle in enumerate(handles)]
@@ -163,5 +165,5 @@ def test_a_takeover_fails_all_waiters_and_takes_locks_away(start_archived: Start
     for handle in reversed(handles):  # the first upload reveals the takeover
         with pytest.raises(ArchiveFenced):
             handle.withdraw("nobody#1")
-    assert [type(each.exception(PATIENCE)) for each in waiting] == [ArchiveFenced] * len(waiting)
-    assert all(each.lost.wait(PATIENCE) for each in held)
+    assert [type(each.exception(WAIT_TIMEOUT)) for each in waiting] == [ArchiveFenced] * len(waiting)
+    assert all(each.lost.wait(WAIT_TIMEOUT) for each in held)

@@ -12,13 +12,15 @@ import rayraft
 from rayraft.archive.chain import Chain
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
-from tests.archive.test_mounts import bind_mounted
+from tests.archive.support import bind_mounted
 from tests.ray.support import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-def test_nothing_is_written_below_the_empty_mount_point(start_group: Callable[..., Any], tmp_path: Path) -> None:
+def test_archive_writes_nothing_to_the_mount_point_while_its_volume_is_unmounted(
+    start_group: Callable[..., Any], tmp_path: Path
+) -> None:
     volume, mount = tmp_path / "volume", tmp_path / "mount"
     volume.mkdir()
     mount.mkdir()

@@ -128,19 +128,25 @@ READS = [snapshot, backup, periodic_digest, requested_digest, slow_query]
 
 
 @pytest.mark.parametrize("read", READS)
-def test_a_read_that_cannot_fork_pauses_and_the_next_one_forks(read: Read, node: Node, attempts: Attempts) -> None:
+def test_reading_the_full_state_falls_back_to_pausing_the_node_if_fork_fails(
+    read: Read, node: Node, attempts: Attempts
+) -> None:
     assert attempts.run(read, node, "no headroom") == (True, ["pause"])
     assert attempts.run(read, node, "refused") == (True, ["fork", "pause"])
     assert attempts.run(read, node) == (True, ["fork"])
 
 
 @pytest.mark.parametrize("read", [snapshot, backup, requested_digest])
-def test_a_child_that_runs_out_of_memory_is_retried_in_a_thread(read: Read, node: Node, attempts: Attempts) -> None:
+def test_reading_the_full_state_is_retried_without_fork_if_the_child_runs_out_of_memory(
+    read: Read, node: Node, attempts: Attempts
+) -> None:
     assert attempts.run(read, node, "out of memory") == (True, ["fork", "pause"])
     assert attempts.run(read, node) == (True, ["fork"])
 
 
-def test_the_periodic_digest_after_a_child_ran_out_of_memory_pauses(node: Node, attempts: Attempts) -> None:
+def test_next_periodic_digest_avoids_fork_after_the_forked_child_ran_out_of_memory(
+    node: Node, attempts: Attempts
+) -> None:
     assert attempts.run(periodic_digest, node, "out of memory") == (False, ["fork"])
     assert attempts.run(periodic_digest, node, "out of memory") == (True, ["pause"])
     assert attempts.run(periodic_digest, node) == (True, ["fork"])
@@ -152,7 +158,7 @@ def test_a_query_that_exhausts_memory_is_not_retried_in_the_node(node: Node, att
 
 
 @pytest.mark.parametrize("read", [snapshot, backup, periodic_digest, requested_digest])
-def test_a_hung_child_is_killed_and_only_a_snapshot_then_pauses(read: Read, node: Node, attempts: Attempts) -> None:
+def test_forked_child_that_hangs_while_reading_the_state_is_killed(read: Read, node: Node, attempts: Attempts) -> None:
     assert attempts.run(read, node, "hang") == (False, ["fork"])
     until(lambda: not forked.has_live_child())
     assert attempts.run(read, node) == (True, ["pause" if read is snapshot else "fork"])

@@ -24,13 +24,13 @@ def download(content: bytes, total: int, patch: pytest.MonkeyPatch) -> tuple[byt
     return b"".join(backup._read_chunks(lambda offset: (offset, now), total)), now
 
 
-def test_reads_share_round_trips(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_download_pipelines_its_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     assert download(CONTENT, len(CONTENT), monkeypatch) == (CONTENT, 5)
 
 
-def test_one_read_at_a_time_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_that_disables_read_pipelining_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup, "READS_IN_FLIGHT", 1)
-    caught_by(test_reads_share_round_trips, monkeypatch)
+    caught_by(test_backup_download_pipelines_its_reads, monkeypatch)
 
 
 @pytest.mark.parametrize("size", [0, 4, 10, 95, 250])

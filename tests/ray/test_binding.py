@@ -91,7 +91,7 @@ def head(monkeypatch: pytest.MonkeyPatch) -> Head:
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_one_node_identifies_the_nodes_that_are_down(head: Head, is_old: bool) -> None:
+def test_one_live_node_is_enough_to_verify_the_cluster_id(head: Head, is_old: bool) -> None:
     nodes = {1: Actor("a", is_down=True), 2: Actor("a", is_old=is_old)}
     assert Binding("g", "a").check("g", nodes) == nodes
     head.recorded_id = "b"  # a node's reply takes precedence
@@ -99,7 +99,7 @@ def test_one_node_identifies_the_nodes_that_are_down(head: Head, is_old: bool) -
         Binding("g", "b").check("g", nodes)
 
 
-def test_the_record_decides_if_no_node_responds(head: Head) -> None:
+def test_recorded_cluster_id_is_used_if_no_node_responds(head: Head) -> None:
     nodes = {1: Actor("a", is_down=True)}
     with pytest.raises(NoQuorum, match="rayraft shutdown g"):
         Binding("g", "a").check("g", nodes)
@@ -109,7 +109,7 @@ def test_the_record_decides_if_no_node_responds(head: Head) -> None:
         Binding("g", "b").check("g", nodes)
 
 
-def test_only_clients_follow_a_successor_and_never_an_ancestor(head: Head) -> None:
+def test_client_handles_accept_a_restored_copy_of_their_group_but_admin_handles_do_not(head: Head) -> None:
     restored, admin = {1: Actor("b", "a")}, Binding("g", "a")
     assert admin.for_client().check("g", restored) == restored
     with pytest.raises(WrongGroup, match="restored or recovered"):
@@ -118,14 +118,14 @@ def test_only_clients_follow_a_successor_and_never_an_ancestor(head: Head) -> No
         Binding("g", "b").for_client().check("g", {1: Actor("a")})
 
 
-def test_the_first_shard_identifies_all_shards(head: Head) -> None:
+def test_cluster_id_of_the_first_shard_identifies_all_shards(head: Head) -> None:
     head.groups = {"g#0": {1: Actor("a")}, "g#1": {1: Actor("c")}}
     assert Binding("g#1", "a").check("g#1", head.groups["g#1"])
     with pytest.raises(WrongGroup):
         Binding("g#1", "b").check("g#1", head.groups["g#1"])
 
 
-def test_a_pickled_handle_keeps_its_id_in_the_fields_of_older_versions(head: Head) -> None:
+def test_pickled_handle_stores_its_cluster_id_without_adding_a_field_older_versions_lack(head: Head) -> None:
     """An older replica drops any other field from a stored handle, and so diverges."""
     passed = Cluster("g", {}, Binding("g", "a")).passed(ClientConfig())
     assert len(passed.__getstate__()) == 5  # type: ignore[attr-defined,arg-type,unused-ignore]
@@ -143,11 +143,11 @@ def check_shutdown_spares_another_group(head: Head, is_sharded: bool = False, ru
 
 @pytest.mark.parametrize("running", ["g", "g#0"])
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_shutdown_spares_another_group(head: Head, is_sharded: bool, running: str) -> None:
+def test_shutdown_spares_another_group_with_the_same_name(head: Head, is_sharded: bool, running: str) -> None:
     check_shutdown_spares_another_group(head, is_sharded, running)
 
 
-def test_shutdown_succeeds_if_nothing_has_the_name(head: Head) -> None:
+def test_shutdown_is_a_no_op_if_no_group_has_the_name(head: Head) -> None:
     head.recorded_id = "b"
     Cluster("g", {1: Actor("a")}, Binding("g", "a")).shutdown()
     assert head.killed == []
@@ -175,7 +175,7 @@ def check_client_ignores_another_group(head: Head) -> None:
     assert isinstance(client.shutdown_error, WrongGroup)
 
 
-def test_a_client_ignores_another_group(head: Head) -> None:
+def test_client_ignores_another_group_with_the_same_name(head: Head) -> None:
     check_client_ignores_another_group(head)
 
 
@@ -187,7 +187,7 @@ def check_supervisor_ignores_another_group(head: Head) -> None:
     assert watcher.group_missing_since < float("inf")
 
 
-def test_a_supervisor_ignores_another_group(head: Head) -> None:
+def test_supervisor_ignores_another_group_with_the_same_name(head: Head) -> None:
     check_supervisor_ignores_another_group(head)
 
 
@@ -195,7 +195,7 @@ def test_a_supervisor_ignores_another_group(head: Head) -> None:
     "check",
     [check_shutdown_spares_another_group, check_client_ignores_another_group, check_supervisor_ignores_another_group],
 )
-def test_a_binding_that_accepts_any_actor_is_caught(
+def test_planted_bug_that_skips_the_cluster_id_check_is_caught(
     head: Head, monkeypatch: pytest.MonkeyPatch, check: Callable[[Head], None]
 ) -> None:
     monkeypatch.setattr(Binding, "_check_anchor", lambda self, actors: None)

@@ -23,7 +23,7 @@ from tests.ray.support import signal_node, wait_until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 PORTS = range(21000, 21100)
 
 
@@ -84,15 +84,15 @@ class Keeper:
         return self.held is not None and not self.held.lost.is_set()
 
 
-def test_what_a_killed_process_had_goes_to_the_next(coord: rayraft.Handle) -> None:
+def test_lock_and_job_of_a_killed_process_go_to_the_next_client(coord: rayraft.Handle) -> None:
     jobs = rayraft.Queue(coord, "jobs")
     jobs.put("a")
     task = take_and_stay.remote(coord)
-    pid = rayraft.Queue(coord, "pids").get(timeout=PATIENCE)
+    pid = rayraft.Queue(coord, "pids").get(timeout=WAIT_TIMEOUT)
     lock = rayraft.Lock(coord, "nightly")
     assert lock.holders()[0].process.split("/")[1] == str(pid)
     kill(pid)
-    with lock, jobs.take(timeout=PATIENCE) as job:
+    with lock, jobs.take(timeout=WAIT_TIMEOUT) as job:
         assert (job.value, job.attempt) == ("a", 2)
     with pytest.raises(ray.exceptions.RayError):
         ray.get(task)
@@ -115,7 +115,7 @@ class AsyncGetter:
         return await jobs.get.remote()
 
 
-def test_who_is_cancelled_takes_no_job(coord: rayraft.Handle) -> None:
+def test_cancelled_ray_task_does_not_consume_a_queued_job(coord: rayraft.Handle) -> None:
     jobs = rayraft.Queue(coord, "jobs")
     getter, async_getter = Getter.remote(), AsyncGetter.remote()
     calls = [get_one.remote, async_getter.get_one.remote]
@@ -126,38 +126,38 @@ def test_who_is_cancelled_takes_no_job(coord: rayraft.Handle) -> None:
         wait_until(lambda: (coord.look("queue/jobs") or {}).get("waiting"), what="a worker that waits")
         ray.cancel(waits)
         with pytest.raises(ray.exceptions.TaskCancelledError):
-            ray.get(waits, timeout=PATIENCE)
+            ray.get(waits, timeout=WAIT_TIMEOUT)
         jobs.put("order 17")
-        assert jobs.get(timeout=PATIENCE) == "order 17"
+        assert jobs.get(timeout=WAIT_TIMEOUT) == "order 17"
 
 
-def test_the_leader_and_the_holder_die_together(coord: rayraft.Handle) -> None:
+def test_lock_and_job_are_released_if_leader_and_holder_die_together(coord: rayraft.Handle) -> None:
     rayraft.Queue(coord, "jobs").put("a")
     task = take_and_stay.remote(coord)
-    pid = rayraft.Queue(coord, "pids").get(timeout=PATIENCE)
+    pid = rayraft.Queue(coord, "pids").get(timeout=WAIT_TIMEOUT)
     signal_node(coord, coord.cluster.leader())
     kill(pid)
-    with rayraft.Lock(coord, "nightly"), rayraft.Queue(coord, "jobs").take(timeout=PATIENCE) as job:
+    with rayraft.Lock(coord, "nightly"), rayraft.Queue(coord, "jobs").take(timeout=WAIT_TIMEOUT) as job:
         assert job.value == "a"
     with pytest.raises(ray.exceptions.RayError):
         ray.get(task)
 
 
-def test_a_group_that_comes_back_lets_go_of_the_dead_alone(start_group: Start) -> None:
+def test_restarted_group_releases_only_the_locks_of_dead_processes(start_group: Start) -> None:
     """Its nodes were away when the process ended."""
     coord = start_group(rayraft.Coordinator, "back", nodes=1)
     keeper = ray.remote(num_cpus=0)(Keeper).remote()
     ray.get(keeper.hold.remote(coord))
     rayraft.Queue(coord, "jobs").put("a")
     task = take_and_stay.remote(coord)
-    pid = rayraft.Queue(coord, "pids").get(timeout=PATIENCE)
+    pid = rayraft.Queue(coord, "pids").get(timeout=WAIT_TIMEOUT)
     coord.cluster.shutdown()
     kill(pid)
     with pytest.raises(ray.exceptions.RayError):
         ray.get(task)
     coord = start_group(rayraft.Coordinator, "back", nodes=1)
     with rayraft.Lock(coord, "nightly"):
-        assert rayraft.Queue(coord, "jobs").take(timeout=PATIENCE).value == "a"
+        assert rayraft.Queue(coord, "jobs").take(timeout=WAIT_TIMEOUT).value == "a"
     assert rayraft.Lock(coord, "kept").acquire(blocking=False) is None
     assert ray.get(keeper.holds.remote())
 
@@ -166,16 +166,16 @@ def test_a_watch_misses_nothing_when_leaders_die(start_group: Start) -> None:
     kv = start_group(rayraft.KeyValue, "kv")
     watch = rayraft.watch(kv, "n", old=True)
     kv.put("n", -1)
-    assert watch.next(PATIENCE).value == -1
+    assert watch.next(WAIT_TIMEOUT).value == -1
     for number in range(60):
         kv.put("n", number)
         if number in (20, 40):
             signal_node(kv, kv.cluster.leader())
     kv.delete("n")
-    assert [watch.next(PATIENCE).value for _ in range(61)] == [*range(60), 59]
+    assert [watch.next(WAIT_TIMEOUT).value for _ in range(61)] == [*range(60), 59]
 
 
-def test_a_batch_job_goes_on_where_it_was(coord: rayraft.Handle) -> None:
+def test_progress_completes_all_items_despite_killed_workers(coord: rayraft.Handle) -> None:
     @ray.remote(num_cpus=0, max_retries=0)
     def work(coord: rayraft.Handle) -> int:
         count = 0
@@ -197,7 +197,7 @@ def test_a_batch_job_goes_on_where_it_was(coord: rayraft.Handle) -> None:
     assert rayraft.Progress(coord, "embed").counts() == {"todo": 0, "doing": 0, "done": 30}
 
 
-def test_the_command_line(coord: rayraft.Handle) -> None:
+def test_lock_cli_excludes_others_and_stops_its_job_when_killed(coord: rayraft.Handle) -> None:
     address = ray.get_runtime_context().gcs_address
 
     def rayraft_(*words: str, **options: Any) -> subprocess.Popen[str]:
@@ -222,7 +222,7 @@ def test_the_command_line(coord: rayraft.Handle) -> None:
 
 
 @pytest.mark.usefixtures("with_links")
-def test_a_closed_connection_is_no_death(coord: rayraft.Handle) -> None:
+def test_closed_connection_does_not_release_the_lock_of_a_live_process(coord: rayraft.Handle) -> None:
     keeper = ray.remote(num_cpus=0)(Keeper).remote()
     found = {
         "program": keep_over_a_break(coord, "program"),
@@ -233,7 +233,7 @@ def test_a_closed_connection_is_no_death(coord: rayraft.Handle) -> None:
         assert (lost, holders) == (False, [process]), found
 
 
-def test_the_machine_of_a_process_is_asked(coord: rayraft.Handle) -> None:
+def test_process_liveness_is_queried_on_the_machine_of_the_process(coord: rayraft.Handle) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", "import rayraft.client.identity as i; print(i.this_process())"],
         stdout=subprocess.PIPE,

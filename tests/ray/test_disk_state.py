@@ -62,7 +62,7 @@ def restore(start_group: Start, path: Path, machine: type | None, name: str) -> 
     return rayraft.restore(path, machine, name=name, data_dir=path.parent / name, **options)
 
 
-def test_restart_replacement_upgrade_and_recovery_with_a_witness(start_group: Start, tmp_path: Path) -> None:
+def test_disk_state_survives_restart_replacement_upgrade_and_recovery(start_group: Start, tmp_path: Path) -> None:
     settings = rayraft.Settings(snapshot_trailing=0)
     pages = start_group(Pages, "pages", nodes=3, witnesses=1, settings=settings)
     pages.put_many(ITEMS)
@@ -109,7 +109,7 @@ def test_a_damaged_node_is_skipped_by_a_backup_and_then_rebuilt(start_group: Sta
     assert is_on_disk(restored)
 
 
-def test_a_keyvalue_backup_is_restored_on_disk(start_group: Start, tmp_path: Path) -> None:
+def test_keyvalue_backup_can_be_restored_as_disk_keyvalue(start_group: Start, tmp_path: Path) -> None:
     kv = start_group(rayraft.KeyValue, "in-memory", nodes=1)
     kv.put_many(ITEMS)
     kv.cluster.backup(tmp_path / "plain")
@@ -138,7 +138,7 @@ def test_the_archive_restores_a_group_on_empty_disks(start_group: Start, tmp_pat
     assert not verify_archive(Chain(open_bucket(str(log.parent)))).damage
 
 
-def test_resharding_moves_the_rows(start_group: Start) -> None:
+def test_resharding_a_disk_backed_store_preserves_all_keys(start_group: Start) -> None:
     kv = start_group(rayraft.DiskKeyValue, "disk-shards", nodes=1, shards=1)
     kv.put_many(ITEMS)
     kv.cluster.reshard(2)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from rayraft.ray.ends import _collect_exit_statuses
 
 
-def test_timeout_returns_the_replies_so_far() -> None:
+def test_collecting_process_exit_statuses_returns_partial_results_on_timeout() -> None:
     """On Python 3.10, `as_completed` does not raise the built-in TimeoutError."""
     answered: Future[dict[str, bool]] = Future()
     answered.set_result({"a": True})

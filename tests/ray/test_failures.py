@@ -27,7 +27,7 @@ def ledger(start_shared: Start) -> rayraft.Handle:
 
 
 @pytest.mark.long
-def test_leader_killed_under_load(ledger: rayraft.Handle) -> None:
+def test_commands_apply_exactly_once_when_leaders_are_killed_under_load(ledger: rayraft.Handle) -> None:
     with Marker(ledger, "a") as one, Marker(ledger, "b", one.recording) as two:
         for _ in range(2):
             one.wait_for_more(30)
@@ -44,7 +44,7 @@ def test_leader_killed_under_load(ledger: rayraft.Handle) -> None:
 
 
 @pytest.mark.slow
-def test_minority_killed_and_back(ledger: rayraft.Handle) -> None:
+def test_killed_follower_rejoins_and_catches_up(ledger: rayraft.Handle) -> None:
     leader = ledger.cluster.leader()
     follower = next(node for node in ledger.cluster.nodes if node != leader)
     with Marker(ledger, "minority") as marker:
@@ -56,7 +56,7 @@ def test_minority_killed_and_back(ledger: rayraft.Handle) -> None:
     assert_equal_states(ledger)
 
 
-def test_majority_killed_and_back(ledger: rayraft.Handle) -> None:
+def test_group_recovers_after_a_majority_is_killed(ledger: rayraft.Handle) -> None:
     with Marker(ledger, "majority") as marker:
         marker.wait_for_more(20)
         for node in ledger.cluster.nodes[:2]:
@@ -66,7 +66,7 @@ def test_majority_killed_and_back(ledger: rayraft.Handle) -> None:
     assert_equal_states(ledger)
 
 
-def test_every_process_killed_at_once(ledger: rayraft.Handle) -> None:
+def test_group_recovers_after_all_nodes_are_killed_at_once(ledger: rayraft.Handle) -> None:
     with Marker(ledger, "all") as marker:
         marker.wait_for_more(20)
         for node in ledger.cluster.nodes:
@@ -78,7 +78,7 @@ def test_every_process_killed_at_once(ledger: rayraft.Handle) -> None:
     assert all(found is not None and found.recovery is not None and found.recovery > 0 for found in reports)
 
 
-def test_a_paused_leader_is_replaced_and_rolls_back(ledger: rayraft.Handle) -> None:
+def test_paused_leader_is_replaced_and_becomes_a_follower(ledger: rayraft.Handle) -> None:
     leader = ledger.cluster.leader()
     with Marker(ledger, "paused") as marker:
         marker.wait_for_more(20)
@@ -102,7 +102,7 @@ def signal_node_back(pid: int) -> None:
     os.kill(pid, signal.SIGCONT)
 
 
-def test_without_a_majority_calls_end_with_a_named_error(ledger: rayraft.Handle) -> None:
+def test_calls_without_a_quorum_raise_command_timeout(ledger: rayraft.Handle) -> None:
     bank = Recorded(ledger)
     bank.deposit("ann", 1)
     pids = [signal_node(ledger, node, signal.SIGSTOP) for node in ledger.cluster.nodes[:2]]
@@ -140,7 +140,7 @@ SECOND = """
 
 
 @pytest.mark.slow
-def test_the_whole_ray_cluster_gone_and_started_again(tmp_path: Path) -> None:
+def test_data_survives_a_restart_of_the_whole_ray_cluster(tmp_path: Path) -> None:
     """The first driver ends its Ray cluster without a shutdown of the group. A new driver finds everything on disk."""
 
     def run(script: str) -> str:

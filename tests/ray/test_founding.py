@@ -32,16 +32,19 @@ from rayraft.ray.founding import (
 )
 from rayraft.ray.survey import read_directories
 from rayraft.storage.identity import FoundingClass, create_identity, seal
+from tests.machine.purses import Purse
 from tests.machine.support import run, saved
-from tests.machine.test_upgrade import Purse, Wallet
+
+# Wallet stays in its test module, where it is packed as bytecode. A test there depends on that.
+from tests.machine.test_upgrade import Wallet
 
 HEAD = """
 import sys
 import cloudpickle
 from rayraft.ray import founding
 from rayraft.ray.founding import founding_machine, store_initial_class, make_initial_machine
+from tests.machine.purses import Purse
 from tests.machine.support import run
-from tests.machine.test_upgrade import Purse
 """
 
 
@@ -104,7 +107,7 @@ print(run(machine, "add", 5), machine.cls.__module__, machine.cls.add.__globals_
 """
 
 
-def test_the_founding_class_outlives_its_files(files: Files) -> None:
+def test_stored_initial_class_is_unaffected_by_source_file_edits(files: Files) -> None:
     """This includes what it uses from other modules, and what it imports only when it is called."""
     files.run(KEEP + ADD)
     files.write(TALLY.replace("FACTOR\n", "0\n"), WORTH.replace("* 1", "* 100").replace("= 1", "= 100"))
@@ -114,7 +117,7 @@ def test_the_founding_class_outlives_its_files(files: Files) -> None:
     assert files.run(again + ADD).startswith("5 tally"), "another class does not replace it"
 
 
-def test_a_class_that_is_not_kept_is_noticed(files: Files) -> None:
+def test_planted_bug_that_omits_module_sources_is_caught(files: Files) -> None:
     files.run(
         KEEP.replace(
             "store_initial_class", "founding.attach_module_sources = lambda machine: machine; store_initial_class"
@@ -124,7 +127,7 @@ def test_a_class_that_is_not_kept_is_noticed(files: Files) -> None:
     assert not files.run(ADD).startswith("5 tally")
 
 
-def test_nothing_is_kept_before_the_founding(tmp_path: Path) -> None:
+def test_loading_the_initial_class_returns_none_if_it_was_never_stored_or_was_deleted(tmp_path: Path) -> None:
     assert founding_machine(str(tmp_path)) is None
     store_initial_class(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
     assert founding_machine(str(tmp_path)) is not None
@@ -155,7 +158,7 @@ def unused(): return 1
     ("old", "new", "runs"),
     [("return 1", "return 2", True), ("RATE\n", "-RATE\n", False), ("RATE = 1", "RATE = 2", False)],
 )
-def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
+def test_class_defined_in_a_script_runs_on_another_python_version_only_if_unedited(
     old: str, new: str, runs: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A module needs only its source, but a class of a script is sent as bytecode."""
@@ -176,7 +179,7 @@ def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
         run(founded, "add", 5)
 
 
-def test_where_the_log_begins_after_an_upgrade_the_founding_class_does_not_matter() -> None:
+def test_snapshot_taken_after_an_upgrade_does_not_need_the_initial_class() -> None:
     upgraded = ObjectMachine(Purse)
     run(upgraded, UPGRADE_COMMAND, 0, pack_class(Wallet))
     founded = make_initial_machine(cloudpickle.dumps((Purse, (), {})))
@@ -185,7 +188,7 @@ def test_where_the_log_begins_after_an_upgrade_the_founding_class_does_not_matte
     assert run(founded, "put", 5) == 5
 
 
-def test_a_damaged_founding_class_is_an_error(tmp_path: Path) -> None:
+def test_corrupt_initial_class_file_raises_storage_error(tmp_path: Path) -> None:
     store_initial_class(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
     content = bytearray((tmp_path / CLASS_FILE).read_bytes())
     content[len(content) // 2] ^= 1
@@ -197,7 +200,7 @@ def test_a_damaged_founding_class_is_an_error(tmp_path: Path) -> None:
 FOUNDED = describe_class(Purse)
 
 
-def test_nodes_that_kept_no_class_get_that_of_the_others() -> None:
+def test_missing_initial_class_is_stored_only_if_the_code_is_unchanged() -> None:
     kept, edited = changed(kept=True), changed(code="edited")
     assert check_initial_class("bank", FOUNDED, [kept, FOUNDED])
     assert not check_initial_class("bank", edited, [kept, FOUNDED])
@@ -208,12 +211,14 @@ def changed(**parts: object) -> FoundingClass:
 
 
 @pytest.mark.parametrize("other", [changed(name="Wallet"), changed(commands=())])
-def test_another_class_is_not_let_near_a_log(other: FoundingClass) -> None:
+def test_class_check_rejects_a_class_that_was_renamed_or_lost_commands_since_bootstrap(other: FoundingClass) -> None:
     with pytest.raises(BadConfiguration, match=r"bootstrapped with the class Purse .*upgrade\(NewClass\)"):
         check_initial_class("bank", other, [FOUNDED])
 
 
-def test_a_kept_class_may_have_lost_a_method(caplog: pytest.LogCaptureFixture) -> None:
+def test_class_check_allows_removed_commands_if_the_original_class_is_stored_on_disk(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     check_initial_class("bank", changed(commands=()), [changed(kept=True, code="edited")])
     with pytest.raises(BadConfiguration, match=r"Purse .*not Wallet"):
         check_initial_class("bank", changed(name="Wallet"), [changed(kept=True)])
@@ -230,14 +235,14 @@ def test_a_kept_class_may_have_lost_a_method(caplog: pytest.LogCaptureFixture) -
         ([], 0),
     ],
 )
-def test_edited_code_is_warned_of_once_where_it_can_be_told(
+def test_class_edited_since_bootstrap_logs_one_warning_on_the_same_python_version(
     founded: list[FoundingClass], warned: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     check_initial_class("bank", FOUNDED, founded)
     assert caplog.text.count("the code of Purse was edited since 'bank' was bootstrapped") == warned
 
 
-def test_what_lies_on_a_disk_tells_which_class_was_founded_and_whether_that_is_kept(tmp_path: Path) -> None:
+def test_disk_scan_reports_the_initial_class_and_whether_it_is_stored(tmp_path: Path) -> None:
     directory = str(tmp_path / "node-1")
     create_identity(directory, group="bank", cluster_id="c0ffee", node_id=1, voters=(1,))
     seal(directory, FOUNDED)

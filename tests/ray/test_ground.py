@@ -34,7 +34,7 @@ JOB = f"{SESSION}/runtime_resources/working_dir_files/_ray_pkg_0123456789abcdef"
         ("home/session_notes/working_dir_files", ""),
     ],
 )
-def test_what_ray_will_delete_is_named(
+def test_ray_session_and_working_dir_paths_are_reported_as_volatile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, reason: str
 ) -> None:
     monkeypatch.setattr(ground, "file_system", lambda path: ("ext4", "/"))
@@ -44,7 +44,7 @@ def test_what_ray_will_delete_is_named(
     assert is_in_working_dir(tmp_path / place) is (place.startswith(JOB))
 
 
-def test_a_link_into_a_passing_folder_is_seen_through(tmp_path: Path) -> None:
+def test_symlink_into_a_ray_session_directory_is_reported_as_volatile(tmp_path: Path) -> None:
     (tmp_path / SESSION).mkdir(parents=True)
     (tmp_path / "data").symlink_to(tmp_path / SESSION)
     assert "directory of a Ray session" in non_durable_storage_reason(tmp_path / "data" / "kv")
@@ -69,7 +69,7 @@ overlay /layer overlay rw 0 0
         ("/layer/kv", "it is in the container's own layer"),
     ],
 )
-def test_what_ends_with_the_machine_or_its_container_is_named(
+def test_tmpfs_and_container_layers_are_reported_as_volatile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, words: str
 ) -> None:
     (tmp_path / "mounts").write_text(MOUNTS)
@@ -78,7 +78,9 @@ def test_what_ends_with_the_machine_or_its_container_is_named(
     assert bool(words) is bool(non_durable_storage_reason(path))
 
 
-def test_what_a_system_without_these_files_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_checks_report_nothing_if_system_files_are_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "nothing")
     assert non_durable_storage_reason(tmp_path) == ""
     assert ray_cluster_using_directory(tmp_path) is None
@@ -89,7 +91,7 @@ def test_what_a_system_without_these_files_says(tmp_path: Path, monkeypatch: pyt
     ("mode", "group", "is_open"),
     [(0o700, 7, False), (0o755, 7, False), (0o775, 7, True), (0o775, 5, False), (0o757, 5, True), (0o1777, 5, False)],
 )
-def test_a_directory_to_which_others_can_write(
+def test_directory_writable_by_other_users_is_detected(
     monkeypatch: pytest.MonkeyPatch, mode: int, group: int, is_open: bool
 ) -> None:
     """5 is the user, whose own group has the same number.
@@ -100,7 +102,7 @@ def test_a_directory_to_which_others_can_write(
     assert is_writable_by_others("data") is is_open
 
 
-def test_where_there_are_disks_they_count_and_not_the_folder_above(
+def test_storage_check_inspects_node_directories_instead_of_their_parent_if_they_exist(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of them may be mounted separately."""
@@ -141,11 +143,11 @@ def held(tmp_path: Path) -> Iterator[Path]:
         raylet.communicate("\n", timeout=60)
 
 
-def test_the_cluster_that_holds_a_log_is_found(held: Path) -> None:
+def test_locked_data_directory_reports_the_address_and_session_of_the_ray_cluster_using_it(held: Path) -> None:
     assert ray_cluster_using_directory(held) == DirectoryUser("10.0.0.1:6379", "session_7")
 
 
-def test_a_lock_that_nobody_holds_has_no_holder(tmp_path: Path) -> None:
+def test_unlocked_log_directory_is_not_reported_as_in_use(tmp_path: Path) -> None:
     lock = tmp_path / "log" / "rocksdb" / "LOCK"
     lock.parent.mkdir(parents=True)
     lock.touch()

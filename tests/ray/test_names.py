@@ -31,13 +31,13 @@ def head(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return head
 
 
-def test_a_node_that_ends_while_the_group_is_looked_up_is_left_out(head: SimpleNamespace) -> None:
+def test_find_nodes_omits_a_node_that_exits_during_the_lookup(head: SimpleNamespace) -> None:
     head.listed = ["bank:1", "bank:2", "bank:4", "bank:supervisor", "other:1"]
     head.gone = {"bank:4"}
     assert find_nodes("bank") == {1: "bank:1", 2: "bank:2"}
 
 
-def test_a_group_that_ends_while_it_is_looked_up_is_no_group(head: SimpleNamespace) -> None:
+def test_find_nodes_raises_if_the_group_exits_during_the_lookup(head: SimpleNamespace) -> None:
     head.listed = ["bank:1", "other:1"]
     head.gone = {"bank:1"}
     with pytest.raises(NoSuchGroup, match=r"no group 'bank' is running .*\(running: other\)"):

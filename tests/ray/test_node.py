@@ -33,7 +33,7 @@ def at_once(node: Node) -> tuple[int, bytes]:
     return found
 
 
-def test_a_node_goes_on_while_its_digest_is_computed(
+def test_node_keeps_serving_while_its_digest_is_computed(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected, really = at_once(node), ObjectMachine.digest
@@ -58,7 +58,7 @@ def test_a_node_goes_on_while_its_digest_is_computed(
         assert digest.result() == expected
 
 
-def test_a_state_without_a_digest_is_an_error(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_digest_raises_storage_error(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(machine: ObjectMachine) -> bytes:
         raise ValueError("no order among these keys")
 
@@ -67,7 +67,7 @@ def test_a_state_without_a_digest_is_an_error(node: Node, monkeypatch: pytest.Mo
         node.digest()
 
 
-def test_a_digest_that_takes_too_long_is_an_error(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_digest_times_out_with_storage_error(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def hang(machine: ObjectMachine) -> bytes:
         signal.pause()
         return b"never"

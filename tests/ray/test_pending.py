@@ -65,7 +65,7 @@ class Calls:
         return PendingCall(reference, lambda answer: self.taken.append((name, answer)))
 
 
-def test_who_waits_takes_the_answer(ray: Ray) -> None:
+def test_waiting_thread_fetches_its_own_reply(ray: Ray) -> None:
     calls, reference = Calls(), Reference(b"yes")
     calls("a", reference).wait(0.5)
     assert calls.taken == [("a", b"yes")]
@@ -73,7 +73,7 @@ def test_who_waits_takes_the_answer(ray: Ray) -> None:
     assert ray.timeouts == [MAX_BLOCKING_WAIT_SECONDS]
 
 
-def test_a_ray_that_was_shut_down_is_not_asked(ray: Ray) -> None:
+def test_wait_after_ray_shutdown_fails_without_calling_ray(ray: Ray) -> None:
     """Asking would start it again."""
     ray.runs = False
     calls, reference = Calls(), Reference(b"yes")
@@ -84,12 +84,12 @@ def test_a_ray_that_was_shut_down_is_not_asked(ray: Ray) -> None:
     assert not reference.futures
 
 
-def test_nobody_waits_longer_than_asked_for(ray: Ray) -> None:
+def test_wait_respects_a_short_timeout(ray: Ray) -> None:
     Calls()("a", Reference()).wait(0.001)
     assert ray.timeouts == [0.001]
 
 
-def test_what_takes_longer_is_handed_over_by_ray(ray: Ray) -> None:
+def test_slow_reply_is_delivered_through_a_ray_future(ray: Ray) -> None:
     calls, reference = Calls(), Reference()
     calls("a", reference).wait()
     assert calls.taken == []
@@ -98,7 +98,7 @@ def test_what_takes_longer_is_handed_over_by_ray(ray: Ray) -> None:
     assert calls.taken == [("a", b"late")]
 
 
-def test_an_error_is_handed_over_like_an_answer() -> None:
+def test_errors_are_delivered_to_the_callback_like_replies() -> None:
     calls, error = Calls(), ConnectionError("the node is gone")
     calls("a", Reference(error)).wait()
     reference = Reference()
@@ -107,7 +107,7 @@ def test_an_error_is_handed_over_like_an_answer() -> None:
     assert calls.taken == [("a", error), ("b", error)]
 
 
-def test_a_ray_that_is_shutting_down_can_not_be_left_anything() -> None:
+def test_detach_during_ray_shutdown_delivers_the_error() -> None:
     calls, error = Calls(), RuntimeError("the core worker is gone")
 
     def future() -> Future[Any]:
@@ -119,7 +119,7 @@ def test_a_ray_that_is_shutting_down_can_not_be_left_anything() -> None:
     assert calls.taken == [("a", error)]
 
 
-def test_an_interrupt_is_not_taken_for_an_answer() -> None:
+def test_keyboard_interrupt_propagates_and_the_reply_still_arrives() -> None:
     calls, reference = Calls(), Reference(KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         calls("a", reference).wait()

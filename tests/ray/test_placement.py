@@ -35,7 +35,7 @@ def test_too_few_machines_are_refused_before_anything_is_written(
         rayraft.connect("crowd")
 
 
-def test_on_a_ray_of_the_program_s_own_nodes_share_the_machine_unasked(
+def test_nodes_are_colocated_by_default_on_a_self_started_local_ray(
     start_group: Callable[..., rayraft.Handle], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notices.log, "hasHandlers", lambda: False)  # as in a plain script
@@ -48,7 +48,7 @@ def test_on_a_ray_of_the_program_s_own_nodes_share_the_machine_unasked(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_machines_go_and_come_back_and_each_node_stays_with_its_disk(tmp_path: Path) -> None:
+def test_nodes_stay_with_their_disks_when_machines_leave_and_return(tmp_path: Path) -> None:
     alone(go_and_come_back, tmp_path)
 
 

@@ -69,7 +69,7 @@ def check_plan(
 # --- machines ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_machine_goes_by_its_label_or_else_by_its_address_and_the_dead_do_not_count() -> None:
+def test_live_machines_are_identified_by_label_or_else_by_address() -> None:
     found = machines_of(
         [ray_node("1.1", machine="m1"), ray_node("1.2"), ray_node("1.3", machine="m3", alive=False)], MACHINE_LABEL
     )
@@ -78,16 +78,16 @@ def test_a_machine_goes_by_its_label_or_else_by_its_address_and_the_dead_do_not_
     assert found[1].place.options() == {"label_selector": {MACHINE_LABEL: "m1"}, "scheduling_strategy": "DEFAULT"}
 
 
-def test_two_ray_nodes_of_one_machine_are_one_machine() -> None:
+def test_two_ray_nodes_on_the_same_host_count_as_one_machine() -> None:
     assert len(machines_of([ray_node("1.1"), ray_node("1.1")], MACHINE_LABEL)) == 1
 
 
-def test_two_hosts_under_one_label_are_refused() -> None:
+def test_two_hosts_with_the_same_machine_label_are_rejected() -> None:
     with pytest.raises(rayraft.BadConfiguration, match=r"host-1\.1.*host-1\.2"):
         machines_of([ray_node("1.1", machine="m"), ray_node("1.2", machine="m")], MACHINE_LABEL)
 
 
-def test_what_was_bound_to_the_address_is_still_at_home_when_the_machine_got_a_label() -> None:
+def test_machine_recorded_by_ip_address_is_still_recognized_after_it_gets_a_label() -> None:
     assert machine("a", "1.1").is_at(Place("", "1.1"))
     assert not machine("a", "1.1").is_at(Place("", "1.2"))
 
@@ -100,13 +100,13 @@ def test_labels_select_machines_as_rays_selectors_do(selector: str, names: str) 
     assert "".join(found.name for found in eligible_machines(THREE, Placement(where={"zone": selector}))) == names
 
 
-def test_a_list_names_machines_by_label_address_or_host_and_gives_their_order() -> None:
+def test_placement_list_selects_and_orders_machines_by_host_or_address() -> None:
     rules = placement_of(["host-c", "ip-a", "nobody"])
     assert [found.name for found in eligible_machines(THREE, rules)] == ["c", "a"]
 
 
 @pytest.mark.parametrize("given", ["m1", [1, 2], {"zone": 1}, 3])
-def test_other_placements_are_refused(given: Any) -> None:
+def test_invalid_placement_values_are_rejected(given: Any) -> None:
     with pytest.raises(rayraft.BadConfiguration, match="placement must"):
         placement_of(given)
 
@@ -118,7 +118,7 @@ def test_three_nodes_take_three_machines_in_the_order_of_the_list() -> None:
     assert plan("g", [1, 2, 3], THREE, placement_of(["c", "a", "b"]), {}) == {1: at("c"), 2: at("a"), 3: at("b")}
 
 
-def test_too_few_machines_are_an_error_that_says_what_to_do() -> None:
+def test_too_few_machines_raises_an_error_with_advice() -> None:
     with pytest.raises(rayraft.NotEnoughMachines, match=r"needs 5 machines.*has 3 \(.*allow_colocated=True"):
         plan("g", [1, 2, 3, 4, 5], THREE, Placement(), {})
     with pytest.raises(rayraft.NotEnoughMachines, match=r"needs 1 more machine, .*its existing nodes use a, b, c"):
@@ -130,7 +130,7 @@ def test_too_few_machines_are_an_error_that_says_what_to_do() -> None:
 
 
 @pytest.mark.parametrize("colocated", [True, False])
-def test_a_machine_that_is_not_there_is_not_blamed_on_their_number(colocated: bool) -> None:
+def test_unknown_machine_error_does_not_suggest_colocation(colocated: bool) -> None:
     with pytest.raises(
         rayraft.NotEnoughMachines, match=r"no machine that placement allows \(machines: a, b, c"
     ) as found:
@@ -144,7 +144,7 @@ def test_colocated_nodes_are_spread_evenly() -> None:
 
 
 @pytest.mark.parametrize(("machines", "groups"), [(3, 8), (5, 7), (12, 4), (12, 9)])
-def test_the_groups_of_one_object_share_the_machines_evenly(machines: int, groups: int) -> None:
+def test_shards_and_their_leaders_are_spread_evenly_over_machines(machines: int, groups: int) -> None:
     up = [machine(f"m{number:02}") for number in range(machines)]
     homes = {number: plan(f"kv#{number}", [1, 2, 3], up, Placement(), {}) for number in range(groups)}
     used = Counter(place for places in homes.values() for place in places.values())
@@ -159,7 +159,7 @@ def test_the_groups_of_one_object_share_the_machines_evenly(machines: int, group
     st.dictionaries(st.integers(0, 6), st.lists(st.integers(0, 7), min_size=1, max_size=3, unique=True), min_size=1),
     st.sets(st.integers(0, 7), min_size=3),
 )
-def test_moves_even_the_machines_out(groups: dict[int, list[int]], up: set[int]) -> None:
+def test_rebalancing_moves_even_out_the_nodes_per_machine(groups: dict[int, list[int]], up: set[int]) -> None:
     homes = {group: {node: at(f"m{place}") for node, place in enumerate(places, 1)} for group, places in groups.items()}
     machines = [at(f"m{number}") for number in sorted(up)]
     for moves, (group, node, place) in enumerate(rebalancing_moves(homes, machines)):
@@ -172,7 +172,7 @@ def test_moves_even_the_machines_out(groups: dict[int, list[int]], up: set[int])
     assert max(load.values()) - min(load[place] for place in machines) <= 1
 
 
-def test_groups_begin_on_different_machines() -> None:
+def test_single_node_groups_are_spread_over_all_machines() -> None:
     firsts = {plan(f"group-{number}", [1], THREE, Placement(), {})[1] for number in range(30)}
     assert firsts == {at("a"), at("b"), at("c")}
 
@@ -184,7 +184,7 @@ homes_ = st.dictionaries(st.integers(1, 5), names.map(at), max_size=4)
 
 
 @given(clusters, rules, homes_, st.integers(1, 5))
-def test_every_plan_keeps_the_rules_and_none_is_missed(
+def test_plan_obeys_placement_rules_and_fails_only_if_infeasible(
     machines: list[Machine], rules: Placement, homes: dict[int, Place], count: int
 ) -> None:
     nodes = list(range(10, 10 + count))
@@ -198,7 +198,7 @@ def test_every_plan_keeps_the_rules_and_none_is_missed(
         check_plan(places, nodes, machines, rules, homes)
 
 
-def test_a_plan_that_forgets_who_lives_where_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_that_ignores_existing_node_locations_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """This planted bug breaks rule 2: the machines of the other nodes are ignored."""
     homes = {1: at("a"), 2: at("b")}
     monkeypatch.setattr(Machine, "is_at", lambda *_: False)
@@ -225,43 +225,43 @@ def settle(
     return start_plan.assign_machines(template, nodes, DiskSurvey(answers, machines), recorded)
 
 
-def test_each_node_comes_up_where_its_disk_is() -> None:
+def test_each_node_starts_on_the_machine_that_has_its_disk() -> None:
     found = settle([1, 2, 3], [disk(1, "c"), disk(2, "a"), disk(3, "b")], THREE, {})
     assert found == {1: at("c"), 2: at("a"), 3: at("b")}
 
 
-def test_a_disk_that_was_carried_to_another_machine_is_followed() -> None:
+def test_node_follows_a_disk_moved_to_another_machine() -> None:
     assert settle([1], [disk(1, "c")], THREE, {1: at("a")}) == {1: at("c")}
 
 
-def test_a_node_whose_machine_is_away_waits_for_it_also_where_others_are_free() -> None:
+def test_node_waits_for_its_offline_machine_even_if_others_are_free() -> None:
     disks = [disk(1, "a"), disk(2, "b")]
     recorded = {1: at("a"), 2: at("b"), 3: at("z")}
     assert settle([1, 2, 3], disks, THREE, recorded)[3] == at("z")
 
 
-def test_a_node_whose_machine_is_here_without_its_disk_comes_up_there_and_will_say_so() -> None:
+def test_node_with_a_missing_disk_starts_on_its_recorded_machine() -> None:
     assert settle([1, 2], [disk(1, "a")], THREE, {1: at("a"), 2: at("b")})[2] == at("b")
 
 
-def test_a_node_that_nobody_knows_gets_a_free_machine_or_none() -> None:
+def test_node_without_a_recorded_location_gets_a_free_machine_if_any() -> None:
     assert settle([1, 2], [disk(1, "a")], THREE[:2], {}) == {1: at("a"), 2: at("b")}
     assert settle([1, 2], [disk(1, "a")], THREE[:1], {}) == {1: at("a")}
 
 
-def test_on_a_shared_file_system_each_node_goes_where_it_was_or_where_there_is_room() -> None:
+def test_nodes_on_a_shared_file_system_use_recorded_or_free_machines() -> None:
     everywhere = [disk(node, name) for node in (1, 2, 3) for name in "abc"]
     recorded = {1: at("b"), 2: at("c"), 3: at("a")}
     assert settle([1, 2, 3], everywhere, THREE, recorded) == recorded
     assert len(set(settle([1, 2, 3], everywhere, THREE, {}).values())) == 3
 
 
-def test_two_disks_of_one_node_are_refused() -> None:
+def test_two_disks_that_claim_the_same_node_id_are_rejected() -> None:
     with pytest.raises(rayraft.WrongDirectory, match=r"node 1 .*\(a, b\)"):
         settle([1], [disk(1, "a", "one"), disk(1, "b", "two")], THREE, {})
 
 
-def test_a_copy_on_another_machine_is_no_shared_file_system() -> None:
+def test_copied_disk_is_not_mistaken_for_a_shared_file_system() -> None:
     """If either of the two could start, the group might forget what it has acknowledged."""
     copies = [disk(1, "a", "one", file=7), disk(1, "b", "one", file=8)]
     assert settle([1], copies, THREE, {1: at("b")}) == {1: at("b")}
@@ -272,7 +272,7 @@ def test_a_copy_on_another_machine_is_no_shared_file_system() -> None:
     assert settle([1], shared, THREE, {})
 
 
-def test_a_node_that_moves_away_from_its_disk_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recorded_location_keeps_a_node_on_its_offline_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """This planted bug breaks rule 3: without the recorded place, the node of an absent machine starts elsewhere."""
     recorded = {3: at("z")}
     assert settle([3], [], THREE, recorded) == {3: at("z")}
@@ -284,7 +284,7 @@ def test_a_node_that_moves_away_from_its_disk_is_noticed(monkeypatch: pytest.Mon
 # --- on the machine ---------------------------------------------------------------------------------------------------
 
 
-def test_a_machine_tells_what_it_has(tmp_path: Path) -> None:
+def test_read_directories_reports_valid_empty_and_corrupt_directories(tmp_path: Path) -> None:
     create_identity(tmp_path / "node-1", group="g", cluster_id="c", node_id=1, voters=(1, 2, 3))
     write_locations(tmp_path / "node-1", {2: at("b")})
     (tmp_path / "node-2").mkdir()
@@ -299,7 +299,7 @@ def test_a_machine_tells_what_it_has(tmp_path: Path) -> None:
     assert read_directories(str(tmp_path / "nowhere")) == []
 
 
-def test_a_record_of_places_that_is_damaged_says_nothing(tmp_path: Path) -> None:
+def test_corrupt_locations_file_reads_as_empty(tmp_path: Path) -> None:
     write_locations(tmp_path, {1: at("a")})
     assert read_locations(tmp_path) == {1: at("a")}
     data = bytearray((tmp_path / "places").read_bytes())

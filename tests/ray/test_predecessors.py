@@ -29,7 +29,9 @@ class Tokens:
 
 
 @pytest.mark.parametrize("data_dir", ["new", "new/shard-3"])
-def test_neighboring_directories_are_evidence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data_dir: str) -> None:
+def test_bootstrap_time_of_an_earlier_group_of_that_name_is_read_from_sibling_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data_dir: str
+) -> None:
     monkeypatch.setattr(predecessors, "_restored_ids", tuple)
     monkeypatch.setattr(predecessors, "find_record", lambda _: None)
     for directory, group, seconds in [("a", "old", 10), ("b/shard-1", "sharded#1", 20), ("c", "unrelated", 30)]:
@@ -45,7 +47,7 @@ def test_neighboring_directories_are_evidence(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.long
 @pytest.mark.cluster
 @pytest.mark.parametrize("source", ["backup", "archive"])
-def test_tokens_grow_across_restores_of_the_same_state(
+def test_fencing_tokens_increase_across_restores_despite_clock_skew(
     start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:
     path, options = tmp_path / source, {"nodes": 1, "allow_colocated": True, "supervise": False}
@@ -68,7 +70,7 @@ def test_tokens_grow_across_restores_of_the_same_state(
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_tokens_grow_on_every_shard_of_a_restored_object(
+def test_fencing_tokens_increase_on_every_shard_after_a_restore(
     start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys, options = "abcdefghijkl", {"nodes": 1, "allow_colocated": True, "supervise": False}

@@ -58,11 +58,13 @@ def test_no_other_module_uses_the_private_api() -> None:
         "command = ['-m', 'ray.scripts.scripts']",
     ],
 )
-def test_a_use_of_the_private_api_is_detected(source: str) -> None:
+def test_source_scan_detects_uses_of_the_private_ray_api(source: str) -> None:
     assert private_names_in(source)
 
 
-def test_every_function_falls_back_if_ray_has_no_private_api(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_wrapper_of_the_private_ray_api_has_a_fallback_if_that_api_is_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(private, "ray", SimpleNamespace(__version__="99"))
     for module in [name for name in sys.modules if name.partition(".")[0] == "ray"]:
         monkeypatch.setitem(sys.modules, module, None)

@@ -13,7 +13,7 @@ from rayraft.ray import private
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("ray_cluster")]
 
 
-def test_the_driver_needs_no_fallback(caplog: pytest.LogCaptureFixture) -> None:
+def test_driver_uses_the_private_ray_api_without_fallbacks(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG, "rayraft"):
         assert private.call_kv_store("put", b"key", b"value", namespace="test") is False  # it did not exist
         assert private.call_kv_store("get", b"key", namespace="test") == b"value"
@@ -31,7 +31,7 @@ def test_the_driver_needs_no_fallback(caplog: pytest.LogCaptureFixture) -> None:
     assert not [record.getMessage() for record in caplog.records if record.module == "private"]
 
 
-def test_a_worker_calls_the_hook_before_the_result_arrives(tmp_path: Path) -> None:
+def test_worker_runs_the_after_task_hook_before_returning_the_result(tmp_path: Path) -> None:
     def task() -> bool:
         return private.is_ray_worker() and private.call_after_tasks((tmp_path / "called").touch)
 

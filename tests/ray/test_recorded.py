@@ -76,7 +76,7 @@ def use(ledger: Recorded, times: int = 10) -> None:
 
 
 @pytest.mark.parametrize("machine", [Doubling, Slow])
-def test_a_wrong_answer_is_found(machine: type[Ledger]) -> None:
+def test_linearizability_check_detects_wrong_results(machine: type[Ledger]) -> None:
     ledger = Recorded(as_handle(machine()))
     use(ledger)
     with pytest.raises(AssertionError, match="cannot be linearized"):
@@ -84,18 +84,18 @@ def test_a_wrong_answer_is_found(machine: type[Ledger]) -> None:
 
 
 @pytest.mark.parametrize("machine", [Ledger, Interrupted])
-def test_right_answers_and_unknown_outcomes_are_fine(machine: type[Ledger]) -> None:
+def test_linearizability_check_accepts_correct_and_unknown_outcomes(machine: type[Ledger]) -> None:
     ledger = Recorded(as_handle(machine()))
     use(ledger, 40)
     ledger.assert_linearizable(at_least=40)
 
 
-def test_a_history_that_was_never_written_is_not_fine() -> None:
+def test_linearizability_check_rejects_an_empty_history() -> None:
     with pytest.raises(AssertionError, match="hardly anything"):
         Recorded(as_handle(Ledger())).assert_linearizable()
 
 
-def test_a_history_goes_on_through_another_handle() -> None:
+def test_linearizability_check_detects_state_lost_between_two_handles() -> None:
     """A state that was lost in between is found."""
     before = Recorded(as_handle(Ledger()))
     use(before)
@@ -105,13 +105,13 @@ def test_a_history_goes_on_through_another_handle() -> None:
         after.assert_linearizable()
 
 
-def test_stale_reads_are_not_recorded_by_mistake() -> None:
+def test_handle_that_records_a_linearizability_history_rejects_the_max_staleness_option() -> None:
     with pytest.raises(ValueError, match="stale"):
         Recorded(as_handle(Ledger())).options(max_staleness_s=1.0)
 
 
 @pytest.mark.parametrize("markers", [1, 2])
-def test_a_marker_checks_its_history_when_it_ends(markers: int) -> None:
+def test_background_writer_checks_linearizability_on_exit(markers: int) -> None:
     """So every test with a marker also tests that the group is linearizable."""
 
     def run(machine: Any) -> None:

@@ -14,7 +14,7 @@ both_names = pytest.mark.parametrize("method", ["refresh", "look_again"])
 
 
 @both_names
-def test_a_cluster_picks_up_membership_changes(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+def test_cluster_refresh_picks_up_added_and_removed_nodes(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     cluster = Cluster("bank", {1: "one", 2: "two"})
     monkeypatch.setattr("rayraft.ray.operate.group.find_nodes", lambda name: {1: "one", 3: "three"})
     assert list(cluster.nodes) == [1, 2]
@@ -23,7 +23,9 @@ def test_a_cluster_picks_up_membership_changes(monkeypatch: pytest.MonkeyPatch, 
 
 
 @both_names
-def test_a_sharded_cluster_discards_its_cached_table(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+def test_sharded_cluster_refresh_discards_the_cached_routing_table(
+    monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
     cluster, table = ShardedCluster("bank"), SimpleNamespace()
     vars(cluster)["_parts"] = table, 1, b""
     monkeypatch.setattr("rayraft.ray.spread.cluster.list_groups", dict)

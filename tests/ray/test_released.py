@@ -70,7 +70,9 @@ def python(code: str, package: Path, path: Path, *arguments: str) -> subprocess.
 @pytest.mark.long
 @pytest.mark.cluster
 @pytest.mark.parametrize(("commit", "connects"), [("d27a0d8", "WrongVersion"), ("b13eb54", "1")])
-def test_a_released_version_works_or_is_refused_at_once(commit: str, connects: str, tmp_path: Path) -> None:
+def test_connecting_to_an_older_release_works_or_raises_wrong_version(
+    commit: str, connects: str, tmp_path: Path
+) -> None:
     package = released(commit, tmp_path)
     with python(HOST, package, tmp_path, str(tmp_path / "data")) as host:
         assert host.stdin is not None
@@ -126,7 +128,7 @@ UPGRADE = """
 @pytest.mark.long
 @pytest.mark.cluster
 @pytest.mark.parametrize(("shards", "links"), [(0, True), pytest.param(0, False, marks=pytest.mark.slow), (2, True)])
-def test_a_rolling_upgrade_from_the_last_release_under_load(shards: int, links: bool, tmp_path: Path) -> None:
+def test_rolling_upgrade_from_the_last_release_succeeds_under_load(shards: int, links: bool, tmp_path: Path) -> None:
     """A client of the release keeps writing while every node moves to this version."""
     installed = tmp_path / "installed"
     installed.symlink_to(released("68145007", tmp_path))

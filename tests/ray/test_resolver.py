@@ -11,7 +11,7 @@ from rayraft.ray import resolver
 from rayraft.ray.resolver import MAX_BACKOFF, ActorResolver
 
 
-def test_the_old_handle_stays_in_use_while_the_head_is_away() -> None:
+def test_old_actor_handle_is_used_while_the_ray_head_is_down() -> None:
     head_is_back, changed = threading.Event(), threading.Event()
     actor = ActorResolver(lambda: head_is_back.wait() and "new", changed.set, "old")
     actor.on_call_failed()

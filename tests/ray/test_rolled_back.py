@@ -24,7 +24,9 @@ def roll_back(directory: Path, image: Path) -> None:
     shutil.copytree(image, directory)
 
 
-def test_the_machine_exposes_a_rollback_that_no_reachable_peer_can(start_group: Start, tmp_path: Path) -> None:
+def test_node_detects_its_rolled_back_disk_from_a_record_on_its_machine_without_peers(
+    start_group: Start, tmp_path: Path
+) -> None:
     kv = start_group(rayraft.KeyValue, "rolled-back", supervise=True, settings=rayraft.Settings(rebuild_after=1.0))
     kv.put("order", "open")
     kv.cluster.wait_until_equal()
@@ -51,7 +53,9 @@ def test_the_machine_exposes_a_rollback_that_no_reachable_peer_can(start_group: 
     wait_until(lambda: restored.node_id not in kv.cluster.configuration().members(), 120)
 
 
-def test_a_disk_from_before_the_group_was_scaled_up_does_not_lead_alone(start_group: Start, tmp_path: Path) -> None:
+def test_disk_rolled_back_to_when_the_group_had_one_node_is_rejected_without_data_loss(
+    start_group: Start, tmp_path: Path
+) -> None:
     directory = tmp_path / "grown" / "node-1"
     start_group(rayraft.KeyValue, "grown", nodes=1).cluster.shutdown()
     shutil.copytree(directory, tmp_path / "image")
@@ -66,7 +70,7 @@ def test_a_disk_from_before_the_group_was_scaled_up_does_not_lead_alone(start_gr
     assert "old copy" in str(wait_until(lambda: getattr(report(kv, 1), "error", None), 120))
 
 
-def test_an_old_copy_of_a_replaced_sole_voter_does_not_win(start_group: Start, tmp_path: Path) -> None:
+def test_old_disk_copy_of_a_replaced_sole_voter_does_not_roll_back_data(start_group: Start, tmp_path: Path) -> None:
     directory = tmp_path / "replaced" / "node-1"
     start_group(rayraft.KeyValue, "replaced", nodes=1).cluster.shutdown()
     shutil.copytree(directory, tmp_path / "image")
@@ -97,7 +101,7 @@ def test_a_cold_start_refuses_a_rolled_back_majority_until_it_is_recovered(start
     assert start_group(rayraft.KeyValue, "majority", nodes=1).get("order") == "paid"
 
 
-def test_a_shard_from_before_a_reshard_is_refused(start_group: Start, tmp_path: Path) -> None:
+def test_start_rejects_a_shard_whose_disks_predate_the_last_reshard(start_group: Start, tmp_path: Path) -> None:
     data, copy = tmp_path / "data", tmp_path / "copy"
     kv = start_group(rayraft.KeyValue, "moved", shards=2, nodes=1, data_dir=data)
     kv.options(in_parts=True).put_many({f"key-{number}": number for number in range(20)})

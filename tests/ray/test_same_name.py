@@ -99,7 +99,7 @@ def test_a_new_group_does_not_inherit_a_supervisor(start_group: Start, tmp_path:
     wait_until(lambda: find_supervisor("orphan") is None, 20.0, "the exit of the old supervisor")
 
 
-def test_calls_follow_a_recovery(start_group: Start, tmp_path: Path) -> None:
+def test_old_handles_can_call_a_recovered_group_but_not_shut_it_down(start_group: Start, tmp_path: Path) -> None:
     old = start_group(rayraft.KeyValue, "recovered")
     connected = rayraft.connect("recovered")
     old.put("key", 1)
@@ -114,7 +114,9 @@ def test_calls_follow_a_recovery(start_group: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("source", ["backup", "archive", "start"])
-def test_calls_follow_a_restore(start_group: Start, tmp_path: Path, source: str) -> None:
+def test_old_handles_can_call_a_restored_group_but_not_shut_it_down(
+    start_group: Start, tmp_path: Path, source: str
+) -> None:
     old = start_group(rayraft.KeyValue, "restored", nodes=1, archive=tmp_path / "archive")
     connected, new = rayraft.connect("restored"), tmp_path / "new"
     old.put("key", 1)

@@ -53,39 +53,39 @@ def notes(seen: GroupView, rules: Rules = RULES) -> str:
     return "; ".join(decision.notes)
 
 
-def test_nothing_is_done_while_everybody_is_well() -> None:
+def test_supervisor_does_nothing_while_all_nodes_are_healthy() -> None:
     assert decide(view(member(3)), RULES, NOW) == Decision()
 
 
-def test_a_node_that_stays_away_is_replaced_when_its_time_is_over() -> None:
+def test_down_node_is_replaced_after_the_timeout() -> None:
     assert "replaced in 1 s" in notes(view(member(3, Health.DOWN, 99)))
     assert step(view(member(3, Health.DOWN, 100))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
 
 
 @pytest.mark.parametrize("health", [Health.DOWN, Health.NO_ACTOR, Health.DAMAGED])
-def test_a_node_follows_its_disk_at_once_also_without_a_leader(health: Health) -> None:
+def test_node_moves_to_its_relocated_disk_even_without_a_leader(health: Health) -> None:
     for ill_for in (0, 500):
         assert step(
             view(member(3, health, ill_for, disk_is_on_other_machine=True), has_leader=False)
         ) == RepairOperation(Action.MOVE_NODE, 3)
 
 
-def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
+def test_draining_node_moves_only_if_a_quorum_remains() -> None:
     leaving = member(3, Health.DRAINING, disk_is_on_other_machine=True)
     assert step(view(leaving)) == RepairOperation(Action.MOVE_NODE, 3)
     assert step(GroupView((member(1), member(2, Health.DOWN), leaving))) is None
 
 
-def test_a_drained_node_on_a_volume_is_not_rebuilt_before_its_successor_can_mount_it() -> None:
+def test_draining_node_on_a_persistent_volume_is_not_replaced_immediately() -> None:
     assert step(view(member(3, Health.DRAINING))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
     assert "replaced in 100 s" in notes(view(member(3, Health.DRAINING, disk_outlives_machine=True)))
 
 
-def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None:
+def test_supervisor_delays_rebuilding_a_node_whose_disk_may_appear_on_another_machine() -> None:
     assert "may still move" in notes(view(member(3, Health.DAMAGED, 500, may_relocate_soon=True)))
 
 
-def test_nodes_that_are_down_move_together() -> None:
+def test_down_nodes_move_to_their_relocated_disks_together() -> None:
     seen = GroupView(
         (member(1), *(member(node, Health.DOWN, disk_is_on_other_machine=True) for node in (2, 3))), has_leader=False
     )
@@ -95,46 +95,46 @@ def test_nodes_that_are_down_move_together() -> None:
     ]
 
 
-def test_a_step_says_what_is_done() -> None:
+def test_repair_operation_has_a_readable_description() -> None:
     assert str(RepairOperation(Action.BEGIN_REPLACEMENT, 3)) == "starting a new node to replace node 3"
     assert str(RepairOperation(Action.FINISH_REPLACEMENT, 3, 4)) == "replacing node 3 with node 4"
 
 
-def test_a_damaged_disk_has_a_shorter_time() -> None:
+def test_node_with_a_damaged_disk_is_replaced_after_a_shorter_timeout() -> None:
     assert step(view(member(3, Health.DAMAGED, 10))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
     assert "replaced in" in notes(view(member(3, Health.DAMAGED, 9)))
 
 
-def test_never_is_an_answer() -> None:
-    patient = Rules(replace_after=None, rebuild_after=None)
-    assert "settings disable replacement" in notes(view(member(3, Health.DOWN, 1e9)), patient)
+def test_supervisor_replaces_no_node_if_the_replacement_timeouts_are_set_to_none() -> None:
+    no_replacement = Rules(replace_after=None, rebuild_after=None)
+    assert "settings disable replacement" in notes(view(member(3, Health.DOWN, 1e9)), no_replacement)
 
 
-def test_who_was_ill_first_comes_first() -> None:
+def test_longest_unhealthy_node_is_replaced_first() -> None:
     five = view(member(3), member(4, Health.DOWN, 150), member(5, Health.DAMAGED, 200))
     assert step(five) == RepairOperation(Action.BEGIN_REPLACEMENT, 5)
 
 
-def test_without_a_majority_that_is_well_nobody_is_replaced() -> None:
+def test_no_node_is_replaced_without_a_healthy_quorum_and_a_leader() -> None:
     seen = GroupView((member(1), member(2, Health.DOWN, 500), member(3, Health.DOWN, 500)))
     assert "only 1 of 3 voters" in notes(seen)
     assert "no serving leader" in notes(replace(view(member(3, Health.DOWN, 500)), has_leader=False))
 
 
-def test_without_a_free_machine_it_says_so() -> None:
+def test_supervisor_reports_that_no_machine_is_free_for_a_replacement() -> None:
     assert "no machine is free" in notes(view(member(3, Health.DOWN, 500, has_spare_machine=False)))
 
 
-def test_a_change_of_somebody_else_is_waited_for() -> None:
+def test_supervisor_waits_for_a_membership_change_in_progress() -> None:
     assert "in progress" in notes(view(member(3, Health.DOWN, 500), is_reconfiguring=True))
 
 
-def test_a_replacement_is_finished_by_whoever_sees_it() -> None:
+def test_supervisor_finishes_a_replacement_in_progress() -> None:
     learner = member(4, is_voter=False, replaces_node=3)
     assert step(view(member(3, Health.DOWN, 500), learner)) == RepairOperation(Action.FINISH_REPLACEMENT, 3, 4)
 
 
-def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_took_the_place() -> None:
+def test_supervisor_removes_a_replacement_learner_that_is_no_longer_needed() -> None:
     assert step(view(member(3), member(4, is_voter=False, replaces_node=3))) == RepairOperation(
         Action.WITHDRAW_REPLACEMENT, 4
     )
@@ -149,19 +149,19 @@ def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_t
     assert step(two) == RepairOperation(Action.WITHDRAW_REPLACEMENT, 5)
 
 
-def test_a_replacement_that_does_not_come_up_is_given_up() -> None:
+def test_unresponsive_replacement_is_withdrawn_after_a_grace_period() -> None:
     old = member(3, Health.DOWN, 500)
     assert "is not responding" in notes(view(old, member(4, Health.DOWN, 5, is_voter=False, replaces_node=3)))
     slow = member(4, Health.DOWN, REPLACEMENT_GRACE_SECONDS, is_voter=False, replaces_node=3)
     assert step(view(old, slow)) == RepairOperation(Action.WITHDRAW_REPLACEMENT, 4)
 
 
-def test_a_node_that_took_a_place_is_a_member_like_any_other() -> None:
+def test_promoted_replacement_is_treated_like_any_other_voter() -> None:
     assert step(view(member(4, replaces_node=3))) is None
     assert step(view(member(4, Health.DOWN, 500, replaces_node=3))) == RepairOperation(Action.BEGIN_REPLACEMENT, 4)
 
 
-def test_an_actor_that_ray_gave_up_is_created_again_where_its_machine_is_up_also_without_a_leader() -> None:
+def test_lost_actor_is_recreated_on_a_live_machine_even_without_a_leader() -> None:
     assert step(view(member(3, Health.NO_ACTOR))) == RepairOperation(Action.RECREATE_ACTOR, 3)
     assert step(view(member(3, Health.NO_ACTOR), has_leader=False)) == RepairOperation(Action.RECREATE_ACTOR, 3)
     assert step(view(member(3, Health.NO_ACTOR, 500, machine_up=False))) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
@@ -171,7 +171,7 @@ def silent(node: int, seconds: float, ended: int = 0, **rest: object) -> Member:
     return member(node, Health.DOWN, seconds, unresponsive_period=UnresponsivePeriod(NOW - seconds, ended), **rest)
 
 
-def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
+def test_unresponsive_process_is_restarted_even_without_a_leader() -> None:
     assert step(view(silent(3, 20))) == RepairOperation(Action.RESTART_PROCESS, 3)
     assert step(view(silent(3, 20), has_leader=False)) == RepairOperation(Action.RESTART_PROCESS, 3)
     assert step(view(silent(3, 19))) is None
@@ -179,7 +179,7 @@ def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
     assert step(view(silent(3, 20)), Rules(restart_after=None)) is None
 
 
-def test_a_process_that_was_ended_gets_twice_the_time() -> None:
+def test_restart_timeout_doubles_after_each_restart() -> None:
     assert step(view(silent(3, 39, ended=1))) is None
     assert step(view(silent(3, 40, ended=1))) == RepairOperation(Action.RESTART_PROCESS, 3)
     assert step(view(silent(3, 99, ended=1000))) is None
@@ -191,7 +191,7 @@ def test_a_node_that_hangs_again_and_again_is_replaced() -> None:
     )
 
 
-def test_a_learner_that_was_given_up_is_removed_and_not_replaced() -> None:
+def test_supervisor_removes_rather_than_replaces_a_learner_whose_disk_is_marked_removed() -> None:
     for ill_for in (0, 500):
         learner = member(4, Health.DOWN, ill_for, is_voter=False, disk_is_retired=True)
         assert step(view(member(3), learner)) == RepairOperation(Action.REMOVE_LEARNER, 4)
@@ -200,14 +200,14 @@ def test_a_learner_that_was_given_up_is_removed_and_not_replaced() -> None:
     assert step(view(member(3, Health.DOWN, disk_is_retired=True))) is None
 
 
-def test_a_removed_node_that_came_back_is_told() -> None:
+def test_removed_node_that_returns_is_stopped_and_its_disk_retired() -> None:
     back = NonMember(3, was_member=True, first_seen_at=NOW - REMOVED_NODE_GRACE_SECONDS)
     assert step(view(member(4), non_members=(back,))) == RepairOperation(Action.STOP_NON_MEMBER, 3)
     assert step(view(member(4), non_members=(replace(back, first_seen_at=NOW),))) is None
     assert step(view(member(4), disks_to_retire=frozenset({3}))) == RepairOperation(Action.RETIRE_DISK, 3)
 
 
-def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:
+def test_supervisor_finishes_a_replacement_abandoned_by_an_operator() -> None:
     new = member(4, is_voter=False, replaces_node=3, operator_requested=True)
     assert "an operator is replacing node 3" in notes(view(member(3), new))
     assert "an operator is replacing node 3" in notes(view(member(3, Health.DOWN, 500), new))
@@ -219,7 +219,7 @@ def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_wi
     assert step(view(member(4, replaces_node=3, operator_requested=True))) is None, "it is done"
 
 
-def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
+def test_joining_node_is_stopped_only_after_its_grace_period() -> None:
     joining = NonMember(4, was_member=False, first_seen_at=NOW - REPLACEMENT_GRACE_SECONDS)
     assert step(view(member(3), non_members=(joining,))) is None
     assert step(
@@ -230,7 +230,7 @@ def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
     )
 
 
-def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
+def test_node_on_a_draining_machine_is_replaced_immediately() -> None:
     leaving = member(3, Health.DRAINING, machine_up=False)
     assert step(view(leaving)) == RepairOperation(Action.BEGIN_REPLACEMENT, 3), "at once"
     assert step(view(leaving, member(4, is_voter=False, replaces_node=3))) == RepairOperation(
@@ -243,7 +243,7 @@ def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
     assert "settings disable replacement" in notes(view(leaving), Rules(replace_after=None))
 
 
-def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> None:
+def test_leader_on_a_draining_machine_transfers_leadership_first() -> None:
     leader = member(3, Health.DRAINING, is_leader=True)
     assert step(view(leader)) == RepairOperation(Action.TRANSFER_LEADERSHIP, 3, 1)
     assert step(GroupView((member(1, can_be_leader=False), member(2), leader))) == RepairOperation(
@@ -301,7 +301,7 @@ rules_ = st.builds(
 
 
 @given(views, rules_)
-def test_every_decision_keeps_the_rules(seen: GroupView, rules: Rules) -> None:
+def test_every_supervisor_decision_satisfies_the_invariants(seen: GroupView, rules: Rules) -> None:
     check_invariants(seen, rules, NOW, decide(seen, rules, NOW))
 
 
@@ -313,7 +313,7 @@ def itself_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervision, "majority", lambda voters: voters // 2)
 
 
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_replacement_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Rules, "replacement_delay", lambda *_: 0.0)
 
 
@@ -331,9 +331,10 @@ def restless(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "mutate", [no_quorum, itself_counted, impatient, operators_disturbed, one_after_the_other_forgotten, restless]
+    "mutate",
+    [no_quorum, itself_counted, no_replacement_delay, operators_disturbed, one_after_the_other_forgotten, restless],
 )
-def test_a_decision_that_breaks_a_rule_is_caught(
+def test_planted_supervisor_bugs_are_caught_by_the_invariants(
     monkeypatch: pytest.MonkeyPatch, mutate: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
     mutate(monkeypatch)

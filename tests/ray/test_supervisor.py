@@ -39,7 +39,7 @@ def wait_for_voters(handle: rayraft.Handle, *wanted: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_lost_machine_is_replaced_and_told_when_it_returns(tmp_path: Path) -> None:
+def test_node_on_a_lost_machine_is_replaced_and_retired_on_return(tmp_path: Path) -> None:
     alone(lose_a_machine, tmp_path)
 
 
@@ -107,7 +107,9 @@ def drain_a_machine(path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_lost_disk_is_rebuilt_once_by_two_supervisors(start_group: Start, tmp_path: Path) -> None:
+def test_node_that_lost_its_disk_is_replaced_only_once_even_with_two_supervisors(
+    start_group: Start, tmp_path: Path
+) -> None:
     ledger = start_group(Ledger, "twins", settings=EAGER, supervise=True, timeout_s=60)
     second = ray.remote(num_cpus=0)(Supervisor).remote("twins", EAGER.rules)
     ledger.deposit("ann", 7)
@@ -123,7 +125,7 @@ def test_a_lost_disk_is_rebuilt_once_by_two_supervisors(start_group: Start, tmp_
 
 
 @pytest.mark.slow
-def test_a_node_that_ray_gave_up_comes_back_and_so_does_the_supervisor(start_group: Start) -> None:
+def test_supervisor_survives_a_kill_and_recreates_a_dead_node_actor(start_group: Start) -> None:
     ledger = start_group(Ledger, "phoenixes", supervise=True, timeout_s=60)
     wait_until(lambda: getattr(ledger.cluster.supervision(), "looks", 0), what="a first look")
     supervisor = find_supervisor("phoenixes")
@@ -150,7 +152,7 @@ class Stubborn(Ledger):
 
 
 @pytest.mark.slow
-def test_a_process_that_hangs_while_it_starts_is_ended(start_group: Start, tmp_path: Path) -> None:
+def test_supervisor_restarts_a_process_that_hangs_at_startup(start_group: Start, tmp_path: Path) -> None:
     trap = tmp_path / "trap"
     settings = rayraft.Settings(restart_after=10.0)
     ledger = start_group(Stubborn, "stubborn", args=(str(trap),), settings=settings, supervise=True, timeout_s=60)
@@ -167,7 +169,7 @@ def test_a_process_that_hangs_while_it_starts_is_ended(start_group: Start, tmp_p
 
 
 @pytest.mark.slow
-def test_a_process_that_stands_still_is_ended(start_group: Start) -> None:
+def test_supervisor_restarts_a_frozen_process(start_group: Start) -> None:
     ledger = start_group(Ledger, "frozen", settings=rayraft.Settings(restart_after=5.0), supervise=True, timeout_s=60)
     ledger.deposit("ann", 7)
     signal_node(ledger, ledger.cluster.leader(), signal.SIGSTOP)

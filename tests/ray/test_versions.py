@@ -22,7 +22,7 @@ from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 from tests.disks.support import Order, solo_spec
 
 
-def test_a_process_of_another_version_does_not_take_part(tmp_path: Path) -> None:
+def test_node_with_an_incompatible_protocol_fails_without_writing(tmp_path: Path) -> None:
     """Ray starts such a process after a crash if another version was installed meanwhile."""
     spec = replace(solo_spec(Order(directory=str(tmp_path / "node"))), niceness=None)
     old = OLDEST_PROTOCOL - 1
@@ -38,7 +38,7 @@ def test_a_process_of_another_version_does_not_take_part(tmp_path: Path) -> None
         node.stop()
 
 
-def test_a_report_of_the_first_version_can_be_read() -> None:
+def test_node_report_from_the_first_release_can_be_unpickled() -> None:
     """It came as the list of its values, without those that were added later."""
     report = object.__new__(NodeReport)
     first = [field.name for field in dataclasses.fields(NodeReport)].index("initial") + 1
@@ -48,14 +48,14 @@ def test_a_report_of_the_first_version_can_be_read() -> None:
         check_version("any", report.protocol, report.oldest_protocol, "m1")
 
 
-def test_the_same_version_does() -> None:
+def test_version_check_accepts_the_current_version() -> None:
     check_version("any", PROTOCOL_VERSION, OLDEST_PROTOCOL)
 
 
 @pytest.mark.parametrize(
     ("oldest", "newest", "fits"), [(5, 8, True), (8, 8, True), (8, 12, True), (9, 12, False), (3, 6, False)]
 )
-def test_versions_run_side_by_side_where_they_share_a_protocol(
+def test_versions_are_compatible_only_if_their_protocol_ranges_overlap(
     oldest: int, newest: int, fits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wire, "OLDEST_PROTOCOL", 7)
@@ -70,7 +70,7 @@ def test_versions_run_side_by_side_where_they_share_a_protocol(
 
 
 @pytest.mark.cluster
-def test_a_rolling_restart_to_a_version_that_can_not_run_beside_the_others_touches_nothing(
+def test_rolling_restart_to_an_incompatible_version_restarts_no_node(
     start_group: Callable[..., rayraft.Handle], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handle = start_group(rayraft.KeyValue, "versions")
@@ -121,7 +121,7 @@ PROGRAM = """
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_a_group_moves_to_the_next_version_while_it_serves(tmp_path: Path) -> None:
+def test_group_keeps_serving_during_an_upgrade_to_a_newer_protocol(tmp_path: Path) -> None:
     """Nodes of this version run beside nodes with a newer protocol and more fields in their records."""
     here = Path(rayraft.__file__).parent
     newer = tmp_path / "newer"

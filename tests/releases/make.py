@@ -668,6 +668,7 @@ def main(wanted: Iterable[str]) -> None:
     for make in GROUPS:
         if not wanted or make.__name__ in wanted:
             make()
+            shutil.rmtree(WORK / "spread#0", ignore_errors=True)  # two samples use this directory
     ray.shutdown()
     shutil.rmtree(WORK)
 

@@ -39,7 +39,7 @@ def check(handle: rayraft.Handle, found: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("sample", chosen())
-def test_a_stored_group_starts(
+def test_group_stored_by_an_older_release_starts(
     sample: Sample, start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cls, args, kwargs = users_code(sample, monkeypatch)
@@ -65,7 +65,7 @@ def test_a_stored_group_starts(
 
 
 @pytest.mark.parametrize("sample", samples(backups=True)[-1:])
-def test_a_stored_backup_is_restored(
+def test_backup_from_an_older_release_is_restored(
     sample: Sample, start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     users_code(sample, monkeypatch)
@@ -75,7 +75,7 @@ def test_a_stored_backup_is_restored(
     check(handle, sample.found)
 
 
-def test_json_output_has_the_names_that_it_had(start_group: Start, tmp_path: Path) -> None:
+def test_cli_json_output_keeps_the_keys_of_older_releases(start_group: Start, tmp_path: Path) -> None:
     start_group(rayraft.KeyValue, "told").put("a", 1)
     file = tmp_path / "told.backup"
     commands = {"status": ["told"], "backup": ["told", file], "backup-info": [file]}

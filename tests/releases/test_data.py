@@ -41,7 +41,7 @@ def one_group_in_a_process() -> Iterator[None]:
 
 
 @stored
-def test_a_stored_group_opens_whole_and_goes_on(
+def test_group_from_an_older_release_opens_intact_and_accepts_writes(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data_dir, founding = sample.unpack(tmp_path), users_code(sample, monkeypatch)
@@ -49,7 +49,7 @@ def test_a_stored_group_opens_whole_and_goes_on(
 
 
 @backups
-def test_a_backup_is_restored_whole_and_goes_on(
+def test_backup_from_an_older_release_restores_and_accepts_writes(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     founding = users_code(sample, monkeypatch)
@@ -57,7 +57,7 @@ def test_a_backup_is_restored_whole_and_goes_on(
 
 
 @stored
-def test_stored_commands_return_what_they_returned(
+def test_replaying_logs_of_older_releases_gives_the_original_results(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     founding = users_code(sample, monkeypatch)
@@ -71,7 +71,7 @@ def test_stored_commands_return_what_they_returned(
             assert list(outcomes) == list(expected)
 
 
-def test_what_has_happened_can_still_be_read(tmp_path: Path) -> None:
+def test_event_logs_of_older_releases_are_readable(tmp_path: Path) -> None:
     told = 0
     for number, parameter in enumerate(samples()):
         data_dir = parameter.values[0].unpack(tmp_path / str(number))
@@ -82,7 +82,7 @@ def test_what_has_happened_can_still_be_read(tmp_path: Path) -> None:
 
 
 @stored
-def test_a_group_knows_its_class_and_its_machines(
+def test_class_and_location_metadata_of_older_releases_is_readable(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`start` reads this before any node runs."""
@@ -187,14 +187,14 @@ def check_state(group: StoredGroup, found: dict[str, Any]) -> None:
     assert found["methods"].items() <= machine.methods.items()  # type: ignore[attr-defined]
 
 
-def test_stored_tombstones_are_read(tmp_path: Path) -> None:
+def test_tombstones_of_an_older_release_are_readable(tmp_path: Path) -> None:
     Sample(HERE / "cc34b9c" / "resharded.tar.xz", {}).unpack(tmp_path)
     config = Settings().replica_config(1)
     specs = [NodeSpec(f"spread#{n}", 1, str(tmp_path / f"whole/shard-{n}/node-1"), b"", config) for n in range(3)]
     assert [has_tombstone(spec, "cfb8ba2e42c31da4") for spec in specs] == [False, True, True]
 
 
-def test_stored_lineages_are_read_and_agree(tmp_path: Path) -> None:
+def test_disk_rollback_detection_records_of_an_older_release_load_without_conflicts(tmp_path: Path) -> None:
     data_dir = Sample(HERE / "84addc0" / "members.tar.xz", {"stored_at": "/tmp/rayraft-releases/members"}).unpack(
         tmp_path
     )

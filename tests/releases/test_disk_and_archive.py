@@ -31,12 +31,12 @@ def unpack(sample: Path, target: Path) -> dict[str, Any]:
     return expected
 
 
-def test_there_is_a_sample() -> None:
+def test_at_least_one_stored_disk_state_sample_exists() -> None:
     assert SAMPLES
 
 
 @stored
-def test_a_stored_archive_is_intact(sample: Path, tmp_path: Path) -> None:
+def test_archive_written_by_an_older_release_passes_verification(sample: Path, tmp_path: Path) -> None:
     unpack(sample, tmp_path)
     chain = Chain(open_bucket(str(tmp_path / "archive")))
     verdict = verify_archive(chain)
@@ -47,7 +47,7 @@ def test_a_stored_archive_is_intact(sample: Path, tmp_path: Path) -> None:
 
 
 @stored
-def test_a_stored_archive_can_be_restored_by_time(sample: Path, tmp_path: Path) -> None:
+def test_archive_written_by_an_older_release_supports_point_in_time_restore(sample: Path, tmp_path: Path) -> None:
     unpack(sample, tmp_path)
     chain = Chain(open_bucket(str(tmp_path / "archive")))
     head = chain.head()
@@ -60,7 +60,7 @@ def test_a_stored_archive_can_be_restored_by_time(sample: Path, tmp_path: Path) 
 @pytest.mark.cluster
 @pytest.mark.long
 @pytest.mark.parametrize("source", ["data", "backup", "archive"])
-def test_a_stored_state_on_disk_opens_whole_and_goes_on(
+def test_disk_state_from_an_older_release_opens_intact_and_accepts_writes(
     sample: Path, source: str, start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = unpack(sample, tmp_path)
@@ -83,7 +83,7 @@ def test_a_stored_state_on_disk_opens_whole_and_goes_on(
 @pytest.mark.parametrize("sample", sorted(HERE.glob("*/expiring.txz")), ids=lambda path: path.parent.name)
 @pytest.mark.cluster
 @pytest.mark.long
-def test_stored_ttls_keep_their_digest_and_survive_a_class_upgrade(
+def test_store_with_ttls_from_an_older_release_loads_unchanged_and_can_be_upgraded(
     sample: Path, start_group: Callable[..., Any], tmp_path: Path
 ) -> None:
     expected = unpack(sample, tmp_path)

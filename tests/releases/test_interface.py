@@ -29,7 +29,7 @@ def today() -> Interface:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_programs_written_for_a_release_go_on_working(release: str, today: Interface) -> None:
+def test_public_api_is_compatible_with_each_older_release(release: str, today: Interface) -> None:
     broken = "\n".join(differences(of_release(release), today))
     assert not broken, (
         f"programs that were written for {release} may use this, and every later version keeps it "
@@ -149,7 +149,7 @@ def change(calls: dict[str, str], name: str, old: str, new: str) -> None:
 
 
 @pytest.mark.parametrize(("breaks", "message"), BREAKS, ids=[message for _, message in BREAKS])
-def test_what_breaks_a_program_is_named(breaks: Change, message: str) -> None:
+def test_api_comparison_reports_each_breaking_change(breaks: Change, message: str) -> None:
     old = of_release("0f4fb3d")
     new = copy.deepcopy(old)
     breaks(new)
@@ -157,7 +157,7 @@ def test_what_breaks_a_program_is_named(breaks: Change, message: str) -> None:
     assert message in found
 
 
-def test_what_is_new_breaks_nothing() -> None:
+def test_api_comparison_accepts_additions() -> None:
     old = of_release("0f4fb3d")
     new = copy.deepcopy(old)
     change(new["functions"], "start", "nodes=3", "nodes=3, region=None")

@@ -18,7 +18,9 @@ from tests.releases.moves import SAMPLE_NAME
 
 
 @pytest.mark.parametrize("path", sorted(HERE.glob(f"*/{SAMPLE_NAME}")), ids=lambda path: path.parent.name)
-def test_a_stored_move_is_replayed_and_finished(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reshard_begun_by_an_older_release_is_replayed_and_finished(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.syspath_prepend(PROGRAMS / "mail")
     sample = msgspec.msgpack.decode(lzma.decompress(path.read_bytes()))
     shards = Shards(importlib.import_module("mail").Mail, 2)

@@ -19,26 +19,36 @@ from tests.releases.names import FILE, derive, fields_of
 from tests.releases.support import Disk, Sample, samples
 
 NAMES = {
+    "rayraft.archive.options": ["Archive"],
+    "rayraft.archive.source": ["ArchiveStatus"],
     "rayraft.client.config": ["ClientConfig"],
     "rayraft.client.handle": ["Batch", "Handle", "_rebuild"],
     "rayraft.client.identity": ["this_process"],
+    "rayraft.client.paging": ["iterate"],
     "rayraft.client.reads": ["Reads"],
     "rayraft.client.results": ["Result"],
     "rayraft.client.trace": ["Trace"],
     "rayraft.client.transactions": ["transaction"],
     "rayraft.client.watch": ["Change", "Watch", "watch"],
-    "rayraft.coordination.flow": ["Flow"],
+    "rayraft.coordination.flow": ["Flow", "continue_as_new"],
+    "rayraft.coordination.flows": ["Flows"],
     "rayraft.coordination.ledger": ["Part", "Progress"],
     "rayraft.coordination.locks": ["Election", "Held", "Leader", "Lock", "Semaphore"],
     "rayraft.coordination.meetings": ["Barrier", "Latch"],
     "rayraft.coordination.outcomes": ["rebuild_error"],
+    "rayraft.coordination.patches": ["patched"],
     "rayraft.coordination.pauses": ["receive", "sleep"],
     "rayraft.coordination.queues": ["Job", "Queue"],
     "rayraft.coordination.replay.classes": ["known_class"],
-    "rayraft.coordination.schedules": ["Scheduler"],
-    "rayraft.coordination.steps": ["StepFunction", "step", "this_step", "wait"],
+    "rayraft.coordination.schedules": ["Schedule", "Scheduler"],
+    "rayraft.coordination.steps": ["StepFunction", "as_completed", "step", "this_step", "wait", "wait_first"],
     "rayraft.coordination.tasks": ["Failure"],
     "rayraft.errors": [
+        "AccessDenied",
+        "ArchiveError",
+        "ArchiveFenced",
+        "ArchiveInUse",
+        "ArchiveUnavailable",
         "BadCall",
         "BadConfiguration",
         "BadHistory",
@@ -46,6 +56,7 @@ NAMES = {
         "ClientClosed",
         "CommandFailed",
         "CommandTimeout",
+        "DamagedArchive",
         "DamagedBackup",
         "DamagedLog",
         "DamagedSnapshot",
@@ -53,6 +64,8 @@ NAMES = {
         "DiskFailed",
         "DiskFull",
         "FlowStopped",
+        "FlowTimeout",
+        "GatewayError",
         "GroupExists",
         "LockLost",
         "LostDisk",
@@ -60,17 +73,22 @@ NAMES = {
         "NoQuorum",
         "NoSuchGroup",
         "NodeRemoved",
+        "NonRetryableError",
         "NotEnoughMachines",
         "Overloaded",
+        "QueryAborted",
         "RayraftError",
         "SessionExpired",
         "StaleFence",
         "StateDiverged",
+        "StepTimeout",
         "StorageError",
         "TooStale",
         "Unreadable",
         "UpgradeFailed",
+        "WrongArchive",
         "WrongDirectory",
+        "WrongGroup",
         "WrongVersion",
     ],
     "rayraft.lab.bench.benchmark": ["benchmark"],
@@ -78,9 +96,11 @@ NAMES = {
     "rayraft.machine.classes": ["Upgraded"],
     "rayraft.machine.coordination.coordinator": ["Coordinator"],
     "rayraft.machine.determinism": ["check_determinism"],
+    "rayraft.machine.disk.disk_dict": ["DiskDict"],
     "rayraft.machine.foreign": ["Foreign"],
     "rayraft.machine.former": ["formerly"],
     "rayraft.machine.keyvalue": ["KeyValue"],
+    "rayraft.machine.keyvalue_disk": ["DiskKeyValue"],
     "rayraft.machine.marks": ["Mark", "command", "query"],
     "rayraft.machine.moment": ["after", "after_end", "cancel", "emit", "new_token", "now"],
     "rayraft.machine.objects": ["Mark", "command", "query"],
@@ -89,8 +109,9 @@ NAMES = {
     "rayraft.machine.sealed": ["Sealed"],
     "rayraft.machine.services": ["WithServices"],
     "rayraft.machine.timers": ["AtEnd", "Timer", "WithTimers"],
+    "rayraft.machine.typed": ["Replicated"],
     "rayraft.raft.types": ["Configuration"],
-    "rayraft.ray.cluster": ["Cluster", "Passed", "connect"],
+    "rayraft.ray.cluster": ["Cluster", "Passed", "connect", "forget"],
     "rayraft.ray.connecting": ["connect"],
     "rayraft.ray.placement": ["Placement"],
     "rayraft.ray.restore": ["restore"],
@@ -206,7 +227,7 @@ def contents(sample: Sample, place: Path) -> Iterator[bytes]:
         yield from (path.read_bytes() for path in disk.path.rglob("*") if path.is_file() and "log" not in path.parts)
 
 
-def test_the_list_is_whole(tmp_path: Path) -> None:
+def test_list_of_pickled_names_to_preserve_matches_the_data_stored_by_older_releases(tmp_path: Path) -> None:
     listed = {f"{module}.{name}" for module, names in NAMES.items() for name in names}
     found = {
         name
@@ -219,7 +240,7 @@ def test_the_list_is_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("module", NAMES)
-def test_stored_names_are_still_there(module: str) -> None:
+def test_names_in_stored_pickles_are_still_importable(module: str) -> None:
     missing = [name for name in NAMES[module] if not hasattr(importlib.import_module(module), name)]
     assert not missing, (
         f"{', '.join(missing)} of {module}: the logs and snapshots of users name this, and do not open without it. "
@@ -228,7 +249,7 @@ def test_stored_names_are_still_there(module: str) -> None:
 
 
 @pytest.mark.parametrize("module", BETWEEN_VERSIONS)
-def test_names_between_versions_are_defined_where_they_were(module: str) -> None:
+def test_names_sent_in_pickles_to_older_versions_stay_defined_in_their_original_module(module: str) -> None:
     """An older process reads what a newer one sends, so each name must be defined there, not only imported."""
     found = {name: getattr(importlib.import_module(module), name).__module__ for name in BETWEEN_VERSIONS[module]}
     assert found == dict.fromkeys(BETWEEN_VERSIONS[module], module)
@@ -262,17 +283,17 @@ def broken_promises(stored: dict[str, Any]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("path", sorted(HERE.glob(f"*/{FILE}")), ids=lambda path: path.parent.name)
-def test_the_derived_names_of_a_release_are_kept(path: Path) -> None:
+def test_pickled_names_and_fields_of_each_release_still_exist(path: Path) -> None:
     assert not [*broken_promises(json.loads(path.read_text()))]
 
 
-def test_every_derived_name_is_stored_for_later_versions() -> None:
+def test_every_current_pickled_name_is_recorded_for_later_releases() -> None:
     stored = [json.loads(path.read_text()) for path in HERE.glob(f"*/{FILE}")]
     new = [name for kind, names in derive().items() for name in names if all(name not in each[kind] for each in stored)]
     assert not new, "commit, then run `python -m tests.releases.names` (docs/compatibility.md)"
 
 
-def test_a_renamed_record_or_field_is_noticed() -> None:
+def test_compatibility_check_detects_a_removed_name_or_field() -> None:
     stored = {"records by name": {"rayraft.ray.spec:NodeSpec": ["former"]}, "imported": ["rayraft.machine.moment:then"]}
     assert [*broken_promises(stored)] == [
         "rayraft.ray.spec:NodeSpec has lost a field",
@@ -281,7 +302,7 @@ def test_a_renamed_record_or_field_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("module", ["damage", "disks", "group", "machines"])
-def test_the_machines_that_a_release_offered_for_tests_are_where_they_were(module: str) -> None:
+def test_old_chaos_module_paths_are_still_importable(module: str) -> None:
     old = importlib.import_module(f"rayraft.chaos.{module}")
     assert old is importlib.import_module(f"rayraft.lab.chaos.{module}")
 

@@ -10,7 +10,7 @@ import pytest
 from rayraft.storage import identity
 
 
-def test_an_identity_loads_without_its_newer_fields(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_client_can_unpickle_a_node_identity_that_has_newer_fields(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node's report includes its identity, and `rayraft.connect` reads the report."""
     current = identity.Identity(group="g", cluster_id="c", node_id=1, disk_id="d", voters=(1,), object_id="o")
     assert pickle.loads(data := pickle.dumps(current)) == current

@@ -25,7 +25,7 @@ def load(*args: Any, **kwargs: Any) -> None:
     raise AssertionError("it was done before")
 
 
-def test_stored_steps_are_known_again(tmp_path: Path) -> None:
+def test_step_results_recorded_by_an_older_release_are_replayed(tmp_path: Path) -> None:
     (file := tmp_path / "a.result").write_bytes(content := pickle.dumps("from a file", 5))
     stored = [
         (":1", "4470a3cb1ce42267", pickle.dumps("plain", 5)),
@@ -51,7 +51,9 @@ STORED = [each for each in samples() if each.id.endswith("/workflows")]
 @pytest.mark.long
 @pytest.mark.parametrize("upgrades", [False, True], ids=["stored coordinator", "upgraded"])
 @pytest.mark.parametrize("sample", STORED)
-def test_stored_runs_resume(sample: Any, upgrades: bool, start_group: Any, tmp_path: Path) -> None:
+def test_workflows_stored_by_an_older_release_resume(
+    sample: Any, upgrades: bool, start_group: Any, tmp_path: Path
+) -> None:
     """`programs/orders` has their code. Each step says whether it ran before the group was stored, or after."""
     if sample.found["python"] != [*sys.version_info[:2]]:
         pytest.skip("its runs are stored as bytecode of another Python")
@@ -86,7 +88,9 @@ FAMILIES = [each for each in samples() if each.id.endswith("/families")]
 @pytest.mark.long
 @pytest.mark.parametrize("upgrades", [False, True], ids=["stored coordinator", "upgraded"])
 @pytest.mark.parametrize("sample", FAMILIES)
-def test_stored_families_resume(sample: Any, upgrades: bool, start_group: Any, tmp_path: Path) -> None:
+def test_child_workflows_and_schedules_of_an_older_release_resume(
+    sample: Any, upgrades: bool, start_group: Any, tmp_path: Path
+) -> None:
     """`programs/families` has their code."""
     if sample.found["python"] != [*sys.version_info[:2]]:
         pytest.skip("its runs are stored as bytecode of another Python")

@@ -15,7 +15,9 @@ from tests.releases.state_db import DROPPED, ROWS
 
 @pytest.mark.filterwarnings("ignore:.*filter extracted tar archives:DeprecationWarning")
 @pytest.mark.parametrize("sample", sorted(HERE.glob("*/state_db.txz")), ids=lambda path: path.parent.name)
-def test_a_stored_checkpoint_opens_whole(sample: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_from_an_older_release_keeps_its_rows_and_pending_compaction_work(
+    sample: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(SpaceReclaimer, "start", lambda self: None)
     shutil.unpack_archive(sample, tmp_path, "xztar")
     database = StateDatabase(tmp_path / "state")

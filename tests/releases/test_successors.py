@@ -13,7 +13,7 @@ from tests.releases.successors import SAMPLE_NAME, run_as_script
 
 
 @pytest.mark.parametrize("path", sorted(HERE.glob(f"*/{SAMPLE_NAME}")), ids=lambda path: path.parent.name)
-def test_an_argument_from_the_script_matches_the_moved_class(path: Path) -> None:
+def test_older_snapshot_accepts_arguments_whose_class_moved_from_a_script_to_a_module(path: Path) -> None:
     script = run_as_script()
     machine = restored(script["Stock"], lzma.decompress(path.read_bytes()))
     assert machine.cls.__module__ == "stock"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
@@ -166,7 +167,7 @@ class Group:
         while self.now < until:
             self.step()
 
-    # --- what a story asks for ----------------------------------------------------------------------------------------
+    # --- what a scenario asks for -------------------------------------------------------------------------------------
 
     def leader_among(self, nodes: set[NodeId]) -> Replica | None:
         serving = [r for node, r in self.replicas.items() if node in nodes and r.status().serves]
@@ -250,3 +251,41 @@ def result_of(answers: list[bytes]) -> Any:
 
 def is_transfer(message: AnyMessage) -> bool:
     return isinstance(message, (InstallSnapshot, InstallSnapshotResponse))
+
+
+def data_of(replica: Replica) -> dict[str, Any]:
+    """Return the data in the memory of one node. Changing it stands for what no command should be able to do."""
+    data: dict[str, Any] = replica.machine.machine._object._data  # type: ignore[attr-defined]
+    return data
+
+
+def write(group: Group, caller: Caller, count: int, prefix: str = "k") -> None:
+    for number in range(count):
+        answers = caller.submit(group.elect(), "put", f"{prefix}{number}", number)
+        group.until(partial(bool, answers))
+        for _ in range(10):  # as a client does when the leader has changed
+            if status_of(answers) is Status.OK:
+                break
+            answers = caller.repeat(group.elect(), caller.number)
+            group.until(partial(bool, answers))
+        assert status_of(answers) is Status.OK
+
+
+def compare(group: Group) -> None:
+    """Let the leader start a comparison now, and wait for its result."""
+    leader = group.elect()
+    index = leader.raft.propose_digest()
+    group.until(lambda: any(r.divergence_check.last_decided_index >= index for r in group.replicas.values()))
+
+
+def healthy(group: Group) -> bool:
+    return group.all_equal() and not any(replica.halted for replica in group.replicas.values())
+
+
+def no_snapshots(message: AnyMessage) -> bool:
+    return isinstance(message, InstallSnapshot)
+
+
+def corrupt(group: Group, *nodes: NodeId, value: Any = "wrong") -> None:
+    for node in nodes:
+        data_of(group[node])["k0"] = value

@@ -71,7 +71,7 @@ def ok(session: int, number: int) -> bytes:
 # --- the rules one by one ---------------------------------------------------------------------------------------------
 
 
-def test_a_request_that_came_too_early_waits_for_the_one_before_it() -> None:
+def test_out_of_order_request_waits_for_its_predecessors() -> None:
     door = Door(5)
     for number in (3, 2):
         door.arrive(5, number)
@@ -80,7 +80,7 @@ def test_a_request_that_came_too_early_waits_for_the_one_before_it() -> None:
     assert door.logged() == [(5, 1), (5, 2), (5, 3)]
 
 
-def test_everyone_who_asks_for_the_same_request_gets_the_one_answer() -> None:
+def test_duplicate_requests_are_logged_once_and_get_the_same_reply() -> None:
     door = Door(5)
     first, second = door.arrive(5, 1), door.arrive(5, 1)
     assert door.logged() == [(5, 1)]
@@ -89,7 +89,7 @@ def test_everyone_who_asks_for_the_same_request_gets_the_one_answer() -> None:
     assert first == second == door.arrive(5, 1) == [ok(5, 1)]
 
 
-def test_an_early_request_that_comes_again_takes_the_place_of_its_first_copy() -> None:
+def test_retry_of_an_out_of_order_request_replaces_the_buffered_copy() -> None:
     door = Door(5)
     first, second = door.arrive(5, 2), door.arrive(5, 2)
     assert (first, second) == ([BUSY], [])
@@ -98,7 +98,7 @@ def test_an_early_request_that_comes_again_takes_the_place_of_its_first_copy() -
     assert (first, second) == ([BUSY], [ok(5, 2)])
 
 
-def test_too_many_early_requests_are_sent_back() -> None:
+def test_out_of_order_requests_over_the_limit_are_rejected_as_busy() -> None:
     door = Door(5)
     held = [door.arrive(5, number) for number in range(2, MAX_REQUESTS_IN_FLIGHT + 2)]
     assert door.arrive(5, MAX_REQUESTS_IN_FLIGHT + 2) == [BUSY]
@@ -106,7 +106,9 @@ def test_too_many_early_requests_are_sent_back() -> None:
 
 
 @pytest.mark.parametrize(("window", "network_delay"), [(1, 0.1), (1_000, 0.0)], ids=["paced", "configured"])
-def test_the_largest_client_window_is_admitted_in_reverse_order(window: int, network_delay: float) -> None:
+def test_full_window_of_requests_arriving_in_reverse_order_is_logged_in_sequence_order(
+    window: int, network_delay: float
+) -> None:
     config, lane = ClientConfig(window=window, max_window=window), CallLane(NodeErrors())
     lane.pacer.set_network_delay(network_delay)
     for number in range(1, 1_001):
@@ -122,7 +124,7 @@ def test_the_largest_client_window_is_admitted_in_reverse_order(window: int, net
     assert door.logged() == [(5, number) for number in lane.sent_requests]
 
 
-def test_a_leader_does_not_decide_alone_that_a_session_is_gone() -> None:
+def test_request_of_an_unknown_session_is_rejected_as_expired_only_after_it_is_applied() -> None:
     """It may have been deposed without knowing it, and the session may have been opened at its successor."""
     door = Door()
     answers = door.arrive(5, 4)
@@ -132,7 +134,7 @@ def test_a_leader_does_not_decide_alone_that_a_session_is_gone() -> None:
     assert answers == [EXPIRED]
 
 
-def test_two_clients_that_open_sessions_do_not_get_the_same_one() -> None:
+def test_open_session_requests_are_deduplicated_per_client() -> None:
     door = Door()
     door.arrive(NEW_SESSION, 111)
     door.arrive(NEW_SESSION, 222)
@@ -140,7 +142,7 @@ def test_two_clients_that_open_sessions_do_not_get_the_same_one() -> None:
     assert door.logged() == [(NEW_SESSION, 111), (NEW_SESSION, 222)]
 
 
-def test_after_leadership_is_lost_a_retry_enters_the_log_again() -> None:
+def test_retry_of_a_request_rolled_back_by_a_leader_change_is_appended_to_the_log_again() -> None:
     door = Door(5)
     waiting, early = door.arrive(5, 1), door.arrive(5, 3)
     door.admission.reject_all(NOT_LEADER)
@@ -150,7 +152,7 @@ def test_after_leadership_is_lost_a_retry_enters_the_log_again() -> None:
     assert door.logged() == [(5, 1)]
 
 
-def test_what_waits_in_a_session_that_is_gone_is_sent_back() -> None:
+def test_buffered_request_of_an_evicted_session_is_rejected_as_busy() -> None:
     door = Door(5, max_sessions=1)
     early = door.arrive(5, 2)
     door.table.open(6)
@@ -158,7 +160,7 @@ def test_what_waits_in_a_session_that_is_gone_is_sent_back() -> None:
     assert early == [BUSY]
 
 
-def test_pruning_forgets_only_what_the_table_knows() -> None:
+def test_pruning_idle_sessions_keeps_track_of_unapplied_requests() -> None:
     door = Door(5, 6)
     door.arrive(5, 1), door.arrive(6, 1)
     door.apply()
@@ -167,7 +169,7 @@ def test_pruning_forgets_only_what_the_table_knows() -> None:
     assert door.logged() == [(6, 1), (5, 2), (6, 2)]
 
 
-def test_bytes_that_are_no_request_are_refused() -> None:
+def test_malformed_request_is_rejected() -> None:
     answers: list[bytes] = []
     assert Admission(SessionTable()).admit(b"short", answers.append) == []
     assert [answer[0] for answer in answers] == [Status.FAILED]
@@ -176,7 +178,7 @@ def test_bytes_that_are_no_request_are_refused() -> None:
 # --- any interleaving -------------------------------------------------------------------------------------------------
 
 
-class DoorStory(RuleBasedStateMachine):
+class AdmissionModel(RuleBasedStateMachine):
     """New and repeated requests, applied entries, expired sessions and changes of the leader, in any order."""
 
     def __init__(self) -> None:
@@ -236,5 +238,5 @@ class DoorStory(RuleBasedStateMachine):
         self.leadership_is_lost_and_won_again(0)
 
 
-TestDoorStory: Any = DoorStory.TestCase
-TestDoorStory.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+TestAdmissionModel: Any = AdmissionModel.TestCase
+TestAdmissionModel.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

@@ -16,7 +16,7 @@ from rayraft.replica import ReplicaConfig
 CONFIG = ReplicaConfig(RaftConfig(1), snapshot_entries=90, snapshot_bytes=900, snapshot_trailing_bytes=100)
 
 
-def test_members_start_at_different_points_of_the_interval() -> None:
+def test_first_snapshot_intervals_are_staggered_across_members() -> None:
     intervals = [policy.first_interval(CONFIG, node, {7, 2, 5}, 10) for node in (2, 5, 7, 8)]
     assert [(each.max_entries, each.log_bytes) for each in intervals] == [(90, 0), (60, 300), (30, 600), (90, 0)]
 
@@ -24,12 +24,14 @@ def test_members_start_at_different_points_of_the_interval() -> None:
 @pytest.mark.parametrize(
     ("entries", "log_bytes", "is_due"), [(89, 899, False), (90, 0, True), (1, 900, True), (0, 900, False)]
 )
-def test_a_snapshot_is_due_at_either_limit_if_there_is_a_new_entry(entries: int, log_bytes: int, is_due: bool) -> None:
+def test_snapshot_is_due_when_new_log_entries_reach_the_count_or_byte_limit(
+    entries: int, log_bytes: int, is_due: bool
+) -> None:
     assert policy.is_snapshot_due(CONFIG, policy.Interval(10, 90, log_bytes), 10 + entries) is is_due
 
 
 @pytest.mark.parametrize(("sizes", "count"), [([], 0), ([1, 50, 50], 2), ([1, 101], 0), ([1, 200, 1], 1)])
-def test_trailing_entries_are_the_last_ones_that_fit(sizes: list[int], count: int) -> None:
+def test_compaction_keeps_the_trailing_entries_that_fit_the_byte_limit(sizes: list[int], count: int) -> None:
     assert policy.trailing_entry_count(CONFIG, sizes) == count
 
 
@@ -43,7 +45,7 @@ def test_trailing_entries_are_the_last_ones_that_fit(sizes: list[int], count: in
         (100, 10, True, UNBOUNDED_INDEX),
     ],
 )
-def test_the_archive_keeps_its_backlog_and_the_log_after_an_upload(
+def test_compaction_keeps_the_entries_that_the_archive_still_needs(
     backlog: int, uploading: int | None, fenced: bool, first: int
 ) -> None:
     attachment = SimpleNamespace(settings=SimpleNamespace(max_backlog_bytes=100))
@@ -64,7 +66,7 @@ def test_the_archive_keeps_its_backlog_and_the_log_after_an_upload(
         pytest.param(25, 26, {}, True, UNBOUNDED_INDEX, id="witness"),
     ],
 )
-def test_the_log_is_kept_for_a_follower_that_it_can_serve_cheaply(
+def test_compaction_keeps_entries_for_a_lagging_follower_up_to_a_limit(
     match: int, next_index: int, receiving: dict[int, int], witness: bool, first: int
 ) -> None:
     follower: Any = SimpleNamespace(match=match, next=next_index, witness=witness)

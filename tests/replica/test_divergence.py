@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import random
-import time
-from functools import partial
 from typing import Any
 
 import cloudpickle
@@ -18,87 +16,34 @@ from rayraft.lab.simulation.plan import random_plan
 from rayraft.lab.simulation.run import Simulation
 from rayraft.machine.determinism import Evidence, find_first_divergence
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import command, query
 from rayraft.machine.requests import Consistency, Status
-from rayraft.raft.types import AnyMessage, InstallSnapshot, NodeId, StateDigest
+from rayraft.raft.types import AnyMessage, StateDigest
 from rayraft.replica import Replica
 from rayraft.replica.divergence import Verdict
-from tests.replica.support import Caller, Group, ask, result_of, status_of
-
-
-class Dice:
-    """Has every kind of wrong command that three replicas in one process can show."""
-
-    def __init__(self) -> None:
-        self.seen: list[Any] = []
-
-    @command
-    def keep(self, value: Any) -> None:
-        self.seen.append(value)
-
-    @command
-    def roll(self, sides: int) -> None:
-        self.seen.append(random.SystemRandom().randrange(sides))
-
-    @command
-    def stamp(self) -> None:
-        self.seen.append(time.perf_counter_ns())
-
-    @command
-    def address(self) -> None:
-        self.seen.append(id(self))
-
-    @query
-    def count(self) -> int:
-        return len(self.seen)
-
-
-def data_of(replica: Replica) -> dict[str, Any]:
-    """Return the data in the memory of one node. Changing it stands for what no command should be able to do."""
-    data: dict[str, Any] = replica.machine.machine._object._data  # type: ignore[attr-defined]
-    return data
-
-
-def write(group: Group, caller: Caller, count: int, prefix: str = "k") -> None:
-    for number in range(count):
-        answers = caller.submit(group.elect(), "put", f"{prefix}{number}", number)
-        group.until(partial(bool, answers))
-        for _ in range(10):  # as a client does when the leader has changed
-            if status_of(answers) is Status.OK:
-                break
-            answers = caller.repeat(group.elect(), caller.number)
-            group.until(partial(bool, answers))
-        assert status_of(answers) is Status.OK
-
-
-def compare(group: Group) -> None:
-    """Let the leader start a comparison now, and wait for its result."""
-    leader = group.elect()
-    index = leader.raft.propose_digest()
-    group.until(lambda: any(r.divergence_check.last_decided_index >= index for r in group.replicas.values()))
-
-
-def healthy(group: Group) -> bool:
-    return group.all_equal() and not any(replica.halted for replica in group.replicas.values())
+from tests.replica.dice import Dice
+from tests.replica.support import (
+    Caller,
+    Group,
+    ask,
+    compare,
+    corrupt,
+    data_of,
+    healthy,
+    no_snapshots,
+    result_of,
+    status_of,
+    write,
+)
 
 
 def stale_read(replica: Replica, *args: Any) -> list[bytes]:
     return ask(replica, "get", *args, reads=Consistency.STALE, max_age=1e9)
 
 
-def no_snapshots(message: AnyMessage) -> bool:
-    return isinstance(message, InstallSnapshot)
-
-
-def corrupt(group: Group, *nodes: NodeId, value: Any = "wrong") -> None:
-    for node in nodes:
-        data_of(group[node])["k0"] = value
-
-
 # --- nothing is wrong -------------------------------------------------------------------------------------------------
 
 
-def test_a_healthy_group_compares_now_and_then_and_reports_nothing() -> None:
+def test_healthy_group_compares_digests_and_reports_no_divergence() -> None:
     group = Group(digest_entries=5)
     caller = Caller(group, group.elect())
     for _ in range(5):
@@ -110,7 +55,7 @@ def test_a_healthy_group_compares_now_and_then_and_reports_nothing() -> None:
         assert replica.status().divergence is None
 
 
-def test_a_comparison_is_no_reason_for_another_one() -> None:
+def test_log_entry_requesting_a_state_digest_does_not_itself_trigger_another_digest() -> None:
     group = Group(digest_entries=1)
     write(group, Caller(group, group.elect()), 3)
     for _ in range(50):
@@ -122,14 +67,14 @@ def test_a_comparison_is_no_reason_for_another_one() -> None:
     assert last < 20
 
 
-def test_a_group_of_one_agrees_with_itself() -> None:
+def test_single_node_group_verifies_its_digest_and_takes_snapshots() -> None:
     group = Group(digest_entries=1, voters=(1,), snapshot_entries=5)
     write(group, Caller(group, group.elect()), 20)
     assert group[1].status().checked > 0
     assert group[1].status().snapshot > 0
 
 
-def test_without_digests_no_entry_is_spent_on_them() -> None:
+def test_disabled_digests_are_never_computed_and_snapshots_still_work() -> None:
     group = Group(digest_entries=0, snapshot_entries=10)
     write(group, Caller(group, group.elect()), 30)
     assert all(replica.counters.digests == 0 for replica in group.replicas.values())
@@ -139,7 +84,7 @@ def test_without_digests_no_entry_is_spent_on_them() -> None:
 @pytest.mark.parametrize(
     "seed", [*range(300, 304), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(304, 316))]
 )
-def test_with_any_trouble_a_healthy_group_reports_no_divergence(seed: int) -> None:
+def test_simulated_faults_cause_no_false_divergence(seed: int) -> None:
     check_simulated(seed)
 
 
@@ -153,7 +98,7 @@ def check_simulated(seed: int) -> None:
     assert any(compared) or simulation.world.invariants.highest_commit_index < 10
 
 
-def test_digests_that_are_lost_are_told_again() -> None:
+def test_lost_digest_reports_are_resent() -> None:
     group = Group(digest_entries=1000)
     write(group, Caller(group, group.elect()), 3)
     lost: list[AnyMessage] = []
@@ -170,7 +115,7 @@ def test_digests_that_are_lost_are_told_again() -> None:
     group.until(lambda: all(replica.status().checked for replica in group.replicas.values()))
 
 
-def test_the_next_leader_brings_a_round_to_its_end() -> None:
+def test_new_leader_completes_a_pending_digest_comparison() -> None:
     group = Group(digest_entries=1000)
     caller = Caller(group, group.elect())
     write(group, caller, 3)
@@ -188,7 +133,7 @@ def test_the_next_leader_brings_a_round_to_its_end() -> None:
     group.until(lambda: first.status().checked == mark)
 
 
-def test_a_node_that_never_tells_is_not_waited_for_for_ever() -> None:
+def test_digest_comparison_completes_without_an_unresponsive_node() -> None:
     group = Group(digest_entries=1000)
     write(group, Caller(group, group.elect()), 3)
     silent = group.followers()[0].raft.id
@@ -234,7 +179,7 @@ def check_a_follower_is_found_and_rebuilt(**settings: Any) -> Group:
     return group
 
 
-def test_a_follower_whose_memory_is_broken_is_found_and_rebuilt() -> None:
+def test_diverged_follower_is_detected_and_rebuilt() -> None:
     check_a_follower_is_found_and_rebuilt()
 
 
@@ -242,11 +187,11 @@ def check_it_is_caught_up_in_steps() -> None:
     check_a_follower_is_found_and_rebuilt(chunk_bytes=60, max_apply_bytes=1)
 
 
-def test_the_rebuilt_state_comes_in_many_chunks_and_is_caught_up_in_steps() -> None:
+def test_diverged_follower_is_rebuilt_with_small_chunks_and_apply_batches() -> None:
     check_it_is_caught_up_in_steps()
 
 
-def test_a_difference_is_not_over_while_the_node_that_differed_is_absent() -> None:
+def test_divergence_stays_unresolved_while_the_diverged_node_is_unreachable() -> None:
     group = Group(digest_entries=0)
     write(group, Caller(group, group.elect()), 5)
     wrong = group.followers()[0].raft.id
@@ -262,7 +207,7 @@ def test_a_difference_is_not_over_while_the_node_that_differed_is_absent() -> No
     assert not found.over
 
 
-def test_every_node_knows_who_differed() -> None:
+def test_every_node_reports_the_same_diverged_node() -> None:
     group = check_a_follower_is_found_and_rebuilt()
     found = [replica.status().divergence for replica in group.replicas.values()]
     assert len({(item.index, item.nodes) for item in found if item is not None}) == 1
@@ -299,11 +244,11 @@ def caller_repeats(group: Group, caller: Caller, leader: Replica) -> list[bytes]
     return answers
 
 
-def test_a_leader_whose_state_is_wrong_makes_way_and_is_rebuilt() -> None:
+def test_diverged_leader_steps_down_and_is_rebuilt() -> None:
     check_a_leader_is_found()
 
 
-def test_where_only_the_wrong_one_can_lead_the_log_goes_on_and_nobody_is_answered_wrongly() -> None:
+def test_diverged_node_with_the_only_complete_log_replicates_it_to_a_healthy_node() -> None:
     group = Group(digest_entries=1000)
     caller = Caller(group, group.elect())
     write(group, caller, 5)
@@ -331,7 +276,7 @@ def run(group: Group, replica: Replica, key: str) -> list[bytes]:
     return answers
 
 
-def test_of_five_two_may_be_wrong_and_a_healthy_one_leads() -> None:
+def test_two_diverged_nodes_of_five_are_rebuilt_under_a_healthy_leader() -> None:
     group = Group(digest_entries=1000, voters=(1, 2, 3, 4, 5))
     caller = Caller(group, group.elect())
     write(group, caller, 5)
@@ -350,7 +295,7 @@ def test_of_five_two_may_be_wrong_and_a_healthy_one_leads() -> None:
     assert {data_of(replica)["k0"] for replica in group.replicas.values()} == {0}
 
 
-def test_where_the_third_node_is_gone_the_wrong_one_is_rebuilt_all_the_same() -> None:
+def test_diverged_node_is_rebuilt_while_the_third_node_is_down() -> None:
     group = Group(digest_entries=1000)
     write(group, Caller(group, group.elect()), 5)
     wrong, third = group.followers()
@@ -364,7 +309,7 @@ def test_where_the_third_node_is_gone_the_wrong_one_is_rebuilt_all_the_same() ->
     assert data_of(wrong)["k0"] == 0
 
 
-def check_any_story(seed: int) -> None:
+def check_random_scenario(seed: int) -> None:
     """One node at a time may be wrong, while nodes die, are cut off and take snapshots.
 
     In the end all must be right.
@@ -406,15 +351,15 @@ def check_any_story(seed: int) -> None:
 
 
 @pytest.mark.parametrize("first", range(0, 60, 10))
-def test_any_story_ends_with_equal_and_right_states(first: int) -> None:
+def test_replicas_converge_after_random_corruption_crashes_and_partitions(first: int) -> None:
     for seed in range(first, first + 10):
-        check_any_story(seed)
+        check_random_scenario(seed)
 
 
 # --- restarts, snapshots ----------------------------------------------------------------------------------------------
 
 
-def test_a_node_that_is_restarted_amid_its_rebuilding_comes_up_right() -> None:
+def test_diverged_node_restarted_during_its_rebuild_recovers() -> None:
     group = Group(digest_entries=1000)
     write(group, Caller(group, group.elect()), 5)
     wrong = group.followers()[0].raft.id
@@ -428,7 +373,7 @@ def test_a_node_that_is_restarted_amid_its_rebuilding_comes_up_right() -> None:
     assert data_of(group[wrong])["k0"] == 0
 
 
-def test_a_node_that_replays_into_a_wrong_state_is_found_again() -> None:
+def test_node_that_diverges_again_on_replay_is_detected_and_rebuilt() -> None:
     group = Group(Dice, digest_entries=1000)
     caller = Caller(group, group.elect())
     caller.run(group.elect(), "keep", 1)
@@ -485,11 +430,11 @@ def check_a_wrong_snapshot_does_not_spread() -> None:
     assert all(data_of(replica)["k0"] == 0 for replica in group.replicas.values())
 
 
-def test_the_snapshot_of_a_wrong_state_does_not_spread() -> None:
+def test_snapshot_of_a_diverged_leader_does_not_reach_followers() -> None:
     check_a_wrong_snapshot_does_not_spread()
 
 
-def test_a_snapshot_is_recorded_after_the_verdict_and_the_log_kept_until_then() -> None:
+def test_log_is_compacted_only_after_the_snapshot_digest_is_verified() -> None:
     group = Group(digest_entries=1000, snapshot_trailing=0)
     write(group, Caller(group, group.elect()), 5)
     group.lose = lambda message: isinstance(message, StateDigest)
@@ -504,7 +449,7 @@ def test_a_snapshot_is_recorded_after_the_verdict_and_the_log_kept_until_then() 
     assert leader.status().first_index > 1
 
 
-def test_a_snapshot_takes_the_place_of_one_that_still_waits() -> None:
+def test_snapshot_for_rebuilding_a_peer_is_the_newest_one_not_an_older_unverified_one() -> None:
     """It is saved already, and its saver not asked yet, when a node wants the earlier one."""
     group = Group(digest_entries=1000)
     caller = Caller(group, group.elect())
@@ -524,7 +469,7 @@ def test_a_snapshot_takes_the_place_of_one_that_still_waits() -> None:
     group.snapshots[leader.raft.id].load(leader.recorded_snapshot)
 
 
-def test_without_a_verdict_the_log_is_cut_with_the_next_snapshot() -> None:
+def test_snapshot_with_an_unverified_digest_delays_log_compaction_only_until_the_next_one() -> None:
     group = Group(digest_entries=1000, snapshot_entries=20, snapshot_trailing=0)
     leader = group.elect()
     group.lose = lambda message: isinstance(message, StateDigest)
@@ -538,7 +483,7 @@ def test_without_a_verdict_the_log_is_cut_with_the_next_snapshot() -> None:
 # --- nobody knows who is right ----------------------------------------------------------------------------------------
 
 
-def test_three_different_states_are_reported_by_all_and_serving_goes_on() -> None:
+def test_divergence_without_a_majority_is_reported_but_halts_no_node() -> None:
     group = Group(digest_entries=1000)
     caller = Caller(group, group.elect())
     write(group, caller, 5)
@@ -554,7 +499,7 @@ def test_three_different_states_are_reported_by_all_and_serving_goes_on() -> Non
     write(group, caller, 5, "later")
 
 
-def test_of_two_that_are_wrong_alike_the_third_is_overruled() -> None:
+def test_correct_node_is_rebuilt_when_a_majority_shares_a_wrong_state() -> None:
     """The majority decides. That makes all replicas equal again, though not right."""
     group = Group(digest_entries=1000)
     write(group, Caller(group, group.elect()), 5)
@@ -564,7 +509,7 @@ def test_of_two_that_are_wrong_alike_the_third_is_overruled() -> None:
     assert {data_of(replica)["k0"] for replica in group.replicas.values()} == {"wrong"}
 
 
-def test_a_witness_takes_no_part_and_two_states_that_differ_are_both_suspected() -> None:
+def test_witness_cannot_break_the_tie_when_the_states_of_two_data_nodes_differ() -> None:
     group = Group(digest_entries=1000, witnesses=(3,), snapshot_entries=40)
     caller = Caller(group, group.elect())
     write(group, caller, 5)
@@ -596,7 +541,7 @@ def test_a_witness_takes_no_part_and_two_states_that_differ_are_both_suspected()
         ((1, 2, 3), {}, None, ()),
     ],
 )
-def test_a_majority_of_the_voters_decides(
+def test_nodes_whose_state_digest_differs_from_the_majority_are_suspected_of_divergence(
     voters: tuple[int, ...], digests: dict[int, bytes], agreed: bytes | None, suspects: tuple[int, ...]
 ) -> None:
     verdict = Verdict(1, voters, digests)
@@ -608,7 +553,7 @@ def test_a_majority_of_the_voters_decides(
 
 
 @pytest.mark.parametrize(("method", "args"), [("roll", (10**9,)), ("stamp", ()), ("address", ())])
-def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -> None:
+def test_log_replay_identifies_the_nondeterministic_command(method: str, args: tuple[Any, ...]) -> None:
     group = Group(Dice, digest_entries=1000)
     evidence: list[Evidence] = []
     for replica in group.replicas.values():
@@ -634,7 +579,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     assert f"{method}(" in str(leader.status().divergence)
 
 
-def test_where_replaying_gives_the_same_state_no_command_is_accused() -> None:
+def test_no_command_is_blamed_when_replay_is_deterministic() -> None:
     group = Group(digest_entries=1000)
     write(group, Caller(group, group.elect()), 5)
     wrong = group.followers()[0]

@@ -7,8 +7,8 @@ import pytest
 from rayraft.machine.marks import command
 from rayraft.replica import divergence_check
 from rayraft.replica.divergence_check import MAX_DIGEST_TIME_SHARE
-from tests.replica.support import Caller, Group
-from tests.replica.test_divergence import Dice, write
+from tests.replica.dice import Dice
+from tests.replica.support import Caller, Group, write
 
 OFTEN = 50_000  # what `Settings` has
 
@@ -19,14 +19,14 @@ def marks(group: Group) -> list[int]:
     return [entry.index for entry in log.entries(1, 1 << 30) if entry.is_digest_point]
 
 
-def test_a_young_group_compares_after_ten_entries_a_hundred_and_a_thousand() -> None:
+def test_new_group_compares_digests_after_10_100_and_1000_entries() -> None:
     group = Group(digest_entries=OFTEN, snapshot_entries=OFTEN)
     write(group, Caller(group, group.elect()), 1200)
     assert [len(str(index)) for index in marks(group)] == [2, 3, 4]
     assert all(str(index).startswith("1") for index in marks(group))
 
 
-def test_the_early_comparisons_end_where_the_usual_ones_begin() -> None:
+def test_state_digests_continue_at_the_regular_interval_after_the_first_early_check() -> None:
     group = Group(digest_entries=50, snapshot_entries=OFTEN)
     write(group, Caller(group, group.elect()), 200)
     first, *later = marks(group)
@@ -34,7 +34,7 @@ def test_the_early_comparisons_end_where_the_usual_ones_begin() -> None:
     assert len(later) >= 2
 
 
-def test_a_group_of_few_commands_learns_that_one_is_not_deterministic() -> None:
+def test_nondeterministic_command_is_detected_within_a_dozen_commands() -> None:
     class Desks(Dice):
         @command
         def take(self) -> None:
@@ -53,7 +53,7 @@ def soon(monkeypatch: pytest.MonkeyPatch) -> float:
     return 3.0
 
 
-def test_while_anything_changes_states_are_compared_by_time_and_an_idle_group_compares_nothing(soon: float) -> None:
+def test_periodic_digest_runs_only_if_the_state_has_changed(soon: float) -> None:
     group = Group(digest_entries=OFTEN)
     caller = Caller(group, group.elect())
     write(group, caller, 12)
@@ -69,7 +69,7 @@ def test_while_anything_changes_states_are_compared_by_time_and_an_idle_group_co
     assert len(marks(group)) == len(known) + 2
 
 
-def test_a_state_that_takes_long_is_compared_by_time_more_seldom(soon: float) -> None:
+def test_slow_digest_lengthens_the_periodic_check_interval(soon: float) -> None:
     group = Group(digest_entries=OFTEN)
     write(group, Caller(group, group.elect()), 12)
     group.rest(2 * soon)

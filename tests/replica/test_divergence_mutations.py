@@ -17,9 +17,9 @@ from rayraft.replica.health import HaltReason
 from rayraft.replica.reading import ReadHandler
 from rayraft.replica.replica import Replica
 from rayraft.replica.state_reader import InlineReader
-from tests.replica import test_digest_turns as turns
-from tests.replica import test_divergence as stories
-from tests.replica.test_prepared import check_the_leader_logs_no_mark
+from tests.replica import test_digest_stagger as turns
+from tests.replica import test_divergence as divergence_tests
+from tests.replica.test_fork_preparation import check_the_leader_logs_no_mark
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -212,25 +212,25 @@ def a_mark_does_not_wait_until_the_leader_is_prepared(patch: pytest.MonkeyPatch)
 
 
 CAUGHT_BY: list[tuple[Plant, Callable[[], Any]]] = [
-    (nothing_is_compared, stories.check_a_follower_is_found_and_rebuilt),
-    (any_two_that_agree_are_no_majority, stories.check_a_follower_is_found_and_rebuilt),
-    (it_goes_on_answering, stories.check_a_follower_is_found_and_rebuilt),
-    (it_goes_on_answering_what_takes_no_turn, stories.check_a_follower_is_found_and_rebuilt),
-    (it_goes_on_leading, stories.check_a_leader_is_found),
-    (it_is_never_rebuilt, stories.check_a_follower_is_found_and_rebuilt),
-    (it_is_rebuilt_without_the_log_behind_the_snapshot, stories.check_it_is_caught_up_in_steps),
-    (it_applies_to_its_wrong_state_what_the_snapshot_has, stories.check_a_follower_is_found_and_rebuilt),
-    (a_snapshot_is_recorded_unchecked, stories.check_a_wrong_snapshot_does_not_spread),
+    (nothing_is_compared, divergence_tests.check_a_follower_is_found_and_rebuilt),
+    (any_two_that_agree_are_no_majority, divergence_tests.check_a_follower_is_found_and_rebuilt),
+    (it_goes_on_answering, divergence_tests.check_a_follower_is_found_and_rebuilt),
+    (it_goes_on_answering_what_takes_no_turn, divergence_tests.check_a_follower_is_found_and_rebuilt),
+    (it_goes_on_leading, divergence_tests.check_a_leader_is_found),
+    (it_is_never_rebuilt, divergence_tests.check_a_follower_is_found_and_rebuilt),
+    (it_is_rebuilt_without_the_log_behind_the_snapshot, divergence_tests.check_it_is_caught_up_in_steps),
+    (it_applies_to_its_wrong_state_what_the_snapshot_has, divergence_tests.check_a_follower_is_found_and_rebuilt),
+    (a_snapshot_is_recorded_unchecked, divergence_tests.check_a_wrong_snapshot_does_not_spread),
     (
         any_snapshot_will_do_for_a_rebuilding,
-        stories.test_a_node_that_replays_into_a_wrong_state_is_found_again,
+        divergence_tests.test_node_that_diverges_again_on_replay_is_detected_and_rebuilt,
     ),
-    (digests_are_told_once, stories.test_digests_that_are_lost_are_told_again),
+    (digests_are_told_once, divergence_tests.test_lost_digest_reports_are_resent),
     (
         the_log_is_never_cut_without_a_verdict,
-        stories.test_without_a_verdict_the_log_is_cut_with_the_next_snapshot,
+        divergence_tests.test_snapshot_with_an_unverified_digest_delays_log_compaction_only_until_the_next_one,
     ),
-    (an_old_judgement_outlives_the_state, stories.check_a_follower_is_found_and_rebuilt),
+    (an_old_judgement_outlives_the_state, divergence_tests.check_a_follower_is_found_and_rebuilt),
     (all_at_once, turns.check_turns),
     (all_followers_at_once, turns.check_turns),
     (the_state_changes_meanwhile, turns.check_commits_go_on),
@@ -241,22 +241,26 @@ CAUGHT_BY: list[tuple[Plant, Callable[[], Any]]] = [
 ]
 
 
-@pytest.mark.parametrize(("plant", "story"), CAUGHT_BY, ids=[plant.__name__ for plant, _ in CAUGHT_BY])
-def test_is_caught(plant: Plant, story: Callable[[], Any], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("plant", "scenario"), CAUGHT_BY, ids=[plant.__name__ for plant, _ in CAUGHT_BY])
+def test_divergence_tests_catch_each_planted_bug(
+    plant: Plant, scenario: Callable[[], Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        story()
+        scenario()
 
 
 def any_seed() -> None:
     for seed in range(300, 340):
-        stories.check_simulated(seed)
+        divergence_tests.check_simulated(seed)
 
 
 @pytest.mark.parametrize(
     "plant", [the_digest_is_of_a_later_state, the_state_changes_meanwhile, what_is_behind_a_mark_comes_with_it]
 )
-def test_a_digest_of_a_later_state_is_caught_by_the_simulator(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_catches_a_planted_bug_that_hashes_the_state_at_a_later_log_index(
+    plant: Plant, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError, match="differ"):
         any_seed()

@@ -7,7 +7,7 @@ import pytest
 from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, LatencyHistogram, ReplicaLatencies
 
 
-def test_a_duration_is_in_the_first_bucket_that_holds_it() -> None:
+def test_histogram_counts_a_duration_in_the_first_bucket_that_fits() -> None:
     durations = LatencyHistogram()
     for seconds in (0.0, BUCKET_BOUNDS_SECONDS[0], BUCKET_BOUNDS_SECONDS[0] + 1e-9, BUCKET_BOUNDS_SECONDS[-1] + 1):
         durations.add(seconds, 2)
@@ -15,7 +15,7 @@ def test_a_duration_is_in_the_first_bucket_that_holds_it() -> None:
     assert durations.sum == pytest.approx(2 * (2 * BUCKET_BOUNDS_SECONDS[0] + BUCKET_BOUNDS_SECONDS[-1] + 1))
 
 
-def test_a_commit_lasts_until_its_last_entry_is_applied() -> None:
+def test_commit_latency_is_measured_until_the_last_entry_is_applied() -> None:
     now = 0.0
     timing = ReplicaLatencies(lambda: now)
     timing.in_flight_proposals.append((5, now, 3))

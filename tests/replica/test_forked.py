@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.replica import forked
-from tests.storage.helpers import join_threads
+from tests.storage.support import join_threads
 
 SECONDS = 30.0
 
@@ -104,33 +104,33 @@ def check_that_a_copy_holds_no_connection(directory: Path) -> None:
         theirs.close()
 
 
-def test_a_copy_ends_with_its_node() -> None:
+def test_forked_child_exits_when_its_parent_is_killed() -> None:
     check_that_a_copy_ends_with_its_node()
 
 
-def test_a_copy_holds_no_connection(tmp_path: Path) -> None:
+def test_forked_child_closes_inherited_sockets(tmp_path: Path) -> None:
     check_that_a_copy_holds_no_connection(tmp_path)
 
 
-def test_a_copy_that_keeps_what_was_open_is_caught(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_planted_descriptor_leak_in_a_forked_child_is_caught(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(forked, "_close_descriptors_except", lambda kept: None)
     with pytest.raises(AssertionError, match="keeps the connection up"):
         check_that_a_copy_holds_no_connection(tmp_path)
 
 
-def test_the_standard_streams_stay_open() -> None:
+def test_forked_child_keeps_the_standard_streams_open() -> None:
     copy = forked.fork(lambda: str(len([os.fstat(number) for number in (0, 1, 2)])).encode())
     assert outcome(copy) == b"3"
     copy.kill()
 
 
-def test_a_result_of_nothing_is_one() -> None:
+def test_forked_child_can_return_an_empty_result() -> None:
     copy = forked.fork(bytes)
     assert outcome(copy) == b""
     copy.kill()
 
 
-def test_a_copy_whose_pipe_another_process_has_inherited_is_noticed_when_it_ends() -> None:
+def test_child_exit_is_detected_while_another_process_holds_its_pipe() -> None:
     pipe, pipe_end = os.pipe()
     os.set_blocking(pipe, False)
     ended = subprocess.Popen(["true"])
@@ -153,7 +153,7 @@ def by_handle(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
-def test_a_copy_that_nobody_can_wait_for_gives_its_result() -> None:
+def test_child_result_is_returned_when_sigchld_is_ignored() -> None:
     copy = forked.fork(lambda: b"done")
     assert ends(copy.pid)
     assert copy.result() == b"done"
@@ -162,7 +162,7 @@ def test_a_copy_that_nobody_can_wait_for_gives_its_result() -> None:
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
-def test_a_copy_that_nobody_can_wait_for_is_ended() -> None:
+def test_child_can_be_killed_when_sigchld_is_ignored() -> None:
     copy = forked.fork(hang)
     assert copy.result() is None
     copy.kill()
@@ -172,7 +172,7 @@ def test_a_copy_that_nobody_can_wait_for_is_ended() -> None:
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
-def test_a_copy_that_nobody_can_wait_for_is_not_mistaken_for_one_that_is_done_when_it_was_killed() -> None:
+def test_killed_child_raises_child_failed_when_sigchld_is_ignored() -> None:
     copy = forked.fork(hang)
     os.kill(copy.pid, signal.SIGKILL)
     with pytest.raises(forked.ChildFailed):
@@ -182,7 +182,7 @@ def test_a_copy_that_nobody_can_wait_for_is_not_mistaken_for_one_that_is_done_wh
 
 @pytest.mark.usefixtures("unreaped")
 @pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="a process has no handle on this system")
-def test_whoever_has_the_number_of_a_copy_now_is_not_killed() -> None:
+def test_kill_spares_an_unrelated_process_that_reused_the_child_pid() -> None:
     copy = forked.fork(bytes)
     assert ends(copy.pid)
     with subprocess.Popen(["sleep", "600"]) as other:

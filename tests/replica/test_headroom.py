@@ -15,13 +15,13 @@ def container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Container:
     return Container(tmp_path, monkeypatch)
 
 
-def test_the_page_cache_does_not_count_but_shared_memory_does(container: Container) -> None:
+def test_memory_usage_excludes_the_page_cache_but_includes_shared_memory(container: Container) -> None:
     container.write("cgroup/memory.current", 15 * GB)
     container.write("cgroup/memory.stat", f"file {9 * GB}\nshmem {GB}\ninactive_file {5 * GB}\nactive_file {3 * GB}")
     assert usage() == MemoryUsage(7 * GB, 16 * GB)
 
 
-def test_the_tightest_of_nested_cgroups_counts(container: Container) -> None:
+def test_memory_usage_comes_from_the_tightest_nested_cgroup(container: Container) -> None:
     container.write("proc/self/cgroup", "0::/pod/ray")
     for name, limit, used in (("pod/ray", 4 * GB, GB), ("pod", 8 * GB, 7 * GB)):
         container.write(f"cgroup/{name}/memory.max", limit)
@@ -33,7 +33,7 @@ def test_the_tightest_of_nested_cgroups_counts(container: Container) -> None:
 
 
 @pytest.mark.parametrize("visible", ["docker/abc/", ""])
-def test_cgroup_v1_is_found_also_at_the_root_of_its_mount(container: Container, visible: str) -> None:
+def test_cgroup_v1_limits_are_read_from_the_nested_path_or_the_mount_root(container: Container, visible: str) -> None:
     container.write("proc/self/cgroup", "4:cpu,memory:/docker/abc\n0::/")
     container.write(f"cgroup/memory/{visible}memory.limit_in_bytes", 2**63 - 4096)
     container.write(f"cgroup/memory/{visible}memory.usage_in_bytes", 3 * GB)
@@ -45,19 +45,21 @@ def test_cgroup_v1_is_found_also_at_the_root_of_its_mount(container: Container, 
     assert oom_kills() == 3
 
 
-def test_a_full_machine_counts_although_the_container_has_room(container: Container) -> None:
+def test_host_memory_is_the_limit_when_tighter_than_the_container(container: Container) -> None:
     container.write("proc/meminfo", f"MemTotal: {64 << 20} kB\nMemAvailable: {1 << 20} kB")
     assert usage() == MemoryUsage(63 * GB, 64 * GB)
     assert headroom() < 0
 
 
-def test_a_system_that_reports_nothing_has_no_limit(container: Container) -> None:
+def test_available_memory_counts_as_unlimited_when_the_system_reports_no_limit(container: Container) -> None:
     container.write("proc/meminfo", "")
     container.write("cgroup/memory.max", "max")
     assert headroom() == UNLIMITED_BYTES
 
 
-def test_the_threshold_follows_the_settings_of_ray(container: Container, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oom_kill_threshold_follows_the_ray_environment_variables(
+    container: Container, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert MemoryUsage(0, 1000).ray_kill_threshold == 950
     monkeypatch.setenv("RAY_memory_usage_threshold", "0.5")
     assert MemoryUsage(0, 1000).ray_kill_threshold == 500

@@ -23,8 +23,8 @@ from rayraft.replica.administration import (
     TryAgain,
 )
 from rayraft.replica.repair_decision import Goal, RepairStep, RepairVerdict
+from tests.replica.fragile import POISON, FragileGroup, Mended, poisoned, retry
 from tests.replica.support import Caller, is_transfer, result_of
-from tests.replica.test_stuck import POISON, FragileGroup, Mended, poisoned, retry
 
 
 def held(**settings: Any) -> tuple[FragileGroup, CommitRepair]:
@@ -51,7 +51,7 @@ def wait_for_state(group: FragileGroup, expected: dict[str, int]) -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_held_node_that_misses_the_skip_does_not_apply_the_command_on_retry(restarts: bool) -> None:
+def test_node_that_missed_the_decision_to_skip_a_poison_command_never_applies_it(restarts: bool) -> None:
     group, request = held()
     node = follower_of(group)
     group.cut = {node}
@@ -67,10 +67,12 @@ def test_a_held_node_that_misses_the_skip_does_not_apply_the_command_on_retry(re
     assert not group[node].counters.rebuilt
 
 
-def test_a_node_that_forgets_its_hold_on_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catches_planted_bug_where_a_restart_unblocks_a_poison_command(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(RaftLog, "_load_holds", lambda self: None)
     with pytest.raises(AssertionError):
-        test_a_held_node_that_misses_the_skip_does_not_apply_the_command_on_retry(restarts=True)
+        test_node_that_missed_the_decision_to_skip_a_poison_command_never_applies_it(restarts=True)
 
 
 def release(group: FragileGroup, request: CommitRepair) -> None:
@@ -96,7 +98,9 @@ def commit_another_repair(group: FragileGroup, request: CommitRepair) -> None:
 
 
 @pytest.mark.parametrize("event", [release, change_leader, change_members, hold_again, commit_another_repair])
-def test_a_late_repair_is_refused_and_a_new_one_succeeds(event: Callable[[FragileGroup, CommitRepair], None]) -> None:
+def test_skipping_a_poison_command_is_rejected_if_the_hold_placed_on_it_is_outdated(
+    event: Callable[[FragileGroup, CommitRepair], None],
+) -> None:
     group, request = held()
     event(group, request)
     assert group.order(request) is Status.REFUSED
@@ -105,7 +109,7 @@ def test_a_late_repair_is_refused_and_a_new_one_succeeds(event: Callable[[Fragil
 
 
 @pytest.mark.parametrize("successor", ["skip", "upgrade", "retry"])
-def test_an_abandoned_hold_does_not_block_the_next_operator(successor: str) -> None:
+def test_abandoned_repair_of_a_poison_command_does_not_block_a_later_repair_or_retry(successor: str) -> None:
     group, request = held()
     for follower in group.followers():
         restart_with_fixed_library(group, follower.raft.id)
@@ -120,7 +124,7 @@ def test_an_abandoned_hold_does_not_block_the_next_operator(successor: str) -> N
 
 
 @pytest.mark.parametrize("upgrade", [False, True])
-def test_a_command_that_a_node_applied_before_the_hold_is_not_repaired(upgrade: bool) -> None:
+def test_poison_command_is_not_repaired_once_any_node_has_applied_it(upgrade: bool) -> None:
     group = FragileGroup()
     _, index = poisoned(group)
     group.until(group.leader)
@@ -140,7 +144,7 @@ def test_a_command_that_a_node_applied_before_the_hold_is_not_repaired(upgrade: 
     wait_for_state(group, {"a": 1, POISON: 2})
 
 
-def test_a_node_that_has_not_stored_the_hold_has_not_answered() -> None:
+def test_skipping_a_poison_command_waits_until_every_node_has_put_it_on_hold() -> None:
     group = FragileGroup()
     _, index = poisoned(group)
     group.until(group.leader)
@@ -152,7 +156,7 @@ def test_a_node_that_has_not_stored_the_hold_has_not_answered() -> None:
     assert group.decide(Goal(Repair(index, skipped=(0, 0)))) == RepairStep(RepairVerdict.UNANSWERED, [node])
 
 
-def test_a_node_that_was_removed_after_it_acknowledged_the_command_counts_as_absent() -> None:
+def test_skipping_a_poison_command_needs_an_override_if_a_removed_node_acknowledged_it() -> None:
     group = FragileGroup(2)
     caller = Caller(group, group.elect())
     group.order(TransferLeadership(2))
@@ -170,7 +174,7 @@ def test_a_node_that_was_removed_after_it_acknowledged_the_command_counts_as_abs
     wait_for_state(group, {})
 
 
-def test_a_witness_is_not_asked() -> None:
+def test_poison_command_can_be_skipped_while_the_witness_is_down() -> None:
     group = FragileGroup(witnesses=(3,))
     Caller(group, group.elect()).submit(group.elect(), "put", POISON, 2)
     group.until(lambda: group[1].stuck and group[2].stuck)
@@ -179,7 +183,7 @@ def test_a_witness_is_not_asked() -> None:
     wait_for_state(group, {})
 
 
-def test_a_repair_without_a_matching_hold_is_refused() -> None:
+def test_repair_of_a_poison_command_is_rejected_unless_that_command_was_first_put_on_hold() -> None:
     group, request = held()
     assert group.order(RepairEntry(request.repair)) is Status.REFUSED
     assert group.order(CommitRepair(request.hold_index, Repair(request.repair.index - 1))) is Status.REFUSED

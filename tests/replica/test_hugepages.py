@@ -24,9 +24,9 @@ from rayraft.replica.hugepages import (
     Region,
     collapse_memory,
 )
+from tests.support import until
 
 SIZE = 16 * HUGE_PAGE_BYTES
-SECONDS = 60.0
 REGIONS = hugepages._anonymous_memory_regions
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
@@ -88,13 +88,6 @@ def a_copy() -> Iterator[int]:
         until(lambda: not forked.has_live_child())
 
 
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
-
-
 def check_what_is_in_use_is_gathered() -> None:
     memory = Memory(1)
     before = memory.count("AnonHugePages")
@@ -105,11 +98,11 @@ def check_what_is_in_use_is_gathered() -> None:
     assert bytes(memory.map[:: mmap.PAGESIZE]) == b"\1" * (SIZE // mmap.PAGESIZE)
 
 
-def test_what_is_in_use_is_gathered_and_keeps_its_content() -> None:
+def test_used_memory_is_collapsed_into_huge_pages_with_content_intact() -> None:
     check_what_is_in_use_is_gathered()
 
 
-def test_it_is_done_again_after_a_copy_was_made() -> None:
+def test_memory_is_collapsed_into_huge_pages_again_after_a_fork() -> None:
     large = HugePageCollapser()
     until(large.prepare)
     assert large.prepare()
@@ -128,7 +121,7 @@ def check_no_memory_is_taken() -> None:
     assert memory.count("Rss") - before < HUGE_PAGE_BYTES
 
 
-def test_a_few_unused_pages_do_not_matter() -> None:
+def test_memory_with_a_few_unused_pages_is_still_collapsed() -> None:
     memory = Memory(1)
     for page in range(0, SIZE, HUGE_PAGE_BYTES // 16):  # a part that is no longer used
         memory.map.madvise(mmap.MADV_DONTNEED, page, mmap.PAGESIZE)
@@ -137,7 +130,7 @@ def test_a_few_unused_pages_do_not_matter() -> None:
     assert memory.count("AnonHugePages") - before >= SIZE - 2 * HUGE_PAGE_BYTES
 
 
-def test_memory_that_is_half_in_use_is_left_alone() -> None:
+def test_collapsing_half_used_memory_does_not_increase_rss() -> None:
     check_no_memory_is_taken()
 
 
@@ -151,18 +144,18 @@ def check_it_stays_shared() -> None:
     assert memory.count("AnonHugePages") > before
 
 
-def test_nothing_is_gathered_beside_a_copy() -> None:
+def test_memory_is_not_collapsed_while_a_forked_child_is_alive() -> None:
     check_it_stays_shared()
 
 
-def test_a_copy_that_stands_still_is_one() -> None:
+def test_child_process_suspended_by_sigstop_counts_as_alive() -> None:
     with a_copy() as copy:
         assert forked.has_live_child()
         os.kill(copy, signal.SIGSTOP)
         assert forked.has_live_child()
 
 
-def test_a_copy_that_ended_is_none_whoever_has_its_number_now() -> None:
+def test_exited_child_or_reused_pid_does_not_count_as_a_live_child() -> None:
     end = subprocess.Popen(["true"])
     assert end.wait() == 0
     with a_copy() as copy:
@@ -172,7 +165,9 @@ def test_a_copy_that_ended_is_none_whoever_has_its_number_now() -> None:
         until(lambda: not forked.has_live_child())
 
 
-def test_nobody_who_asks_later_is_told_that_it_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_preparation_collapses_memory_into_huge_pages_again_after_an_interval(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     large = HugePageCollapser()
     until(large.prepare)
     monkeypatch.setattr(hugepages, "RECOLLAPSE_AFTER_SECONDS", 0.0)
@@ -180,7 +175,9 @@ def test_nobody_who_asks_later_is_told_that_it_is_done(monkeypatch: pytest.Monke
     until(lambda: large._thread is not None and not large._thread.is_alive())
 
 
-def test_without_a_thread_to_be_had_it_goes_on_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_is_not_delayed_if_the_thread_that_collapses_huge_pages_cannot_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def start(self: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -198,11 +195,13 @@ def check_what_was_only_read_is_left_alone() -> None:
     assert memory.count("Rss") - before < HUGE_PAGE_BYTES
 
 
-def test_what_was_read_and_never_written_takes_no_memory() -> None:
+def test_collapsing_never_written_memory_does_not_increase_rss() -> None:
     check_what_was_only_read_is_left_alone()
 
 
-def test_where_large_pages_are_forbidden_nothing_is_gathered(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_nothing_is_collapsed_when_transparent_huge_pages_are_disabled(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     setting = tmp_path / "enabled"
     setting.write_text("always madvise [never]\n")
     monkeypatch.setattr(hugepages, "THP_SETTING_FILE", setting)
@@ -212,7 +211,9 @@ def test_where_large_pages_are_forbidden_nothing_is_gathered(monkeypatch: pytest
     assert not asked
 
 
-def test_what_the_kernel_refuses_does_not_end_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_failures_to_collapse_huge_pages_skip_only_the_current_memory_region(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     first, second, asked = Region(0, 40 * HUGE_PAGE_BYTES, 0), Region(50 * HUGE_PAGE_BYTES, 52 * HUGE_PAGE_BYTES, 0), []
 
     def collapse(page: int) -> bool:
@@ -256,7 +257,7 @@ def copies_are_not_looked_for(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("plant", "story"),
+    ("plant", "scenario"),
     [
         (what_was_read_counts, check_what_was_only_read_is_left_alone),
         (everything_is_gathered, check_no_memory_is_taken),
@@ -264,9 +265,9 @@ def copies_are_not_looked_for(patch: pytest.MonkeyPatch) -> None:
         (copies_are_not_looked_for, check_it_stays_shared),
     ],
 )
-def test_is_caught(
-    plant: Callable[[pytest.MonkeyPatch], None], story: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+def test_huge_page_checks_catch_each_planted_bug(
+    plant: Callable[[pytest.MonkeyPatch], None], scenario: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        story()
+        scenario()

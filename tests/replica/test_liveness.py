@@ -65,7 +65,7 @@ def run(seed: int) -> int:
     return given_up
 
 
-def test_nobody_is_given_up_who_trusts_that_he_is_not() -> None:
+def test_process_is_never_declared_dead_before_its_lease_expires() -> None:
     assert sum(run(seed) for seed in range(RUNS)) > RUNS
 
 
@@ -79,7 +79,9 @@ def vouch_after_the_end_of_the_term(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("plant", [trust_for_too_long, vouch_after_the_end_of_the_term])
-def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_simulation_catches_each_planted_bug(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError, match="trusts until"):
         [run(seed) for seed in range(RUNS)]
@@ -93,7 +95,7 @@ def led(*, until: float) -> Liveness:
     return found
 
 
-def test_a_leader_that_stood_still_gives_nobody_up_for_that() -> None:
+def test_leader_pause_does_not_count_toward_the_keepalive_timeout() -> None:
     found = led(until=50)
     found.tick(1, 5000.0)
     found.declare_dead([ME])
@@ -101,7 +103,7 @@ def test_a_leader_that_stood_still_gives_nobody_up_for_that() -> None:
     assert found.seconds_since_keepalive(ME) < SILENCE
 
 
-def test_a_leader_counts_from_the_beginning_of_its_term() -> None:
+def test_keepalive_timeout_restarts_in_a_new_term() -> None:
     """Meanwhile the process may have talked to another one."""
     found = led(until=89)
     found.tick(3, 90.0)
@@ -109,7 +111,7 @@ def test_a_leader_counts_from_the_beginning_of_its_term() -> None:
     assert not found.dead_processes
 
 
-def test_who_was_given_up_is_trusted_only_when_its_end_is_done() -> None:
+def test_client_process_declared_dead_gets_no_new_lease_until_it_has_been_cleaned_up() -> None:
     found = led(until=100)
     found.declare_dead([ME])
     found.record_keepalive(ME, awaited=True, polling=True)
@@ -118,7 +120,7 @@ def test_who_was_given_up_is_trusted_only_when_its_end_is_done() -> None:
     assert found.lease_seconds(ME, 0.0) > 0
 
 
-def test_only_those_who_have_ended_are_over_in_the_next_term() -> None:
+def test_new_term_keeps_exited_processes_marked_dead_but_not_those_that_only_timed_out() -> None:
     found = led(until=100)
     found.record_exits(["dead"])
     found.declare_dead([ME])
@@ -126,7 +128,7 @@ def test_only_those_who_have_ended_are_over_in_the_next_term() -> None:
     assert [*found.dead_processes] == ["dead"]
 
 
-def test_a_thousand_processes_and_more_are_remembered_as_long_as_they_matter() -> None:
+def test_list_of_dead_client_processes_is_capped_in_size() -> None:
     found = led(until=100)
     for number in range(20_000):
         found.record_keepalive(str(number), awaited=True, polling=True)
@@ -135,7 +137,7 @@ def test_a_thousand_processes_and_more_are_remembered_as_long_as_they_matter() -
     assert len(found.dead_processes) == liveness.MAX_DEAD_PROCESSES
 
 
-def test_who_does_not_ask_as_usual_is_looked_for_though_it_is_connected() -> None:
+def test_keepalive_becomes_overdue_only_for_a_polling_process() -> None:
     found = led(until=10)
     found.record_keepalive("asks", awaited=True, polling=False)
     found.record_keepalive("asks", awaited=True, polling=True)

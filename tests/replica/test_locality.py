@@ -127,24 +127,28 @@ def _read(world: World, key: str) -> list[bytes]:
         pytest.param(partial(World, delays={"bz": 0.001}), {"z": 10}, 2, id="near a node, in another zone"),
     ],
 )
-def test_which_node_leads(world: type[World], callers: dict[str, int], leader: NodeId) -> None:
+def test_leadership_moves_only_to_a_node_clearly_faster_for_most_callers(
+    world: type[World], callers: dict[str, int], leader: NodeId
+) -> None:
     assert world().run(SETTLING_SECONDS, **callers) == leader
 
 
 @pytest.mark.parametrize(("delay", "caller"), [(0.0002, "c"), (0.005, "a")], ids=["no delay", "beside the leader"])
-def test_near_callers_cause_no_survey(delay: float, caller: str) -> None:
+def test_leader_does_not_ask_clients_for_their_latencies_when_they_are_already_nearby(
+    delay: float, caller: str
+) -> None:
     world = World(delay=delay)
     assert world.run(30, **{caller: 100}) == 1
     assert world.survey_requests == 0
 
 
-def test_a_survey_asks_a_bounded_number_of_callers() -> None:
+def test_leader_asks_only_a_bounded_number_of_clients_for_their_latencies() -> None:
     world = World()
     world.run(3, **{f"c{n}": 1 for n in range(1000)})
     assert 0 < world.survey_requests <= 2 * (locality.MAX_SURVEYED_CALLERS + 2)
 
 
-def test_bursts_and_background_traffic_move_nothing() -> None:
+def test_bursts_and_background_traffic_do_not_move_leadership() -> None:
     world = World()
     for _ in range(10):
         world.run(1.5, c=1000)
@@ -155,13 +159,13 @@ def test_bursts_and_background_traffic_move_nothing() -> None:
     assert not world.moves
 
 
-def test_clients_that_do_not_answer_the_survey_move_nothing() -> None:
+def test_clients_that_ignore_the_latency_survey_do_not_move_leadership() -> None:
     world = World()
     world.old_clients.add("c")
     assert world.run(30, c=10) == 1
 
 
-def test_preferred_leaders_are_obeyed() -> None:
+def test_leadership_does_not_move_toward_clients_when_a_preferred_leader_is_configured() -> None:
     world = World()
     world.group[1].raft.propose_preferred_leaders([1])
     assert world.run(30, c=10) == 1
@@ -171,14 +175,14 @@ def test_preferred_leaders_are_obeyed() -> None:
 
 
 @pytest.mark.parametrize("node", [1, 3], ids=["leader", "target"])
-def test_it_can_be_switched_off(node: NodeId) -> None:
+def test_leadership_does_not_move_toward_clients_if_the_leader_or_the_target_opts_out(node: NodeId) -> None:
     world = World()
     world.start(node, is_enabled=False)
     assert world.run(30, c=10) == 1
 
 
 @pytest.mark.parametrize("fault", ["partitioned", "halted"])
-def test_an_unhealthy_node_is_not_chosen(fault: str) -> None:
+def test_leadership_does_not_move_to_an_unhealthy_node(fault: str) -> None:
     world = World()
     if fault == "partitioned":
         world.group.cut = {3}
@@ -188,7 +192,7 @@ def test_an_unhealthy_node_is_not_chosen(fault: str) -> None:
     assert not world.moves
 
 
-def test_a_follower_that_is_down_does_not_count_toward_a_quorum() -> None:
+def test_leader_placement_ignores_an_unreachable_follower() -> None:
     """Node 3 is near its quorum only while node 2 is up. Node 4 is the next best."""
     delays = dict.fromkeys(("bc", "cd", "ad", "ae"), 0.001)
     assert World("abcde", 0.04, delays).run(SETTLING_SECONDS, c=10) == 3
@@ -197,7 +201,7 @@ def test_a_follower_that_is_down_does_not_count_toward_a_quorum() -> None:
     assert world.run(30, c=10) == 4
 
 
-def test_callers_that_take_turns_do_not_make_leadership_flap() -> None:
+def test_alternating_caller_zones_do_not_make_leadership_flap() -> None:
     world = World()
     for zone in itertools.islice(itertools.cycle("bca"), 120):  # half an hour
         world.run(15, **{zone: 10})
@@ -207,7 +211,7 @@ def test_callers_that_take_turns_do_not_make_leadership_flap() -> None:
     assert len([at for at in times if at > 1200]) <= 3
 
 
-def test_a_node_that_keeps_handing_leadership_away_gets_it_ever_less_often() -> None:
+def test_delay_between_leadership_moves_doubles_when_the_target_keeps_handing_it_back() -> None:
     """The watchdog does that for a slow disk, and the supervisor for a draining machine."""
     world = World()
     while world.group.now < 1000:
@@ -217,21 +221,21 @@ def test_a_node_that_keeps_handing_leadership_away_gets_it_ever_less_often() -> 
     assert [gap // locality.MIN_COOLDOWN_SECONDS for gap in gaps] == [1, 2, 4, 8]
 
 
-def test_an_operators_transfer_holds_for_the_cooldown() -> None:
+def test_automatic_leader_placement_waits_before_overriding_a_manual_leadership_transfer() -> None:
     world = World()
     world.group[1].raft.transfer_leadership(2)
     assert world.run(locality.MIN_COOLDOWN_SECONDS, c=10) == 2
     assert world.run(SETTLING_SECONDS, c=10) == 3
 
 
-def test_a_failed_transfer_is_retried_with_backoff() -> None:
+def test_failed_leadership_transfer_toward_clients_is_retried_with_backoff() -> None:
     world = World()
     world.group.lose = lambda message: isinstance(message, TimeoutNow)
     assert world.run(150, c=10) == 1
     assert len(world.moves) == 2
 
 
-def test_the_cooldown_resets_after_a_quiet_period() -> None:
+def test_delay_between_leadership_moves_resets_after_a_quiet_period() -> None:
     world = World()
     assert [world.run(150, **{zone: 10}) for zone in "cac"] == [3, 1, 3]
     world.run(2 * locality.MAX_COOLDOWN_SECONDS - 700)
@@ -244,7 +248,7 @@ POINTS = st.tuples(st.integers(0, 20), st.integers(0, 20))
 @given(
     st.sampled_from([3, 5, 7]).flatmap(lambda n: st.lists(POINTS, min_size=n, max_size=n)), st.lists(POINTS, min_size=1)
 )
-def test_a_steady_workload_never_returns_to_an_earlier_leader(voters: list, callers: list) -> None:
+def test_leadership_never_moves_back_to_an_earlier_leader_under_a_steady_workload(voters: list, callers: list) -> None:
     def round_trips(point: tuple[int, int]) -> RoundTrips:
         return {node: (abs(x - point[0]) + abs(y - point[1])) / 1e3 for node, (x, y) in enumerate(voters, 1)}
 
@@ -255,7 +259,7 @@ def test_a_steady_workload_never_returns_to_an_earlier_leader(voters: list, call
         leaders.append(move.target)
 
 
-def test_a_move_that_hurts_the_other_callers_more_is_refused() -> None:
+def test_leader_move_is_rejected_if_it_raises_the_average_latency() -> None:
     nodes = {1: {2: 0.001, 3: 0.1}, 2: {1: 0.001, 3: 0.1}}
     most, rest = Caller(0.7, {1: 0.001, 2: 0.0}), Caller(0.3, {1: 0.0, 2: 0.01})
     assert choose_move(1, (1, 2, 3), nodes, [most]) is not None

@@ -41,7 +41,7 @@ def log_time(leader: Replica) -> float:
     return leader.log_time.read(leader.clock()) / 1000
 
 
-def test_it_begins_with_the_time_of_day_and_goes_on_by_the_clock_of_the_leader() -> None:
+def test_replicated_clock_starts_at_wall_time_and_advances_with_the_leaders_clock() -> None:
     group = Group(Lodgings)
     leader = group.elect()
     begin = log_time(leader)
@@ -50,7 +50,7 @@ def test_it_begins_with_the_time_of_day_and_goes_on_by_the_clock_of_the_leader()
     assert log_time(leader) - begin == pytest.approx(20.0, abs=0.1)
 
 
-def test_a_time_to_live_goes_on_over_changes_of_the_leader() -> None:
+def test_ttl_expires_on_time_across_leader_changes() -> None:
     """Whether the next leader was there all the time, or was started since."""
     group = Group(Lodgings)
     caller = Caller(group, group.elect())
@@ -67,7 +67,7 @@ def test_a_time_to_live_goes_on_over_changes_of_the_leader() -> None:
     assert 100 <= group.now - begin <= 101
 
 
-def test_after_a_restart_of_all_nodes_it_goes_on_from_the_newest_time_in_the_log() -> None:
+def test_replicated_clock_resumes_from_its_last_logged_value_after_all_nodes_restart() -> None:
     """What is to end has the time written every `KEPT_SECONDS`, so no more than that is lost."""
     group = Group(Lodgings)
     caller = Caller(group, group.elect())
@@ -85,7 +85,7 @@ def test_after_a_restart_of_all_nodes_it_goes_on_from_the_newest_time_in_the_log
 
 
 @pytest.mark.parametrize("wrong_by", [DAY, -DAY])
-def test_a_leader_whose_clock_is_a_day_off_ends_no_session(wrong_by: float) -> None:
+def test_leader_with_a_wall_clock_off_by_a_day_expires_no_session(wrong_by: float) -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -103,7 +103,7 @@ def test_a_leader_whose_clock_is_a_day_off_ends_no_session(wrong_by: float) -> N
     assert successor.machine.time - begin == pytest.approx((group.now - begun) * 1000, abs=200)
 
 
-def test_a_time_that_goes_back_in_an_older_log_is_ignored() -> None:
+def test_log_time_never_moves_backwards() -> None:
     """Leaders of versions before commit 0a54061 wrote their time of day."""
     table = SessionTable()
     table.advance_time(10_000)

@@ -93,7 +93,7 @@ def write(group: Group, count: int) -> Caller:
     return caller
 
 
-def test_states_are_compared_and_saved_without_a_fork() -> None:
+def test_digests_and_snapshots_work_without_memory_to_fork() -> None:
     forks, group = forked.fork_count(), Cramped(Tally, digest_entries=5, snapshot_entries=10)
     write(group, 25)
     group.until(lambda: all(each.status().checked and each.status().snapshot for each in group.replicas.values()))
@@ -104,7 +104,7 @@ def test_states_are_compared_and_saved_without_a_fork() -> None:
     group.until(group.all_equal)
 
 
-def test_a_paused_leader_keeps_its_term_and_commits_but_leaves_the_state_alone() -> None:
+def test_leader_paused_for_a_snapshot_keeps_committing_but_applies_nothing() -> None:
     group = Cramped(Tally)
     caller, leader = write(group, 3), group.elect()
     term, index = leader.raft.term, leader.raft.log.applied
@@ -124,7 +124,7 @@ def test_a_paused_leader_keeps_its_term_and_commits_but_leaves_the_state_alone()
     assert {result_of(query) for query in queries} <= {3, 4}
 
 
-def test_a_leader_hands_over_before_it_pauses_for_a_large_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_transfers_leadership_before_pausing_to_save_a_large_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshotter, "LARGE_STATE_BYTES", 0)
     assert_hands_over_before_it_pauses(Cramped(Tally, snapshot_entries=30))
 
@@ -138,7 +138,7 @@ def assert_hands_over_before_it_pauses(group: Group) -> None:
     group.until(lambda: first.status().snapshot)
 
 
-def test_a_node_with_a_backlog_does_not_pause_at_every_mark() -> None:
+def test_catching_up_node_does_not_pause_at_every_digest_entry() -> None:
     group = Group(Tally, digest_entries=5)
     for _ in range(8):
         write(group, 5)
@@ -152,9 +152,7 @@ def test_a_node_with_a_backlog_does_not_pause_at_every_mark() -> None:
     assert group[node].apply_pause.pause_count <= 2
 
 
-def test_a_fork_gives_up_when_the_headroom_shrinks_and_the_retry_does_not_fork(
-    container: Container, tmp_path: Path
-) -> None:
+def test_forked_snapshot_aborts_on_low_memory_and_retries_without_a_fork(container: Container, tmp_path: Path) -> None:
     store = FileSnapshotStore(tmp_path / "snapshots")
     saver, parent = ForkSnapshotter(store), os.getpid()
 
@@ -175,7 +173,7 @@ def test_a_fork_gives_up_when_the_headroom_shrinks_and_the_retry_does_not_fork(
         assert file.read() == b"state"
 
 
-def test_a_snapshot_whose_fork_gave_up_is_taken_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_whose_fork_aborted_is_retried_automatically(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Group(Tally)
     write(group, 3)
     leader = group.elect()
@@ -191,7 +189,7 @@ def test_a_snapshot_whose_fork_gave_up_is_taken_again_at_once(monkeypatch: pytes
     group.until(lambda: leader.status().snapshot)
 
 
-def test_the_search_for_harmful_queries_never_runs_on_the_real_state() -> None:
+def test_search_for_queries_that_mutate_state_is_skipped_without_enough_memory_to_fork() -> None:
     group, searches = Cramped(Tally), list[None]()
     node = group.elect()
     node.machine.queries.guard.find_mutating_queries = lambda: searches.append(None) or b""  # type: ignore
@@ -202,7 +200,9 @@ def test_the_search_for_harmful_queries_never_runs_on_the_real_state() -> None:
     assert not node.apply_pause.pause_count
 
 
-def test_a_leader_hands_over_before_it_retries_a_hung_snapshot_of_any_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_transfers_leadership_before_retrying_a_hung_snapshot_even_of_small_state(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(snapshotter, "state_bytes", lambda: 0)
     group = Cramped(Tally, snapshot_entries=30)
     first: Any = group.elect()
@@ -210,7 +210,7 @@ def test_a_leader_hands_over_before_it_retries_a_hung_snapshot_of_any_size(monke
     assert_hands_over_before_it_pauses(group)
 
 
-def test_the_search_for_a_command_is_skipped_if_its_copies_do_not_fit(container: Container) -> None:
+def test_search_for_the_cause_of_a_state_divergence_is_skipped_when_memory_is_low(container: Container) -> None:
     container.leave(-1)
     evidence: list[Any] = []
     group = Cramped(Tally, digest_entries=5)
@@ -259,7 +259,7 @@ def test_the_old_state_is_freed_before_a_large_snapshot_is_loaded(monkeypatch: p
 
 
 @pytest.mark.parametrize(("free", "compact"), [(8 * GB, False), (1 << 20, True)])
-def test_the_memo_is_compact_only_where_the_fast_one_does_not_fit(
+def test_snapshot_uses_the_compact_pickle_memo_only_when_memory_is_low(
     container: Container, tmp_path: Path, free: int, compact: bool
 ) -> None:
     container.leave(free)
@@ -271,7 +271,7 @@ def test_the_memo_is_compact_only_where_the_fast_one_does_not_fit(
     assert seen == [compact]
 
 
-def test_a_snapshot_that_does_not_fit_at_all_fails_and_leaves_no_file(
+def test_snapshot_without_enough_memory_raises_and_leaves_no_file(
     container: Container, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lowmemory, "MIN_MEMORY_BUDGET_BYTES", -GB)
@@ -282,7 +282,7 @@ def test_a_snapshot_that_does_not_fit_at_all_fails_and_leaves_no_file(
     assert not list((tmp_path / "snapshots").iterdir())
 
 
-def test_the_compact_memo_gives_the_bytes_of_the_ordinary_one() -> None:
+def test_compact_pickle_memo_produces_the_same_bytes_as_the_default() -> None:
     shared = [[str(number)] for number in range(3000)]
     ring: list[Any] = []
     ring.append((ring, frozenset({"é"}), Tally()))

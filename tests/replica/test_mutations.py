@@ -19,15 +19,15 @@ from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
 
-def any_story_at_the_door() -> None:
-    run_machine(test_admission.DoorStory, examples=200, steps=20)
+def check_admission_model() -> None:
+    run_machine(test_admission.AdmissionModel, examples=2000, steps=20)
 
 
 def numbers_overtake(patch: pytest.MonkeyPatch) -> None:
     """A request that came too early enters the log with the next one, wherever it belongs."""
     admit = Admission.admit
 
-    def impatient(self: Admission, request: bytes, answer: ReplyCallback) -> list[bytes]:
+    def admit_out_of_order(self: Admission, request: bytes, answer: ReplyCallback) -> list[bytes]:
         admitted = admit(self, request, answer)
         for session, early in self._out_of_order_requests.items():
             for number, (held, waiting) in early.items():
@@ -36,7 +36,7 @@ def numbers_overtake(patch: pytest.MonkeyPatch) -> None:
         self._out_of_order_requests.clear()
         return admitted
 
-    patch.setattr(Admission, "admit", impatient)
+    patch.setattr(Admission, "admit", admit_out_of_order)
 
 
 def a_retry_replaces_the_one_who_asked_first(patch: pytest.MonkeyPatch) -> None:
@@ -83,32 +83,36 @@ def numbers_are_remembered_beyond_leadership(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "plant", [numbers_overtake, answers_stay_after_they_were_given, early_ones_are_forgotten_with_leadership]
 )
-def test_any_story_at_the_door_catches(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_admission_model_test_catches_each_planted_bug(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    caught_by(any_story_at_the_door)
+    caught_by(check_admission_model)
 
 
-def test_forgetting_the_one_who_asked_first_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_leaving_a_request_unanswered_when_its_retry_arrives_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     a_retry_replaces_the_one_who_asked_first(monkeypatch)
-    caught_by(test_admission.test_everyone_who_asks_for_the_same_request_gets_the_one_answer)
+    caught_by(test_admission.test_duplicate_requests_are_logged_once_and_get_the_same_reply)
 
 
-def test_remembering_what_was_rolled_back_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_treating_the_retry_of_a_rolled_back_request_as_a_duplicate_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     numbers_are_remembered_beyond_leadership(monkeypatch)
-    caught_by(test_admission.test_after_leadership_is_lost_a_retry_enters_the_log_again)
+    caught_by(test_admission.test_retry_of_a_request_rolled_back_by_a_leader_change_is_appended_to_the_log_again)
 
 
-def test_reads_that_are_not_confirmed_by_a_quorum_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_reads_without_quorum_confirmation_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     known.read_without_a_quorum(monkeypatch)
     caught_by(lambda: test_replica.check_a_deposed_leader_serves_no_reads(notices=False))
 
 
-def test_a_leader_that_takes_requests_before_its_no_op_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_leader_serving_before_its_noop_commits_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     known.a_new_leader_serves_at_once(monkeypatch)
-    caught_by(test_replica.test_a_new_leader_holds_requests_until_it_knows_what_was_committed_before)
+    caught_by(test_replica.test_new_leader_queues_requests_until_its_noop_commits)
 
 
-def test_refusing_only_the_reads_at_hand_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_shutdown_that_leaves_in_flight_reads_pending_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_all(self: Replica, data: bytes) -> None:
         self.admission.reject_all(data)
         for _, answer in self._queued_requests:
@@ -119,10 +123,10 @@ def test_refusing_only_the_reads_at_hand_is_caught(monkeypatch: pytest.MonkeyPat
         self._queued_requests = []
 
     monkeypatch.setattr(Replica, "reject_all", refuse_all)
-    caught_by(test_replica.test_when_a_node_stops_everyone_who_waits_is_told_once)
+    caught_by(test_replica.test_stopping_a_node_fails_every_pending_request_exactly_once)
 
 
-def test_a_snapshot_that_is_not_verified_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_skip_of_snapshot_verification_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def finish(self: MemorySnapshotStore, meta: Any) -> None:
         self._saved[meta.index, meta.term] = bytes(self._partially_received.pop((meta.index, meta.term)))
 
@@ -131,17 +135,19 @@ def test_a_snapshot_that_is_not_verified_is_caught(monkeypatch: pytest.MonkeyPat
         test_transfer.test_chunks_of_two_leaders_that_saved_the_same_index_are_not_mixed()
 
 
-def test_chunks_that_are_appended_wherever_they_belong_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_receiver_that_ignores_chunk_offsets_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def receive(self: MemorySnapshotStore, meta: Any, offset: int, data: bytes, total: int = 0) -> int:
         part = self._partially_received.setdefault((meta.index, meta.term), bytearray())
         part += data
         return len(part)
 
     monkeypatch.setattr(MemorySnapshotStore, "receive", receive)
-    caught_by(test_transfer.test_chunks_that_come_twice_or_too_late_are_put_in_place_once)
+    caught_by(test_transfer.test_duplicate_or_late_chunks_do_not_restart_the_transfer)
 
 
-def test_a_log_behind_a_snapshot_that_is_bounded_in_entries_alone_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_ignoring_the_byte_limit_on_the_log_kept_after_compaction_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("rayraft.replica.compaction_policy.trailing_entry_count", lambda config, sizes: len(sizes))
     with pytest.raises(AssertionError):
         test_replica.check_the_log_behind_a_snapshot_is_bounded_in_bytes()
@@ -167,13 +173,13 @@ def one_follower_before_the_others(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("plant", [no_pace, unused_time_is_saved_up_for_ever, one_follower_before_the_others])
-def test_the_story_of_the_pace_catches(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_rate_limit_check_catches_each_planted_bug(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError):
         test_transfer.check_transfers_keep_to_the_pace_and_take_turns()
 
 
-def test_a_newer_snapshot_that_ends_a_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_deletion_of_a_snapshot_in_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     record = Compaction._record_snapshot_and_compact
 
     def discard_at_once(self: Compaction) -> None:
@@ -185,7 +191,7 @@ def test_a_newer_snapshot_that_ends_a_transfer_is_caught(monkeypatch: pytest.Mon
         test_transfer.check_a_newer_snapshot_does_not_end_a_transfer()
 
 
-def test_forgetting_what_is_half_received_at_the_start_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_loss_of_a_partial_snapshot_on_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     discard_except = MemorySnapshotStore.discard_except
 
     def discard_all(self: MemorySnapshotStore, keep: SnapshotMeta) -> None:

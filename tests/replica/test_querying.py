@@ -26,7 +26,7 @@ from rayraft.machine.pieces import (
 from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.raft.types import NodeId
 from rayraft.replica import Replica, querying
-from tests.coordination.support import PATIENCE, Solo, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Solo, solo, until
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 
 ITEMS = {f"key{number:03}": bytes([number]) * 100 for number in range(200)}
@@ -81,7 +81,7 @@ def forking(machine: type, slow: str = "") -> Iterator[tuple[Solo, Any]]:
     """Start a node that forks, and that has found the method ``slow`` to be slow."""
     with solo(machine) as group, group.connect() as handle:
         runner = group.replica.query_runner
-        runner._may_fork, runner._standby.time_limit = True, PATIENCE / 10
+        runner._may_fork, runner._standby.time_limit = True, WAIT_TIMEOUT / 10
         runner._slow_methods.update(slow.split())
         try:
             yield group, handle
@@ -110,7 +110,9 @@ def change_between_pieces(group: Solo, monkeypatch: pytest.MonkeyPatch, change: 
 
 @pytest.mark.parametrize("store", [rayraft.KeyValue, keyvalue_1.KeyValue], ids=["current", "first"])
 @pytest.mark.parametrize("method", ["scan", "get_many"])
-def test_a_large_reply_comes_in_pieces_of_one_state(store: type, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_reply_arrives_in_chunks_from_one_consistent_state(
+    store: type, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with forking(store) as (group, kv):
         kv.put_many(ITEMS)
         sizes = change_between_pieces(group, monkeypatch, lambda held: held.put("key199", "changed"))
@@ -120,14 +122,14 @@ def test_a_large_reply_comes_in_pieces_of_one_state(store: type, method: str, mo
         assert not group.do(lambda: group.replica.query_runner.deferred_queries)
 
 
-def test_mutable_results_of_a_users_class_are_of_one_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_mutable_result_is_unaffected_by_concurrent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     with forking(Reports) as (group, reports):
         reports.add(2_000)
         assert change_between_pieces(group, monkeypatch, lambda held: held.add(1)) == []
         assert reports.all() == [[number] for number in range(2_000)]
 
 
-def test_many_small_results_count_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_results_are_chunked_when_their_total_exceeds_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     with forking(rayraft.KeyValue) as (group, kv):
         kv.put("plain", b"x" * 4_000)
         kv.put("sealed", (b"x" * 4_000,))
@@ -154,7 +156,9 @@ def fetched(group: Solo, packet: bytes, *, resent: bool = False) -> list[Any]:
     return decode_results(answer[1:])
 
 
-def test_a_reply_above_the_limit_fails_alone_and_with_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_query_result_raises_without_failing_other_queries_in_the_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(oversized, "MAX_REPLY_BYTES", 10_000)
     with forking(rayraft.KeyValue) as (group, kv):
         kv.put_many(ITEMS)
@@ -170,7 +174,9 @@ def test_a_reply_above_the_limit_fails_alone_and_with_advice(monkeypatch: pytest
 
 @pytest.mark.parametrize("forks", [True, False])
 @pytest.mark.parametrize("limit", [10_000, oversized.MAX_REPLY_BYTES])
-def test_the_reply_limit_applies_per_query(forks: bool, limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reply_size_limit_applies_to_each_query_not_to_the_whole_request(
+    forks: bool, limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(oversized, "MAX_REPLY_BYTES", limit)
     set_memory_to_fork(monkeypatch, forks)
     values = {f"key{number}": bytes([number]) * 1_000 for number in range(40)}
@@ -188,28 +194,28 @@ def test_the_reply_limit_applies_per_query(forks: bool, limit: int, monkeypatch:
         assert [result.result() for result in [*map(kv.get.remote, values)]] == [*values.values()]
 
 
-def test_a_large_initial_state_of_a_watch_is_followed_by_every_change(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_with_a_large_initial_state_misses_no_change(monkeypatch: pytest.MonkeyPatch) -> None:
     with forking(rayraft.KeyValue) as (group, kv):
         kv.put_many(ITEMS)
         later: list[Any] = []
         sizes = change_between_pieces(group, monkeypatch, lambda _: later or later.append(kv.put.remote("key000", 1)))
         with rayraft.watch(kv, "key") as watch:
-            changes = [watch.next(PATIENCE) for _ in range(len(ITEMS) + 1)]
+            changes = [watch.next(WAIT_TIMEOUT) for _ in range(len(ITEMS) + 1)]
         assert [(change.key, change.value) for change in changes] == [*ITEMS.items(), ("key000", 1)]
         assert len(sizes) > 5
 
 
-def test_a_watch_of_one_key_does_not_read_those_that_begin_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_key_watch_does_not_read_other_keys_with_that_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(oversized, "MAX_REPLY_BYTES", 10_000)
     with forking(rayraft.KeyValue) as (_, kv):
         kv.put_many({**ITEMS, "key": 1})
         with rayraft.watch(kv, key="key") as watch:
-            assert watch.next(PATIENCE).value == 1
+            assert watch.next(WAIT_TIMEOUT).value == 1
         with rayraft.watch(kv, "key") as watch, pytest.raises(rayraft.QueryAborted, match="larger than the limit"):
-            watch.next(PATIENCE)
+            watch.next(WAIT_TIMEOUT)
 
 
-def test_a_method_known_to_be_slow_holds_up_neither_commands_nor_other_queries(tmp_path: Path) -> None:
+def test_known_slow_query_blocks_neither_commands_nor_other_queries(tmp_path: Path) -> None:
     with forking(Reports, slow="when_open") as (group, reports):
         reports.add(3)
         slow = reports.when_open.remote(str(tmp_path / "gate"))
@@ -223,14 +229,14 @@ def test_a_method_known_to_be_slow_holds_up_neither_commands_nor_other_queries(t
         assert process != os.getpid()
 
 
-def test_a_slow_method_runs_in_a_fork_until_it_is_fast(tmp_path: Path) -> None:
+def test_query_known_to_be_slow_runs_in_a_forked_child_until_one_run_finishes_quickly(tmp_path: Path) -> None:
     with forking(Reports, slow="when_open") as (_, reports):
         assert reports.pid() == os.getpid()
         assert reports.when_open(gate=str(tmp_path))[1] != os.getpid()
         assert reports.when_open(gate=str(tmp_path))[1] == os.getpid()
 
 
-def test_a_query_that_another_node_did_not_answer_cannot_crash_this_one() -> None:
+def test_retried_query_runs_in_a_forked_child_so_a_crash_does_not_kill_the_node() -> None:
     with forking(Reports) as (group, reports):
         reports.add(1)
         [result] = fetched(group, pack_calls([encode_call("crash", (os.getpid(),), {})]), resent=True)
@@ -239,7 +245,7 @@ def test_a_query_that_another_node_did_not_answer_cannot_crash_this_one() -> Non
         assert reports.all() == [[0]]
 
 
-def test_a_query_that_nobody_fetches_is_killed(tmp_path: Path) -> None:
+def test_forked_query_is_killed_when_its_client_stops_fetching(tmp_path: Path) -> None:
     with forking(Reports, slow="when_open") as (group, reports):
         reports.when_open.remote(str(tmp_path / "never"))
         until(
@@ -272,7 +278,7 @@ def test_without_a_fork_a_slow_query_runs_in_a_thread(
         assert reports.all() == [[0]]
 
 
-def test_a_reply_is_asked_for_again_if_its_node_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_query_is_retried_if_the_node_restarts_mid_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     with solo(rayraft.KeyValue) as group, group.connect() as kv:
         kv.put_many(ITEMS)
         sizes = change_between_pieces(
@@ -312,19 +318,19 @@ def fetch(group: Group, replica: Replica, ticket: int) -> list[bytes]:
     return wait_for(answers, group)
 
 
-def test_an_older_client_gets_the_reply_whole() -> None:
+def test_older_client_gets_a_large_reply_unchunked() -> None:
     group, leader = filled()
     assert dict(result_of(wait_for(ask(leader, "scan"), group))) == ITEMS
 
 
-def test_an_older_client_gets_every_result_of_a_large_packet() -> None:
+def test_client_of_an_older_version_gets_every_result_of_a_large_batch_of_queries() -> None:
     group, leader = filled()
     answers: list[bytes] = []
     leader.query(encode_queries(pack_calls([encode_call("get", (key,), {}) for key in ITEMS])), answers.append)
     assert [*map(unwrap_result, decode_results(wait_for(answers, group)[0][1:]))] == [*ITEMS.values()]
 
 
-def test_a_reply_outlives_the_leadership_of_its_node() -> None:
+def test_chunked_reply_can_be_fetched_after_the_leader_steps_down() -> None:
     group, leader = filled()
     ticket = scan_in_pieces(group, leader)
     assert chunk_has_data(fetch(group, leader, ticket)[0])
@@ -334,7 +340,7 @@ def test_a_reply_outlives_the_leadership_of_its_node() -> None:
     assert status_of(fetch(group, leader, ticket ^ 1)) is Status.BUSY
 
 
-def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_queries_over_the_concurrency_limit_are_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(querying, "MAX_ACTIVE_DEFERRED_QUERIES", 1)
     group, leader = filled()
     first = scan_in_pieces(group, leader)
@@ -347,10 +353,10 @@ def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.Monkey
     assert chunk_has_data(fetch(group, leader, second)[0])
 
 
-def test_a_turn_defers_the_queries_for_which_it_has_no_time() -> None:
+def test_query_is_deferred_when_the_event_loop_time_budget_is_spent() -> None:
     group, leader = filled()
     vars(leader.query_runner).update(
-        _may_fork=True, _turn_start=leader._turn_clock.turn_start, _query_seconds_this_turn=PATIENCE
+        _may_fork=True, _turn_start=leader._turn_clock.turn_start, _query_seconds_this_turn=WAIT_TIMEOUT
     )
     answers = ask(leader, "count")
     group.step(0.0)

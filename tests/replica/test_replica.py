@@ -68,7 +68,7 @@ def test_commands_are_applied_everywhere_and_read_back() -> None:
     assert leader.status().counters.requests == 4
 
 
-def test_a_follower_sends_requests_and_reads_to_the_leader() -> None:
+def test_follower_redirects_commands_and_reads_to_the_leader() -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -80,7 +80,7 @@ def test_a_follower_sends_requests_and_reads_to_the_leader() -> None:
         assert decode_leader_hint(each[0][1:]) == (leader.raft.id, leader.raft.term)
 
 
-def test_reads_that_wait_for_nothing_are_answered_without_a_turn() -> None:
+def test_lease_reads_and_stale_reads_are_answered_before_the_next_event_loop_iteration() -> None:
     group = Group(max_clock_drift=0.01)
     leader = group.elect()
     Caller(group, leader).run(leader, "put", "k", 1)
@@ -103,7 +103,7 @@ def test_reads_that_wait_for_nothing_are_answered_without_a_turn() -> None:
     assert [status_of(answers) for answers in later] == [Status.OK, Status.OK, Status.TOO_STALE, Status.NOT_LEADER]
 
 
-def test_a_lease_that_ran_out_since_the_last_turn_answers_nothing() -> None:
+def test_lease_that_expired_during_a_process_pause_serves_no_read() -> None:
     group = Group(max_clock_drift=0.01)
     leader = group.elect()
     group.rest()
@@ -122,7 +122,7 @@ def test_malformed_queries_are_refused(queries: bytes) -> None:
     assert status_of(answers) is Status.FAILED
 
 
-def test_what_arrives_together_becomes_few_entries_in_the_order_of_arrival() -> None:
+def test_concurrent_requests_are_batched_into_one_entry_in_arrival_order() -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -133,7 +133,7 @@ def test_what_arrives_together_becomes_few_entries_in_the_order_of_arrival() -> 
     assert leader.raft.log.last_index() == before + 1
 
 
-def test_entries_are_split_at_the_size_that_is_set() -> None:
+def test_request_batches_are_split_at_max_entry_bytes() -> None:
     group = Group(max_entry_bytes=300)
     leader = group.elect()
     caller = Caller(group, leader)
@@ -143,7 +143,7 @@ def test_entries_are_split_at_the_size_that_is_set() -> None:
     assert 2 < leader.raft.log.last_index() - before < 10
 
 
-def test_bytes_that_are_no_request_are_refused_and_hurt_nobody() -> None:
+def test_malformed_requests_are_rejected_and_the_group_keeps_working() -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -175,7 +175,7 @@ def test_a_request_that_is_repeated_at_the_next_leader_is_applied_once() -> None
     assert caller.run(second, "increment", "n") == 2
 
 
-def test_a_leader_that_is_cut_off_refuses_what_it_took_in() -> None:
+def test_partitioned_leader_fails_pending_requests_with_not_leader() -> None:
     """Nobody may wait for ever at a node that cannot commit. The entries may be rolled back later, or not."""
     group = Group()
     old = group.elect()
@@ -215,7 +215,7 @@ def test_a_deposed_leader_serves_no_reads() -> None:
     check_a_deposed_leader_serves_no_reads(notices=True)
 
 
-def test_a_deposed_leader_does_not_tell_a_client_that_its_new_session_is_gone() -> None:
+def test_deposed_leader_does_not_report_a_session_opened_at_its_successor_as_expired() -> None:
     group = Group()
     old = group.isolate_leader()
     lead_on(old.raft)
@@ -232,7 +232,7 @@ def test_a_deposed_leader_does_not_tell_a_client_that_its_new_session_is_gone() 
     group.until(group.all_equal)
 
 
-def test_a_session_that_is_gone_is_reported_by_the_log() -> None:
+def test_requests_of_an_unknown_session_get_session_expired() -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -242,7 +242,7 @@ def test_a_session_that_is_gone_is_reported_by_the_log() -> None:
     assert {status_of(each) for each in answers} == {Status.SESSION_EXPIRED}
 
 
-def test_a_new_leader_holds_requests_until_it_knows_what_was_committed_before() -> None:
+def test_new_leader_queues_requests_until_its_noop_commits() -> None:
     group = Group()
     first = group.elect()
     caller = Caller(group, first)
@@ -262,7 +262,7 @@ def test_a_new_leader_holds_requests_until_it_knows_what_was_committed_before() 
     assert [result_of(answers), result_of(read)] == [1, 1]
 
 
-def test_everything_is_found_again_after_all_nodes_were_killed() -> None:
+def test_state_and_sessions_survive_killing_all_nodes() -> None:
     group = Group(snapshot_entries=5, snapshot_trailing=2)
     leader = group.elect()
     caller = Caller(group, leader)
@@ -283,7 +283,7 @@ def test_everything_is_found_again_after_all_nodes_were_killed() -> None:
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-def test_without_a_quorum_the_leader_says_busy_instead_of_growing() -> None:
+def test_leader_without_a_quorum_replies_busy_at_max_uncommitted_bytes() -> None:
     group = Group(max_uncommitted_bytes=1000)
     leader = group.elect()
     lead_on(leader.raft)
@@ -301,7 +301,7 @@ def test_without_a_quorum_the_leader_says_busy_instead_of_growing() -> None:
     assert {status_of(each) for each in answers} <= {Status.OK, Status.BUSY, Status.NOT_LEADER}
 
 
-def test_a_request_sent_back_as_busy_goes_through_when_it_is_sent_again() -> None:
+def test_request_rejected_as_busy_succeeds_on_retry() -> None:
     group = Group(max_uncommitted_bytes=1)
     leader = group.elect()
     caller = Caller(group, leader)
@@ -334,7 +334,7 @@ def test_settings_out_of_range_are_refused(wrong: dict[str, int]) -> None:
 # --- the end ----------------------------------------------------------------------------------------------------------
 
 
-def test_when_a_node_stops_everyone_who_waits_is_told_once() -> None:
+def test_stopping_a_node_fails_every_pending_request_exactly_once() -> None:
     """This includes reads that are still in the core, even if an answer to them arrives later."""
     group = Group()
     leader = group.elect()
@@ -355,7 +355,7 @@ def test_when_a_node_stops_everyone_who_waits_is_told_once() -> None:
     assert [list(each) for each in everyone] == [[gone]] * 5
 
 
-def test_when_the_disk_fails_everyone_who_waits_can_be_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_requests_can_be_rejected_after_a_disk_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -406,7 +406,7 @@ class Full(MemorySnapshotStore):
         return super().receive(meta, offset, data, total)
 
 
-def test_a_node_without_room_for_a_snapshot_goes_on_voting_and_takes_it_when_there_is() -> None:
+def test_node_with_a_full_disk_votes_and_installs_the_snapshot_later() -> None:
     group = Group(snapshot_entries=10, snapshot_trailing=2, chunk_bytes=64)
     leader = group.elect()
     caller = Caller(group, leader)
@@ -432,7 +432,7 @@ def test_a_node_without_room_for_a_snapshot_goes_on_voting_and_takes_it_when_the
     assert group[behind].status().snapshot_error == ""
 
 
-def test_a_snapshot_that_was_ordered_before_its_leader_was_deposed_is_not_sent() -> None:
+def test_deposed_leader_does_not_send_a_queued_snapshot() -> None:
     """Seed 94 (20 s) of the simulator: an answer asks for a snapshot, and in the next turn the leader steps down."""
     group = Group()
     leader = group.elect()
@@ -460,7 +460,7 @@ class Hoards:
         return self.times
 
 
-def test_the_members_do_not_all_save_their_states_at_one_moment() -> None:
+def test_snapshots_are_staggered_across_members() -> None:
     group = Group(snapshot_entries=30, snapshot_trailing=0)
     leader = group.elect()
     caller = Caller(group, leader)
@@ -476,7 +476,7 @@ def test_the_members_do_not_all_save_their_states_at_one_moment() -> None:
         assert all(abs(index - other) >= 5 for index in indexes for other in others)
 
 
-def test_a_state_that_can_not_be_saved_does_not_end_the_node(caplog: pytest.LogCaptureFixture) -> None:
+def test_unpicklable_state_fails_snapshots_but_the_node_keeps_serving(caplog: pytest.LogCaptureFixture) -> None:
     group = Group(Hoards, snapshot_entries=4, snapshot_trailing=0)
     leader = group.elect()
     caller = Caller(group, leader)
@@ -501,7 +501,7 @@ def test_a_state_that_can_not_be_saved_does_not_end_the_node(caplog: pytest.LogC
     assert leader.status().first_index > 1
 
 
-def test_closing_stops_what_saves_a_snapshot_and_then_lets_go_of_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_stops_the_snapshotter_before_closing_the_log_store(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Group()
     leader = group.elect()
     closed: list[str] = []
@@ -525,11 +525,11 @@ def check_the_log_behind_a_snapshot_is_bounded_in_bytes() -> None:
     group.until(group.all_equal)
 
 
-def test_the_log_behind_a_snapshot_is_bounded_in_bytes() -> None:
+def test_log_kept_after_compaction_is_bounded_in_bytes() -> None:
     check_the_log_behind_a_snapshot_is_bounded_in_bytes()
 
 
-def test_a_node_keeps_no_entry_behind_a_snapshot_that_it_has_not_applied_itself() -> None:
+def test_first_log_compaction_after_a_restart_drops_entries_older_than_the_last_snapshot() -> None:
     """After a restart it knows only the sizes of entries that it has applied. The others may be large."""
     group = Group(KeyValue, snapshot_entries=10, snapshot_trailing=100)
     caller = Caller(group, group.elect())
@@ -546,7 +546,7 @@ def test_a_node_keeps_no_entry_behind_a_snapshot_that_it_has_not_applied_itself(
     assert group[follower].status().first_index == old + 1 < group[follower].status().snapshot
 
 
-def test_a_node_that_was_killed_takes_up_its_state_from_the_snapshot() -> None:
+def test_killed_node_restores_its_state_from_the_snapshot() -> None:
     group = Group(KeyValue, snapshot_entries=5, snapshot_trailing=0)
     leader = group.elect()
     caller = Caller(group, leader)
@@ -563,7 +563,7 @@ def test_a_node_that_was_killed_takes_up_its_state_from_the_snapshot() -> None:
     assert revived.machine.digest() == digest
 
 
-def test_a_session_is_opened_at_most_once_while_its_request_is_under_way() -> None:
+def test_duplicate_open_session_requests_create_one_session() -> None:
     group = Group()
     leader = group.elect()
     answers: list[bytes] = []
@@ -574,7 +574,7 @@ def test_a_session_is_opened_at_most_once_while_its_request_is_under_way() -> No
     assert len(leader.machine.sessions) == 1
 
 
-def test_what_a_screen_reads_is_answered_and_not_counted() -> None:
+def test_monitoring_reads_are_served_but_not_counted_in_metrics() -> None:
     group = Group()
     leader = group.elect()
     answers = [ask(leader, "count", max_age=age) for age in (0.0, MONITORING_READ, 0.0, MONITORING_READ)]

@@ -29,7 +29,7 @@ from rayraft.replica.snapshotter import (
 from rayraft.storage.memory import MemorySnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.replica.support import Clock, no_pause
-from tests.storage.helpers import join_threads, open_files
+from tests.storage.support import join_threads, open_files
 
 META = SnapshotMeta(7, 2)
 
@@ -81,7 +81,7 @@ def content(store: FileSnapshotStore, meta: SnapshotMeta = META) -> bytes:
         return stream.read()
 
 
-def test_a_child_saves_the_state_as_it_was_when_it_began(store: FileSnapshotStore, forking: ForkSnapshotter) -> None:
+def test_forked_snapshot_captures_the_state_at_fork_time(store: FileSnapshotStore, forking: ForkSnapshotter) -> None:
     state = {"value": b"before"}
     forking.begin(META, lambda stream: writes(state["value"])(stream), no_pause)
     state["value"] = b"after"
@@ -92,14 +92,16 @@ def test_a_child_saves_the_state_as_it_was_when_it_began(store: FileSnapshotStor
     assert content(store) == b"before"
 
 
-def test_a_large_state_is_saved_whole(store: FileSnapshotStore, forking: ForkSnapshotter) -> None:
+def test_forked_snapshot_of_a_large_state_is_saved_without_truncation(
+    store: FileSnapshotStore, forking: ForkSnapshotter
+) -> None:
     large = os.urandom(3 << 20)
     forking.begin(META, writes(large), no_pause)
     assert outcome(forking) == META
     assert content(store) == large
 
 
-def test_a_state_that_can_not_be_saved_is_reported_with_its_reason_and_leaves_nothing(
+def test_unpicklable_state_reports_the_cause_and_leaves_no_file(
     store: FileSnapshotStore, forking: ForkSnapshotter, tmp_path: Path
 ) -> None:
     forking.begin(META, cannot_be_pickled, no_pause)
@@ -111,7 +113,7 @@ def test_a_state_that_can_not_be_saved_is_reported_with_its_reason_and_leaves_no
     assert outcome(forking) == META
 
 
-def test_whatever_the_child_raises_ends_only_the_child(forking: ForkSnapshotter) -> None:
+def test_base_exception_in_the_child_fails_only_the_snapshot(forking: ForkSnapshotter) -> None:
     class NoWords(BaseException):
         def __str__(self) -> str:
             raise SystemExit(0)
@@ -124,7 +126,7 @@ def test_whatever_the_child_raises_ends_only_the_child(forking: ForkSnapshotter)
         outcome(forking)
 
 
-def test_a_very_long_reason_is_cut(forking: ForkSnapshotter) -> None:
+def test_huge_error_message_from_the_child_is_still_reported(forking: ForkSnapshotter) -> None:
     def fail(stream: BinaryIO) -> None:
         raise ValueError("x" * (1 << 20))
 
@@ -133,7 +135,7 @@ def test_a_very_long_reason_is_cut(forking: ForkSnapshotter) -> None:
         outcome(forking)
 
 
-def test_a_child_that_is_killed_is_noticed_and_the_next_attempt_is_a_child_again(
+def test_killed_child_fails_the_snapshot_and_the_retry_forks_again(
     store: FileSnapshotStore, forking: ForkSnapshotter
 ) -> None:
     forking.begin(META, lambda stream: signal.pause(), no_pause)
@@ -152,7 +154,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-def test_a_child_that_gets_on_is_left_in_peace_however_long_it_takes(
+def test_slow_child_is_not_timed_out_while_it_makes_progress(
     store: FileSnapshotStore, forking: ForkSnapshotter, clock: Clock, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     directory, part = tmp_path_factory.mktemp("steps"), os.urandom(2 << 20)
@@ -176,7 +178,7 @@ def test_a_child_that_gets_on_is_left_in_peace_however_long_it_takes(
     assert content(store) == 4 * part
 
 
-def test_waiting_for_the_turn_of_a_copy_is_not_hanging(
+def test_waiting_for_the_machine_wide_fork_lock_does_not_count_as_a_hang(
     forking: ForkSnapshotter, clock: Clock, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     busy = tmp_path_factory.mktemp("busy")
@@ -191,7 +193,7 @@ def test_waiting_for_the_turn_of_a_copy_is_not_hanging(
     assert outcome(forking) == META
 
 
-def test_a_child_that_gets_on_no_more_leaves_nothing_and_the_parent_saves_only_once(
+def test_after_a_forked_child_hangs_only_the_next_snapshot_is_saved_without_forking(
     store: FileSnapshotStore, forking: ForkSnapshotter, clock: Clock, tmp_path: Path
 ) -> None:
     def hang(stream: BinaryIO) -> None:
@@ -213,7 +215,9 @@ def test_a_child_that_gets_on_no_more_leaves_nothing_and_the_parent_saves_only_o
     assert outcome(forking) == SnapshotMeta(8, 2)
 
 
-def test_after_a_child_that_hung_the_state_is_saved_by_the_parent(store: FileSnapshotStore, clock: Clock) -> None:
+def test_snapshot_that_deadlocked_in_a_forked_child_succeeds_on_retry_in_the_parent(
+    store: FileSnapshotStore, clock: Clock
+) -> None:
     """A lock that another thread held during the fork is never released in the child."""
     hanging, clock.step = ForkSnapshotter(store), 1e9
     lock = threading.Lock()
@@ -232,7 +236,7 @@ def test_after_a_child_that_hung_the_state_is_saved_by_the_parent(store: FileSna
     assert content(store) == b"state"
 
 
-def test_a_hung_thread_is_reported_and_cannot_publish_its_snapshot(
+def test_snapshot_thread_that_timed_out_leaves_no_snapshot_file_when_it_finishes_later(
     forking: ForkSnapshotter, clock: Clock, tmp_path: Path
 ) -> None:
     gate = threading.Event()
@@ -250,7 +254,7 @@ def test_a_hung_thread_is_reported_and_cannot_publish_its_snapshot(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_where_the_kernel_reaps_children_snapshots_are_saved_and_failures_noticed(
+def test_snapshots_and_failures_are_reported_when_sigchld_is_ignored(
     store: FileSnapshotStore, forking: ForkSnapshotter
 ) -> None:
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -265,7 +269,7 @@ def test_where_the_kernel_reaps_children_snapshots_are_saved_and_failures_notice
         signal.signal(signal.SIGCHLD, before)
 
 
-def test_closing_ends_a_child_that_is_at_work(store: FileSnapshotStore) -> None:
+def test_close_kills_and_reaps_a_running_child(store: FileSnapshotStore) -> None:
     saving = ForkSnapshotter(store)
     saving.begin(META, lambda stream: signal.pause(), no_pause)
     pid = child_of(saving).pid
@@ -300,7 +304,7 @@ def test_finished_children_leak_no_files(forking: ForkSnapshotter) -> None:
     assert open_files() <= before
 
 
-def test_saving_in_the_process_itself_reports_alike() -> None:
+def test_in_process_snapshotter_reports_success_and_failure_like_the_forking_snapshotter() -> None:
     store = MemorySnapshotStore()
     inline = InlineSnapshotter(store)
     with pytest.raises(SnapshotNotSaved, match=r"index 7 .*cannot pickle"):

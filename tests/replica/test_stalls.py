@@ -19,7 +19,7 @@ from rayraft.replica import Replica, pausing, querying
 from rayraft.replica.forked import fork
 from rayraft.replica.stalls import REPORT_LIFETIME_SECONDS
 from rayraft.replica.state_reader import StateReader
-from tests.coordination.support import PATIENCE, until
+from tests.coordination.support import WAIT_TIMEOUT, until
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 
 TABLE: dict[str, int] = {}  # module state, filled on first use
@@ -86,11 +86,11 @@ class Stalled:
             except BaseException as error:
                 outcome.set_exception(error)
             GATE.set()
-            call.join(PATIENCE)
+            call.join(WAIT_TIMEOUT)
 
         runner = self.node.query_runner
         runner.run_event_loop, runner._standby.time_limit = run_event_loop, 0.01
-        queries = encode_queries(pack_calls([encode_call("quote", ("far",), {})]), Consistency.STALE, PATIENCE)
+        queries = encode_queries(pack_calls([encode_call("quote", ("far",), {})]), Consistency.STALE, WAIT_TIMEOUT)
         self.node.query(with_chunked_reply_flags(queries), self.tickets.append)
         runner.run_event_loop = None
         assert TABLE == {"near": 1, "far": 7}
@@ -124,7 +124,7 @@ def check_a_slow_query_runs_to_its_end() -> None:
     assert (result_of(written[0]), group.elect()) == (1, node)
 
 
-def test_a_slow_query_runs_to_its_end() -> None:
+def test_slow_query_completes_uninterrupted_while_commands_wait() -> None:
     check_a_slow_query_runs_to_its_end()
 
 
@@ -164,15 +164,15 @@ def check_no_fork_sees_a_half_built_table() -> None:
     assert digester.poll() == expected
 
 
-def test_no_fork_or_digest_sees_the_middle_of_a_query() -> None:
+def test_state_is_neither_forked_nor_hashed_while_a_slow_query_is_running() -> None:
     check_no_fork_sees_a_half_built_table()
 
 
 def quote_on(replica: Replica) -> list[bytes]:
-    return ask(replica, "quote", "near", reads=Consistency.STALE, max_age=PATIENCE)
+    return ask(replica, "quote", "near", reads=Consistency.STALE, max_age=WAIT_TIMEOUT)
 
 
-def test_a_method_that_stalls_one_node_waits_on_nodes_that_cannot_fork() -> None:
+def test_peers_that_cannot_fork_postpone_a_query_that_is_already_blocking_another_node() -> None:
     stalled = Stalled()
     group, other, held = stalled.group, stalled.group.followers()[0], list[list[bytes]]()
 
@@ -181,7 +181,7 @@ def test_a_method_that_stalls_one_node_waits_on_nodes_that_cannot_fork() -> None
         held.append(quote_on(other))
         group.rest()
         assert not held[0]
-        assert result_of(ask(other, "count", reads=Consistency.STALE, max_age=PATIENCE)) == 0
+        assert result_of(ask(other, "count", reads=Consistency.STALE, max_age=WAIT_TIMEOUT)) == 0
 
     stalled.run(meanwhile)
     group.until(lambda: held[0], seconds=REPORT_LIFETIME_SECONDS / 2)
@@ -189,7 +189,9 @@ def test_a_method_that_stalls_one_node_waits_on_nodes_that_cannot_fork() -> None
 
 
 @pytest.mark.parametrize("client", ["waiting", "gone"])
-def test_an_endless_query_ends_only_its_process(client: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_query_restarts_only_its_node_and_the_group_keeps_serving(
+    client: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(querying, "MAX_FOLLOWER_STALL_SECONDS", 15.0)
     stalled = Stalled()
     group, node = stalled.group, stalled.node
@@ -220,7 +222,7 @@ def test_an_endless_query_that_cannot_be_forked_is_not_retried() -> None:
     stalled.run(meanwhile)
 
 
-def test_the_state_is_not_replaced_under_an_endless_query(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_an_endless_query_to_finish_raises_query_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pausing, "MAX_QUERY_PAUSE_SECONDS", 0.0)
     stalled = Stalled()
 
@@ -263,7 +265,7 @@ def forks_during_the_query(patch: pytest.MonkeyPatch) -> None:
         (forks_during_the_query, check_no_fork_sees_a_half_built_table),
     ],
 )
-def test_a_planted_bug_is_detected(
+def test_slow_query_checks_catch_each_planted_bug(
     plant: Callable[[pytest.MonkeyPatch], None], check: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)

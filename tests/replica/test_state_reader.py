@@ -22,7 +22,7 @@ from rayraft.replica.forked import MAX_LOCK_WAIT_SECONDS, POLL_SECONDS, ChildFai
 from rayraft.replica.pausing import StateReaderThread
 from rayraft.replica.state_reader import BYTES_PER_TIMEOUT, HANG_TIMEOUT_SECONDS, InlineReader, StateReader, WorkHung
 from tests.replica.support import Clock, no_pause
-from tests.storage.helpers import join_threads, open_files
+from tests.storage.support import join_threads, open_files
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-def test_the_digest_is_of_the_state_at_the_fork(forking: StateReader) -> None:
+def test_forked_digest_reflects_the_state_at_fork_time(forking: StateReader) -> None:
     machine = ReplicatedMachine(ObjectMachine(KeyValue))
     before = machine.digest()
     forking.start(machine.digest, no_pause)
@@ -78,13 +78,13 @@ def test_the_digest_is_of_the_state_at_the_fork(forking: StateReader) -> None:
     assert forking.poll() is None
 
 
-def test_work_that_raises_fails_with_its_reason(forking: StateReader) -> None:
+def test_exception_in_the_child_raises_child_failed_with_its_message(forking: StateReader) -> None:
     forking.start(fail, no_pause)
     with pytest.raises(ChildFailed, match="no digest"):
         outcome(forking)
 
 
-def test_a_killed_child_fails(forking: StateReader) -> None:
+def test_killed_child_raises_child_failed(forking: StateReader) -> None:
     forking.start(hang, no_pause)
     assert forking.poll() is None
     os.kill(child_of(forking).pid, signal.SIGKILL)
@@ -92,7 +92,7 @@ def test_a_killed_child_fails(forking: StateReader) -> None:
         outcome(forking)
 
 
-def test_where_the_kernel_reaps_children_digests_are_computed(forking: StateReader) -> None:
+def test_results_and_failures_are_reported_when_sigchld_is_ignored(forking: StateReader) -> None:
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
         forking.start(lambda: b"seven", no_pause)
@@ -105,7 +105,7 @@ def test_where_the_kernel_reaps_children_digests_are_computed(forking: StateRead
 
 
 @pytest.mark.parametrize(("size", "progress", "timeouts"), [(0, None, 1), (2, None, 3), (2, 0, 1)])
-def test_a_hung_child_is_killed_after_a_timeout_that_grows_with_the_state_unless_it_reports_progress(
+def test_timeout_for_a_hung_child_grows_with_state_size_unless_the_child_reports_progress(
     forking: StateReader, clock: Clock, monkeypatch: pytest.MonkeyPatch, size: int, progress: int | None, timeouts: int
 ) -> None:
     monkeypatch.setattr(state_reader, "state_bytes", lambda: size * BYTES_PER_TIMEOUT)
@@ -122,7 +122,9 @@ def test_a_hung_child_is_killed_after_a_timeout_that_grows_with_the_state_unless
         os.kill(pid, 0)
 
 
-def test_a_hung_thread_fails_but_keeps_its_pause(forking: StateReader, clock: Clock) -> None:
+def test_node_stays_paused_until_a_timed_out_state_reader_thread_actually_ends(
+    forking: StateReader, clock: Clock
+) -> None:
     gate, paused_for = threading.Event(), list[StateReaderThread]()
     forking.start_thread(lambda: bytes(gate.wait(60)), paused_for.append)
     clock.now = 1e9
@@ -136,13 +138,13 @@ def test_a_hung_thread_fails_but_keeps_its_pause(forking: StateReader, clock: Cl
     assert forking.poll() is None
 
 
-def test_a_new_one_takes_the_place_of_an_older_one(forking: StateReader) -> None:
+def test_starting_a_new_state_read_replaces_the_forked_child_that_is_still_running(forking: StateReader) -> None:
     forking.start(hang, no_pause)
     forking.start(lambda: b"eight", no_pause)
     assert outcome(forking) == b"eight"
 
 
-def test_a_failed_fork_predicts_a_pause_until_one_succeeds(forking: StateReader) -> None:
+def test_state_reader_expects_to_pause_the_node_after_a_failed_fork_until_a_fork_succeeds(forking: StateReader) -> None:
     def no_memory() -> int:
         raise OSError("no memory")
 
@@ -159,7 +161,7 @@ def test_a_failed_fork_predicts_a_pause_until_one_succeeds(forking: StateReader)
 
 
 @pytest.mark.parametrize("reader", [InlineReader(), StateReader()])
-def test_cancelled_work_has_no_result(reader: InlineReader | StateReader) -> None:
+def test_cancelled_state_read_returns_no_result(reader: InlineReader | StateReader) -> None:
     reader.start(lambda: b"seven", no_pause)
     assert reader.busy
     reader.cancel()
@@ -167,7 +169,7 @@ def test_cancelled_work_has_no_result(reader: InlineReader | StateReader) -> Non
     assert reader.poll() is None
 
 
-def test_one_child_at_a_time_works_on_a_machine(
+def test_only_one_forked_child_runs_at_a_time_per_machine(
     forking: StateReader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -178,7 +180,7 @@ def test_one_child_at_a_time_works_on_a_machine(
     assert outcome(forking) == b"seven"
 
 
-def test_a_neighbour_that_hangs_does_not_stop_the_others(
+def test_forked_child_runs_anyway_after_timing_out_on_the_machine_wide_fork_lock(
     forking: StateReader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -188,7 +190,7 @@ def test_a_neighbour_that_hangs_does_not_stop_the_others(
         assert outcome(forking) == b"seven"
 
 
-def test_without_a_place_for_the_lock_a_child_works_all_the_same(
+def test_child_runs_when_the_lock_directory_is_missing(
     forking: StateReader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
@@ -196,7 +198,7 @@ def test_without_a_place_for_the_lock_a_child_works_all_the_same(
     assert outcome(forking) == b"seven"
 
 
-def test_a_child_that_waits_ends_with_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_child_waiting_for_the_lock_exits_with_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     alive, inherited = os.pipe()
     with locked(tmp_path):

@@ -47,37 +47,37 @@ def leaks_of_self(source: str) -> list[str]:
 
 
 @pytest.mark.parametrize("part", PARTS, ids=lambda part: part.stem)
-def test_a_part_does_not_import_the_replica(part: Path) -> None:
+def test_components_do_not_import_the_replica_module(part: Path) -> None:
     assert not imports(part.read_text()) & {"rayraft.replica", "rayraft.replica.replica"}
 
 
-def test_the_parts_have_no_import_cycle() -> None:
+def test_replica_components_have_no_import_cycle() -> None:
     graphlib.TopologicalSorter({f"rayraft.replica.{part.stem}": imports(part.read_text()) for part in PARTS}).prepare()
 
 
-def test_the_replica_passes_on_only_two_callbacks() -> None:
+def test_replica_passes_its_components_no_callbacks_except_its_halt_and_submit_methods() -> None:
     assert set(leaks_of_self((PACKAGE / "replica.py").read_text())) == {"self.halt", "self.submit"}
 
 
-def test_no_part_holds_the_replica() -> None:
+def test_no_component_holds_a_reference_to_the_replica() -> None:
     for part in vars(Group()[1]).values():
         if type(part).__module__.startswith("rayraft."):
             assert not any(isinstance(value, Replica) for value in getattr(part, "__dict__", {}).values()), part
 
 
-def test_the_replica_knows_the_state_only_by_its_protocol() -> None:
+def test_replica_uses_the_state_machine_only_through_its_protocol() -> None:
     for file in PACKAGE.glob("*.py"):
         source = file.read_text()
         assert not re.search(r"\b(Replicated|Object)Machine\b", source), file
         assert file.stem in ("checkpointer", "disk_state") or not re.search(r"machine\.rows\b|\.in_use", source), file
 
 
-def test_nothing_reaches_through_the_state_machine() -> None:
+def test_replica_and_ray_code_never_access_the_inner_state_machine() -> None:
     files = [*PACKAGE.glob("*.py"), *(PACKAGE.parent / "ray").rglob("*.py")]
     assert not [file for file in files if THROUGH_THE_MACHINE.search(file.read_text())]
 
 
-def test_violations_are_detected() -> None:
+def test_structure_checks_detect_sample_violations() -> None:
     assert all(map(THROUGH_THE_MACHINE.search, ["replica.machine.machine.cls", "self._machine.machine, None"]))
     assert imports("if TYPE_CHECKING:\n    from rayraft.replica.replica import Replica") == {"rayraft.replica.replica"}
     assert leaks_of_self("def turn(self): Part(self, self.raft, then=self.turn)") == ["self", "self.turn"]

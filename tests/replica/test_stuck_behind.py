@@ -6,8 +6,8 @@ from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import AnyMessage, AppendResponse
 from rayraft.replica.administration import encode_admin_request
+from tests.replica.fragile import POISON, FragileGroup
 from tests.replica.support import Caller, is_transfer
-from tests.replica.test_stuck import POISON, FragileGroup
 
 
 def stuck_on_two_entries() -> tuple[FragileGroup, int]:
@@ -41,14 +41,14 @@ def stuck_on_two_entries() -> tuple[FragileGroup, int]:
     return group, stuck.index
 
 
-def test_a_stuck_leader_sends_its_snapshot_to_a_node_that_is_stuck_before_it() -> None:
+def test_stuck_leader_sends_its_snapshot_to_a_node_stuck_on_an_earlier_entry() -> None:
     group, _ = stuck_on_two_entries()
     group.lose = lambda message: False
     group.until(lambda: not any(replica.halted for replica in group.replicas.values()))
     assert all(replica.machine.machine._object._data == {POISON: 2} for replica in group.replicas.values())  # type: ignore[attr-defined]
 
 
-def test_a_rebuilt_node_does_not_apply_an_entry_whose_skip_is_not_committed_yet() -> None:
+def test_rebuilt_node_does_not_apply_a_poison_command_while_its_skip_entry_is_uncommitted() -> None:
     group, index = stuck_on_two_entries()
     request = group.prepare(Repair(index, skipped=(0, 0)))
     leader = group.leader()
@@ -70,7 +70,7 @@ def test_a_rebuilt_node_does_not_apply_an_entry_whose_skip_is_not_committed_yet(
     assert group[3].machine.machine._object._data == {POISON: 1}  # type: ignore[attr-defined]
 
 
-def test_a_node_that_installs_a_snapshot_during_a_hold_stops_before_the_command() -> None:
+def test_node_rebuilt_from_a_snapshot_does_not_apply_a_poison_command_that_is_on_hold() -> None:
     group, index = stuck_on_two_entries()
     request = group.prepare(Repair(index, skipped=(0, 0)))
     group.lose = lambda message: False

@@ -52,7 +52,7 @@ def trace(group: Group, caller: Caller, replica: Replica, value: int) -> tuple[L
     return steps, [answer]
 
 
-def test_the_steps_are_those_of_the_disk_and_the_network() -> None:
+def test_trace_spans_match_the_simulated_disk_and_network_delays() -> None:
     group = SlowGroup()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -68,7 +68,7 @@ def test_the_steps_are_those_of_the_disk_and_the_network() -> None:
     assert steps.follower.link >= 2 * WAY
 
 
-def test_a_follower_reports_only_what_was_asked_for() -> None:
+def test_followers_report_spans_only_for_traced_requests() -> None:
     group = SlowGroup()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -82,7 +82,7 @@ def test_a_follower_reports_only_what_was_asked_for() -> None:
     assert not any(replica._tracing.active for replica in group.replicas.values())
 
 
-def test_a_leader_samples_requests_for_its_status() -> None:
+def test_leader_status_shows_sampled_request_latencies_when_enabled() -> None:
     group = SlowGroup()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -102,7 +102,7 @@ def test_a_leader_samples_requests_for_its_status() -> None:
     assert leader.status().steps is None, "old samples tell nothing of now"
 
 
-def test_a_group_of_one_has_no_follower() -> None:
+def test_single_node_trace_has_no_follower_spans() -> None:
     group = SlowGroup(voters=(1,))
     leader = group.elect()
     steps, _ = trace(group, Caller(group, leader), leader, 1)
@@ -110,7 +110,7 @@ def test_a_group_of_one_has_no_follower() -> None:
     assert steps.followers == pytest.approx(0)
 
 
-def test_a_refusal_has_steps_too() -> None:
+def test_rejected_traced_request_still_returns_spans() -> None:
     """The client cuts them off whatever the answer is."""
     group = SlowGroup()
     leader = group.elect()
@@ -121,7 +121,7 @@ def test_a_refusal_has_steps_too() -> None:
     assert not follower._tracing.active
 
 
-def test_a_leader_that_loses_its_office_answers_and_forgets() -> None:
+def test_deposed_leader_rejects_a_traced_request_and_drops_its_trace() -> None:
     group = SlowGroup()
     leader = group.isolate_leader()
     answers: list[bytes] = []

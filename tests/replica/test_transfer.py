@@ -84,7 +84,7 @@ class Journey:
         self.now += RESEND_AFTER_SECONDS
         self.send()
 
-    def be_patient(self) -> None:
+    def reset_resends(self) -> None:
         """Do not let the sender give up, which other tests are about."""
         for outgoing in self.sender.transfers_by_follower.values():
             outgoing.resends = 0
@@ -100,14 +100,14 @@ class Journey:
         assert self.target.load(META).read() == self.content
 
 
-def test_chunks_arrive_one_after_another_and_make_the_whole() -> None:
+def test_snapshot_is_reassembled_from_its_chunks_without_resends() -> None:
     journey = Journey()
     journey.begin()
     journey.finish()
     assert journey.now == 0.0, "nothing had to be sent again"
 
 
-def test_chunks_that_come_twice_or_too_late_are_put_in_place_once() -> None:
+def test_duplicate_or_late_chunks_do_not_restart_the_transfer() -> None:
     journey = Journey()
     journey.begin()
     for _ in range(6):
@@ -120,14 +120,14 @@ def test_chunks_that_come_twice_or_too_late_are_put_in_place_once() -> None:
 
 @settings(max_examples=80, deadline=None)
 @given(st.integers(0), st.lists(st.sampled_from(["deliver", "lose", "double", "shuffle", "wait"]), max_size=40))
-def test_whatever_the_network_does_the_snapshot_arrives_whole(seed: int, events: list[str]) -> None:
+def test_snapshot_arrives_intact_despite_loss_duplication_and_reordering(seed: int, events: list[str]) -> None:
     rng = random.Random(seed)
     journey = Journey()
     journey.begin()
     for event in events:
         wire = journey.wire
         if event == "wait" and journey.sender.transfers_by_follower:
-            journey.be_patient()
+            journey.reset_resends()
             journey.wait()
         elif event == "shuffle":
             rng.shuffle(wire)
@@ -138,11 +138,11 @@ def test_whatever_the_network_does_the_snapshot_arrives_whole(seed: int, events:
         elif wire:
             journey.deliver(wire.pop(0))
         assert len(journey.wire) <= 60, "doubled messages must not multiply"
-    journey.be_patient()
+    journey.reset_resends()
     journey.finish()
 
 
-def test_a_follower_that_does_not_answer_is_given_up() -> None:
+def test_transfer_to_an_unresponsive_follower_is_aborted() -> None:
     journey = Journey()
     journey.begin()
     for _ in range(MAX_RESENDS):
@@ -152,7 +152,7 @@ def test_a_follower_that_does_not_answer_is_given_up() -> None:
     assert not journey.sender.transfers_by_follower
 
 
-def test_a_transfer_whose_snapshot_was_replaced_meanwhile_is_given_up() -> None:
+def test_transfer_is_aborted_if_its_snapshot_is_deleted() -> None:
     journey = Journey()
     journey.begin()
     journey.source.discard_except(SnapshotMeta(9, 2))
@@ -165,7 +165,7 @@ def test_a_transfer_whose_snapshot_was_replaced_meanwhile_is_given_up() -> None:
 
 
 @pytest.mark.parametrize("size", [3, CHUNK, 95])
-def test_a_snapshot_that_is_damaged_at_its_source_is_refused_and_not_sent_for_ever(size: int) -> None:
+def test_corrupt_snapshot_is_rejected_and_resent_a_bounded_number_of_times(size: int) -> None:
     journey = Journey(bytes(size))
     name = (META.index, META.term)
     data = journey.source._saved[name]
@@ -183,7 +183,7 @@ def test_a_snapshot_that_is_damaged_at_its_source_is_refused_and_not_sent_for_ev
     assert len(answers) == len(range(0, len(data), CHUNK)) * MAX_CHECKSUM_FAILURES, "it goes again once"
 
 
-def test_answers_about_another_snapshot_or_from_a_stranger_change_nothing() -> None:
+def test_responses_for_another_snapshot_or_follower_are_ignored() -> None:
     journey = Journey()
     journey.begin()
     for stranger in (InstallSnapshotResponse(2, 3, 1, META.index, 50), InstallSnapshotResponse(2, 2, 1, 6, 50)):
@@ -224,19 +224,19 @@ def test_reordered_chunks_need_no_resend() -> None:
     assert [receiver.receive(chunk) for chunk in (first, *reversed(rest))][-1] == (first.total, META)
 
 
-def test_early_chunks_of_another_leader_are_dropped() -> None:
+def test_buffered_out_of_order_chunks_are_dropped_on_a_leader_change() -> None:
     receiver, old, new = SnapshotReceiver(MemorySnapshotStore()), chunks_of(bytes(50)), chunks_of(bytes(50), term=3)
     for chunk in (old[0], old[2]):
         receiver.receive(chunk)
     assert receiver.receive(new[1]) == (2 * CHUNK, None)
 
 
-def test_keeping_the_early_chunks_of_another_leader_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_reuse_of_an_old_leaders_buffered_chunks_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SnapshotReceiver, "_source", property(lambda _: ANY, lambda *_: None), raising=False)
-    caught_by(test_early_chunks_of_another_leader_are_dropped)
+    caught_by(test_buffered_out_of_order_chunks_are_dropped_on_a_leader_change)
 
 
-def test_a_chunk_that_comes_after_the_end_changes_nothing() -> None:
+def test_duplicate_chunk_after_completion_reports_the_snapshot_complete() -> None:
     journey = Journey()
     journey.begin()
     first = journey.wire[0]
@@ -274,11 +274,11 @@ def check_transfers_keep_to_the_pace_and_take_turns() -> None:
     assert turns > 3 * total / CHUNK / 2
 
 
-def test_transfers_to_several_followers_keep_to_the_pace_and_take_turns() -> None:
+def test_concurrent_transfers_share_the_rate_limit_fairly() -> None:
     check_transfers_keep_to_the_pace_and_take_turns()
 
 
-def test_a_follower_that_waits_for_its_turn_is_not_taken_for_one_that_does_not_answer() -> None:
+def test_rate_limited_follower_is_not_timed_out_as_unresponsive() -> None:
     sender = SnapshotSender(store_with(bytes(95)), CHUNK, bytes_per_second=1)
     for node in (2, 3):
         assert sender.start(InstallSnapshot(2, 1, node, META))
@@ -294,7 +294,7 @@ def test_a_follower_that_waits_for_its_turn_is_not_taken_for_one_that_does_not_a
     assert left[:4] == [(3, 0), (2, CHUNK), (3, CHUNK), (2, 2 * CHUNK)]
 
 
-def test_without_a_limit_nothing_waits() -> None:
+def test_all_followers_get_a_chunk_at_once_without_a_rate_limit() -> None:
     sender = SnapshotSender(store_with(bytes(95)), CHUNK)
     for node in (2, 3, 4):
         assert sender.start(InstallSnapshot(2, 1, node, META))
@@ -331,7 +331,7 @@ def stop_in_the_middle(group: Group, behind: int) -> None:
     assert group[behind].status().counters.snapshots_installed == 0
 
 
-def test_a_transfer_goes_on_with_another_leader() -> None:
+def test_snapshot_transfer_completes_after_a_leader_change() -> None:
     group, caller, behind = group_with_a_node_far_behind()
     stop_in_the_middle(group, behind)
     old = group.elect()
@@ -345,7 +345,7 @@ def test_a_transfer_goes_on_with_another_leader() -> None:
     assert group[behind].status().counters.snapshots_installed >= 1
 
 
-def test_a_transfer_survives_that_the_leader_saves_a_newer_snapshot() -> None:
+def test_follower_catches_up_if_the_leader_snapshots_during_a_transfer() -> None:
     group, caller, behind = group_with_a_node_far_behind()
     stop_in_the_middle(group, behind)
     leader = group.elect()
@@ -385,11 +385,11 @@ def check_a_newer_snapshot_does_not_end_a_transfer() -> None:
         store.size(old)
 
 
-def test_a_newer_snapshot_does_not_end_a_transfer() -> None:
+def test_newer_snapshot_does_not_abort_a_running_transfer() -> None:
     check_a_newer_snapshot_does_not_end_a_transfer()
 
 
-def test_a_transfer_in_a_group_keeps_to_the_pace() -> None:
+def test_snapshot_transfer_in_a_group_respects_the_rate_limit() -> None:
     group, _, behind = group_with_a_node_far_behind(snapshot_bytes_per_second=200)
     leader = group.elect()
     size, begin = group.snapshots[leader.raft.id].size(leader._store.snapshot()), group.now
@@ -399,7 +399,7 @@ def test_a_transfer_in_a_group_keeps_to_the_pace() -> None:
     assert group.now - begin >= (size - 50) / 200 - RATE_LIMIT_BURST_SECONDS
 
 
-def test_a_transfer_survives_that_the_follower_dies() -> None:
+def test_snapshot_transfer_completes_after_a_follower_crash() -> None:
     group, _, behind = group_with_a_node_far_behind()
     stop_in_the_middle(group, behind)
     group.kill(behind)
@@ -431,12 +431,12 @@ def check_a_transfer_goes_on_where_a_follower_that_started_anew_has_got_to() -> 
     assert group[behind].status().counters.snapshots_installed >= 1
 
 
-def test_a_transfer_goes_on_where_a_follower_that_started_anew_has_got_to() -> None:
+def test_snapshot_transfer_resumes_at_its_offset_after_a_follower_restart() -> None:
     check_a_transfer_goes_on_where_a_follower_that_started_anew_has_got_to()
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_group_on_a_bad_network_brings_everyone_up_to_date(seed: int) -> None:
+def test_lagging_follower_catches_up_by_snapshot_on_a_lossy_network(seed: int) -> None:
     rng = random.Random(seed)
     group, _, _ = group_with_a_node_far_behind()
     group.lose = lambda message: not isinstance(message, AppendEntries) and rng.random() < 0.3

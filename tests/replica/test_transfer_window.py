@@ -82,45 +82,45 @@ class Transfer:
         return self
 
 
-def test_a_long_link_carries_many_chunks_per_round_trip() -> None:
+def test_high_latency_link_carries_many_chunks_per_round_trip() -> None:
     transfer = Transfer(256 * MIB, 0.05).run()
     assert transfer.seconds / 0.05 < 512 / MAX_WINDOW_CHUNKS + 10
     assert transfer.sent_bytes == transfer.total
 
 
-def test_a_long_link_reaches_the_rate_limit_and_stays_within_it() -> None:
+def test_high_latency_transfer_reaches_but_does_not_exceed_the_rate_limit() -> None:
     transfer = Transfer(256 * MIB, 0.05, rate_limit=64 * MIB).run()
     assert 4 - RATE_LIMIT_BURST_SECONDS <= transfer.seconds < 4.5
 
 
-def test_heartbeats_do_not_queue_behind_a_window() -> None:
+def test_heartbeats_do_not_queue_long_behind_snapshot_chunks() -> None:
     for bandwidth, round_trip in itertools.product((0.1, 1, 5, 20, 50), (0.001, 0.05, 0.2)):
         transfer = Transfer(int(20 * bandwidth * MIB), round_trip, bandwidth * MIB).run()
         assert transfer.longest_queue <= 2 * MAX_CHUNK_SECONDS
         assert transfer.sent_bytes == transfer.total
 
 
-def test_a_local_link_queues_one_chunk() -> None:
+def test_low_latency_link_queues_only_one_snapshot_chunk() -> None:
     assert Transfer(64 * MIB, 0.0003, 100 * MIB).run().longest_queue < 1.5 * CHUNK_BYTES / (100 * MIB)
 
 
-def test_a_round_trip_above_the_timeout_still_fills_the_window() -> None:
+def test_snapshot_chunks_are_still_pipelined_when_the_round_trip_exceeds_the_timeout() -> None:
     assert Transfer(64 * MIB, 1.5).run().seconds / 1.5 < 25
 
 
-def test_duplicates_do_not_multiply() -> None:
+def test_duplicated_messages_cause_few_extra_chunk_resends() -> None:
     transfer = Transfer(64 * MIB, 0.05, duplication=0.3).run()
     assert transfer.sent_bytes < 1.1 * transfer.total
 
 
 @pytest.mark.parametrize("fault", [{"loss": 0.02}, {"jitter": 0.01}, {"truncate_at": 0.6}])
-def test_faults_cost_at_most_about_one_round_trip_per_chunk(fault: dict[str, Any]) -> None:
+def test_snapshot_transfer_on_a_faulty_link_needs_at_most_about_one_round_trip_per_chunk(fault: dict[str, Any]) -> None:
     transfer = Transfer(128 * MIB, 0.05, **fault).run()
     assert transfer.seconds / (0.05 + transfer.jitter) < 1.2 * 256
     assert transfer.sent_bytes < 2.5 * transfer.total
 
 
-def test_the_first_chunk_is_sent_alone_after_a_restart() -> None:
+def test_first_snapshot_chunk_is_sent_alone_regardless_of_the_window_size() -> None:
     window = TransferWindow(10)
     window.size = 8
     window.on_sent(10, 0.0)
@@ -136,20 +136,20 @@ def rewind_at_once(self: TransferWindow, offset: int, on_response: Any = Transfe
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "check"),
     [
-        (transfer_window, "MAX_WINDOW_CHUNKS", 1, test_a_long_link_carries_many_chunks_per_round_trip),
-        (transfer_window, "MAX_CHUNK_SECONDS", 1e9, test_heartbeats_do_not_queue_behind_a_window),
-        (transfer_window, "MAX_QUEUE_SECONDS", 1e9, test_heartbeats_do_not_queue_behind_a_window),
+        (transfer_window, "MAX_WINDOW_CHUNKS", 1, test_high_latency_link_carries_many_chunks_per_round_trip),
+        (transfer_window, "MAX_CHUNK_SECONDS", 1e9, test_heartbeats_do_not_queue_long_behind_snapshot_chunks),
+        (transfer_window, "MAX_QUEUE_SECONDS", 1e9, test_heartbeats_do_not_queue_long_behind_snapshot_chunks),
         (
             SnapshotSender,
             "_charge_rate_limit",
             lambda *_: None,
-            test_a_long_link_reaches_the_rate_limit_and_stays_within_it,
+            test_high_latency_transfer_reaches_but_does_not_exceed_the_rate_limit,
         ),
-        (TransferWindow, "on_response", rewind_at_once, test_duplicates_do_not_multiply),
-        (TransferWindow, "is_open", True, test_the_first_chunk_is_sent_alone_after_a_restart),
+        (TransferWindow, "on_response", rewind_at_once, test_duplicated_messages_cause_few_extra_chunk_resends),
+        (TransferWindow, "is_open", True, test_first_snapshot_chunk_is_sent_alone_regardless_of_the_window_size),
     ],
 )
-def test_a_planted_bug_is_caught(
+def test_transfer_window_checks_catch_each_planted_bug(
     owner: object, name: str, bug: object, check: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owner, name, bug)

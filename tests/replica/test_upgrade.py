@@ -23,7 +23,10 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.requests import Status, encode_request
 from rayraft.machine.state import object_state
 from rayraft.replica import Replica
-from tests.machine.test_upgrade import Clumsy, Purse, Wallet
+from tests.machine.purses import Clumsy, Purse
+
+# Wallet stays in its test module, where it is packed as bytecode. A test there depends on that.
+from tests.machine.test_upgrade import Wallet
 from tests.replica.support import NODES, Caller, Group, ask, result_of, status_of
 
 
@@ -57,7 +60,7 @@ def test_every_replica_upgrades_at_the_same_index() -> None:
     assert_all_upgraded(group, 13)
 
 
-def test_a_retry_of_the_upgrade_does_it_once() -> None:
+def test_retried_upgrade_is_applied_once() -> None:
     group, leader, caller = a_group()
     assert caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet)) == 1
     again = caller.repeat(leader, caller.number)
@@ -66,7 +69,7 @@ def test_a_retry_of_the_upgrade_does_it_once() -> None:
     assert_all_upgraded(group, 12)
 
 
-def test_what_comes_after_an_upgrade_is_opened_by_the_new_class(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_after_an_upgrade_are_unpickled_with_the_new_class(monkeypatch: pytest.MonkeyPatch) -> None:
     """The old one may have brought modules that the new one lacks, and every node would stop at such a call."""
     opened_by: list[int] = []
     only_opened = ObjectMachine.reject_unloadable_calls
@@ -84,7 +87,7 @@ def test_what_comes_after_an_upgrade_is_opened_by_the_new_class(monkeypatch: pyt
     assert opened_by == [0, 1, 1]
 
 
-def test_an_upgrade_that_fails_fails_everywhere_and_work_goes_on() -> None:
+def test_failed_upgrade_leaves_every_replica_serving_the_old_class() -> None:
     group, leader, caller = a_group()
     with pytest.raises(UpgradeFailed, match="butterfingers"):
         caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Clumsy))
@@ -94,7 +97,7 @@ def test_an_upgrade_that_fails_fails_everywhere_and_work_goes_on() -> None:
 
 
 @pytest.mark.parametrize("snapshot", ["none", "before", "after", "both"])
-def test_nodes_that_restart_around_the_upgrade(snapshot: str) -> None:
+def test_upgrade_survives_a_restart_from_the_log_or_a_snapshot(snapshot: str) -> None:
     """A node that replays the log runs the old class up to the upgrade.
 
     One that starts from a later snapshot begins with the new one.
@@ -125,7 +128,7 @@ def test_nodes_that_restart_around_the_upgrade(snapshot: str) -> None:
     assert_all_upgraded(group, 25)
 
 
-def test_the_leader_dies_before_it_could_tell() -> None:
+def test_upgrade_retried_after_a_leader_crash_is_applied_once() -> None:
     """The client repeats the upgrade at the next leader. It is carried out once."""
     group, leader, caller = a_group()
     group.until(group.all_equal)
@@ -162,11 +165,11 @@ def check_a_lagging_follower_gets_the_snapshot(group: Group, leader: Replica, ca
     assert_all_upgraded(group, 19)
 
 
-def test_a_lagging_follower_gets_the_snapshot() -> None:
+def test_lagging_follower_gets_the_upgraded_class_from_a_snapshot() -> None:
     check_a_lagging_follower_gets_the_snapshot(*a_group(snapshot_trailing=0))
 
 
-def test_a_snapshot_that_does_not_carry_the_class_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_snapshot_without_the_upgraded_class_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def save(self: ObjectMachine, stream: Any) -> None:
         cloudpickle.dump(object_state(self._object), stream)
 
@@ -175,7 +178,7 @@ def test_a_snapshot_that_does_not_carry_the_class_is_noticed(monkeypatch: pytest
         check_a_lagging_follower_gets_the_snapshot(*a_group(snapshot_trailing=0))
 
 
-def test_a_node_that_can_not_load_the_class_stops_and_comes_back_when_it_can(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_that_cannot_load_the_new_class_stops_and_recovers_on_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     group, leader, caller = a_group()
     group.until(group.all_equal)
     poor = group.followers()[0]
@@ -214,7 +217,7 @@ class Dicey(Wallet):
         return new
 
 
-def test_a_hook_that_is_not_deterministic_is_found_and_named() -> None:
+def test_nondeterministic_migration_is_reported_as_the_divergence_cause() -> None:
     found: list[Any] = []
     group, leader, caller = a_group(digest_entries=3)
     for node in NODES:
@@ -229,7 +232,7 @@ def test_a_hook_that_is_not_deterministic_is_found_and_named() -> None:
     assert "the upgrade to tests.replica.test_upgrade.Dicey" in str(difference)
 
 
-def test_the_comparison_of_states_goes_on_over_an_upgrade() -> None:
+def test_digest_checks_keep_passing_across_an_upgrade() -> None:
     group, leader, caller = a_group(digest_entries=3)
     caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     for coin in range(8):
@@ -258,7 +261,7 @@ class Odd(Purse):
         return len(self.coins)
 
 
-class Story:
+class Scenario:
     """Commands and upgrades to and fro, while nodes die, lag, come back and take snapshots."""
 
     def __init__(self, seed: int) -> None:
@@ -269,7 +272,7 @@ class Story:
         self.coins, self.odd, self.version = [5, 7], False, 0
         assert leader.raft.is_leader
 
-    def tell(self, steps: int) -> None:
+    def run_steps(self, steps: int) -> None:
         for _ in range(steps):
             self.random.choice([self.put, self.put, self.upgrade, self.save, self.crash, self.cut])()
             for _ in range(self.random.randrange(3)):
@@ -321,25 +324,25 @@ class Story:
         self.group.cut = set() if self.group.cut or len(self.group.replicas) < 3 else {self.random.choice(NODES)}
 
 
-def check_stories(seeds: range) -> None:
+def check_scenarios(seeds: range) -> None:
     for seed in seeds:
-        story = Story(seed)
-        story.tell(30)
-        for replica in story.group.replicas.values():
+        scenario = Scenario(seed)
+        scenario.run_steps(30)
+        for replica in scenario.group.replicas.values():
             machine = machine_of(replica)
             found = object_state(machine._object)["coins"], machine.version
-            assert found == (story.coins, story.version), f"seed {seed}, node {replica.raft.id}"
+            assert found == (scenario.coins, scenario.version), f"seed {seed}, node {replica.raft.id}"
             assert replica.status().divergence is None, f"seed {seed}"
 
 
-def test_every_command_runs_on_the_class_of_its_place_in_the_log() -> None:
-    check_stories(range(25))
+def test_each_command_runs_on_the_class_version_at_its_log_index() -> None:
+    check_scenarios(range(25))
 
 
-def test_a_class_that_a_restart_forgets_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_restore_that_ignores_the_upgraded_class_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ObjectMachine, "restore", lambda self, stream: self._replace_object(_state_in(stream)))
     with pytest.raises((AssertionError, UpgradeFailed)):
-        check_stories(range(25))
+        check_scenarios(range(25))
 
 
 def _state_in(stream: BinaryIO) -> Any:

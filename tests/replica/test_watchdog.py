@@ -46,11 +46,11 @@ def check_threeslow_turns_within_the_window_make_unfit() -> None:
     assert not dog(1.0, 2.0, 11.5).is_unfit_to_lead(11.5), "the first is too long ago"
 
 
-def test_threeslow_turns_within_the_window_make_unfit() -> None:
+def test_three_slow_event_loop_iterations_in_a_short_time_mark_the_leader_as_too_slow() -> None:
     check_threeslow_turns_within_the_window_make_unfit()
 
 
-def test_old_strikes_are_forgotten_one_by_one() -> None:
+def test_watchdog_counts_only_slow_event_loop_iterations_within_its_sliding_time_window() -> None:
     watchdog = dog(1.0, 5.0)
     watchdog.record_turn(12.0, 0.5)
     assert not watchdog.is_unfit_to_lead(12.0)
@@ -58,19 +58,19 @@ def test_old_strikes_are_forgotten_one_by_one() -> None:
     assert watchdog.is_unfit_to_lead(13.0), "5, 12 and 13"
 
 
-def test_a_turn_that_takes_no_longer_than_allowed_is_no_strike() -> None:
+def test_iteration_exactly_at_the_threshold_does_not_count_as_slow() -> None:
     watchdog = dog(1.0, 2.0)
     watchdog.record_turn(3.0, 0.3)
     assert not watchdog.is_unfit_to_lead(3.0)
 
 
-def test_after_handing_over_the_count_begins_anew() -> None:
+def test_watchdog_stops_reporting_a_node_as_too_slow_once_it_has_transferred_leadership() -> None:
     watchdog = dog(1.0, 2.0, 3.0)
     watchdog.on_leadership_transfer(3.0)
     assert not watchdog.is_unfit_to_lead(3.0)
 
 
-def test_neither_node_hands_over_again_for_a_while() -> None:
+def test_after_a_slow_leader_transfers_leadership_both_nodes_wait_before_another_transfer() -> None:
     old, new = dog(1.0, 2.0, 3.0), dog(1.0, 2.0, 3.0)
     old.on_leadership_transfer(3.0)
     new.on_became_leader(3.0, handed_over=True)
@@ -80,7 +80,7 @@ def test_neither_node_hands_over_again_for_a_while() -> None:
             assert watchdog.is_unfit_to_lead(float(second)) == (second >= 53)
 
 
-def test_what_a_leader_was_before_does_not_count() -> None:
+def test_watchdog_ignores_slow_event_loop_iterations_from_before_the_node_became_leader() -> None:
     watchdog = dog(1.0, 2.0, 3.0)
     watchdog.on_became_leader(3.0, handed_over=False)
     assert not watchdog.is_unfit_to_lead(3.0)
@@ -167,17 +167,17 @@ class Slowness:
 
 
 def check_threeslow_turns_hand_over(stall: Stall) -> None:
-    story = Slowness(stall)
-    group, old = story.group, story.leader
-    story.strike(2)
-    story.assert_nobody_else_leads()
-    story.strike()
+    scenario = Slowness(stall)
+    group, old = scenario.group, scenario.leader
+    scenario.strike(2)
+    scenario.assert_nobody_else_leads()
+    scenario.strike()
     new = group.elect()
     assert new is not old
     assert old.counters.handed_over == 1
     assert group.heard(Heartbeat, old.raft.id) >= 6, "its heartbeats went on"
     assert group.heard(TimeoutNow, old.raft.id), "leadership was transferred,"
-    assert new.raft.term == story.term + 1, "in one election,"
+    assert new.raft.term == scenario.term + 1, "in one election,"
     assert not any(isinstance(said, RequestVote) and said.pre_vote for said in group.said), "which no timer began"
     group.until(group.all_equal)
     assert len({replica.machine.digest() for replica in group.replicas.values()}) == 1
@@ -185,57 +185,57 @@ def check_threeslow_turns_hand_over(stall: Stall) -> None:
 
 
 @STALLS
-def test_a_leader_that_is_slow_three_times_hands_over_although_its_heartbeats_go_on(stall: Stall) -> None:
+def test_leader_transfers_leadership_after_three_slow_iterations(stall: Stall) -> None:
     check_threeslow_turns_hand_over(stall)
 
 
 @STALLS
-def test_a_slow_turn_or_two_change_nothing(stall: Stall) -> None:
-    story = Slowness(stall)
-    story.strike()
-    story.assert_nobody_else_leads()
-    story.strike()
-    story.assert_nobody_else_leads()
+def test_leader_keeps_leadership_after_one_or_two_slow_iterations(stall: Stall) -> None:
+    scenario = Slowness(stall)
+    scenario.strike()
+    scenario.assert_nobody_else_leads()
+    scenario.strike()
+    scenario.assert_nobody_else_leads()
 
 
 @STALLS
-def test_turns_that_are_not_slow_enough_change_nothing(stall: Stall) -> None:
-    story = Slowness(stall)
-    story.strike(10, seconds=0.29 * TIMEOUT)
-    story.assert_nobody_else_leads()
+def test_leader_keeps_leadership_when_iterations_are_below_the_threshold(stall: Stall) -> None:
+    scenario = Slowness(stall)
+    scenario.strike(10, seconds=0.29 * TIMEOUT)
+    scenario.assert_nobody_else_leads()
 
 
 @STALLS
-def testslow_turns_far_apart_change_nothing(stall: Stall) -> None:
+def test_leader_keeps_leadership_when_slow_iterations_are_far_apart(stall: Stall) -> None:
     checkslow_turns_far_apart_change_nothing(stall)
 
 
 def checkslow_turns_far_apart_change_nothing(stall: Stall) -> None:
-    story = Slowness(stall)
+    scenario = Slowness(stall)
     for _ in range(5):
-        story.strike()
-        story.wait(0.55 * WINDOW)  # never three within one window
-        story.assert_nobody_else_leads()
+        scenario.strike()
+        scenario.wait(0.55 * WINDOW)  # never three within one window
+        scenario.assert_nobody_else_leads()
 
 
 @STALLS
-def testslow_turns_of_a_follower_change_nothing(stall: Stall) -> None:
-    story = Slowness(stall, follower=True)
-    story.strike(6)
-    story.assert_nobody_else_leads()
-    assert story.group.heard(TimeoutNow, story.leader.raft.id) == 0
+def test_slow_follower_triggers_no_leadership_transfer(stall: Stall) -> None:
+    scenario = Slowness(stall, follower=True)
+    scenario.strike(6)
+    scenario.assert_nobody_else_leads()
+    assert scenario.group.heard(TimeoutNow, scenario.leader.raft.id) == 0
 
 
-def test_without_anybody_to_hand_over_to_a_slow_leader_leads_on_as_long_as_it_may() -> None:
+def test_isolated_slow_leader_steps_down_without_a_leadership_transfer() -> None:
     """No other node answers. The watchdog has no successor to name, and the leader steps down without a quorum."""
-    story = Slowness(stall_the_disk)
-    group, leader = story.group, story.leader
-    story.strike(2)
+    scenario = Slowness(stall_the_disk)
+    group, leader = scenario.group, scenario.leader
+    scenario.strike(2)
     group.cut = {leader.raft.id}
     over = group.now + 1.2 * TIMEOUT
     group.until(lambda: group.now >= over or not leader.raft.is_leader)
     stall_the_disk(group, leader.raft.id, SLOW)
-    answers = story.caller.submit(leader, "put", "x", 0)
+    answers = scenario.caller.submit(leader, "put", "x", 0)
     group.until(lambda: answers)
     assert status_of(answers) is Status.NOT_LEADER
     assert leader.counters.handed_over == 0
@@ -297,7 +297,7 @@ def standstill(kind: SideEffect, patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("kind", [SideEffect.LOG_SYNC, SideEffect.APPLY_ENTRY])
-def test_when_a_turn_never_ends_the_others_elect_and_the_old_leader_steps_down_as_it_wakes(
+def test_hung_leader_is_replaced_and_steps_down_when_it_resumes(
     kind: SideEffect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     standstill(kind, monkeypatch)
@@ -326,7 +326,7 @@ def check_leadership_is_not_passed_on_and_on() -> None:
     assert leaders <= 4
 
 
-def test_leadership_is_not_passed_on_and_on_where_all_are_slow() -> None:
+def test_leadership_does_not_flap_when_all_nodes_are_slow() -> None:
     check_leadership_is_not_passed_on_and_on()
 
 
@@ -334,19 +334,21 @@ def test_leadership_is_not_passed_on_and_on_where_all_are_slow() -> None:
 
 
 @STALLS
-def test_a_watchdog_that_sleeps_is_caught(stall: Stall, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_disabled_watchdog_is_caught(stall: Stall, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Replica, "_run_watchdog", lambda self: None)
     with pytest.raises(AssertionError):
         check_threeslow_turns_hand_over(stall)
 
 
-def test_a_watchdog_that_never_rests_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_watchdog_without_backoff_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog_module, "LEADERSHIP_TRANSFER_BACKOFF_WINDOWS", 0)
     with pytest.raises(AssertionError):
         check_leadership_is_not_passed_on_and_on()
 
 
-def test_a_watchdog_that_looks_at_the_clock_too_early_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_timing_an_event_loop_iteration_before_its_work_is_done_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Every turn looks fast before the disk and the object have done their work."""
     turn = Replica.turn
 
@@ -362,7 +364,7 @@ def test_a_watchdog_that_looks_at_the_clock_too_early_is_caught(monkeypatch: pyt
         check_threeslow_turns_hand_over(stall_the_disk)
 
 
-def test_strikes_that_are_never_forgotten_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_watchdog_that_never_expires_slow_iterations_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         SlowLeaderWatchdog, "is_unfit_to_lead", lambda self, now: len(self.slow_turns) >= self._max_slow_turns
     )
@@ -372,7 +374,7 @@ def test_strikes_that_are_never_forgotten_are_caught(monkeypatch: pytest.MonkeyP
         checkslow_turns_far_apart_change_nothing(stall_the_disk)
 
 
-def test_handing_over_to_nobody_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_step_down_without_a_leadership_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader steps down without a successor, so the others wait for their election timers."""
 
     def step_down(self: Replica) -> None:
@@ -388,7 +390,7 @@ def test_handing_over_to_nobody_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
         check_threeslow_turns_hand_over(stall_the_disk)
 
 
-def test_an_old_leader_that_does_not_step_down_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_deposed_leader_that_never_steps_down_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """When it wakes, it goes on with its old term. It ignores the others, and that nobody answers it."""
     step = Replica.receive
     awake: set[NodeId] = set()

@@ -21,7 +21,7 @@ import pytest
 from rayraft.lab.simulation import SimulationFailed
 from tests.raft.test_mutations import BUGS as CORE_TEST_BUGS
 from tests.simulation import archive_mutations, feature_mutations, mixed_mutations, mutations  # noqa: F401
-from tests.simulation.stories import STORIES, name_of
+from tests.simulation.named_tests import NAMED_TESTS, name_of
 from tests.simulation.support import PLANTED_BUGS
 
 PAGE = Path(__file__).parents[1] / "museum.md"
@@ -43,7 +43,7 @@ class Rate(NamedTuple):
 def measure(name: str, detections: int = MEASURED_DETECTIONS, max_runs: int | None = None) -> Rate:
     """Plant a bug, and run seeds from 0 until it has been detected ``detections`` times."""
     bug, violations = PLANTED_BUGS[name], Counter[str]()
-    max_runs = max_runs or (MAX_RUNS_WITH_NAMED_TEST if name in STORIES else MAX_RUNS)
+    max_runs = max_runs or (MAX_RUNS_WITH_NAMED_TEST if name in NAMED_TESTS else MAX_RUNS)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(logging.getLogger("rayraft"), "disabled", True)
         bug.plant(patch)
@@ -98,7 +98,7 @@ def _lines(rates: Mapping[str, Rate]) -> Iterator[str]:
         "",
         "| Bug | Test |",
         "| --- | --- |",
-        *(f"| `{name}` | `{name_of(story)}` |" for name, story in STORIES.items()),
+        *(f"| `{name}` | `{name_of(test)}` |" for name, test in NAMED_TESTS.items()),
         "",
         "## Caught by a test of the Raft core",
         "",
@@ -106,7 +106,7 @@ def _lines(rates: Mapping[str, Rate]) -> Iterator[str]:
         "",
         "| Bug | What goes wrong | Test |",
         "| --- | --- | --- |",
-        *(f"| {bug.name} | {bug.wrong} | `{name_of(bug.story)}` |" for bug in CORE_TEST_BUGS),
+        *(f"| {bug.name} | {bug.wrong} | `{name_of(bug.test)}` |" for bug in CORE_TEST_BUGS),
     )
 
 

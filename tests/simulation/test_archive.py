@@ -7,7 +7,7 @@ from tests.simulation.archive_scenarios import calm_deployment
 from tests.simulation.support import invoke
 
 
-def test_recording_the_progress_does_not_keep_an_idle_group_busy() -> None:
+def test_idle_group_does_not_keep_appending_archive_progress_entries_to_its_log() -> None:
     deployment, group = calm_deployment(1, max_backlog_bytes=1_024, url="s3://bucket/" + "long/" * 60)
     deployment.heal()
     deployment.scheduler.run_until(20.0)
@@ -17,7 +17,7 @@ def test_recording_the_progress_does_not_keep_an_idle_group_busy() -> None:
     assert not [entry for entry in group.history.entries[entries:] if entry.kind is EntryKind.COMMAND]
 
 
-def test_the_status_shows_the_lag_on_a_cluster_whose_clock_is_behind() -> None:
+def test_archive_status_reports_lag_when_the_leaders_clock_is_behind() -> None:
     deployment, group = calm_deployment(0)
     leader = group.serving_leader
     assert leader is not None
@@ -33,7 +33,7 @@ def test_the_status_shows_the_lag_on_a_cluster_whose_clock_is_behind() -> None:
     assert status.lag > 1.0
 
 
-def test_the_command_traces_an_archive_run() -> None:
+def test_simulate_command_prints_the_trace_of_an_archive_run() -> None:
     ended = invoke("--archive", "--seed", "1", "--seconds", "2", "--trace")
     assert ended.exit_code == 0, ended.output
     assert "start: restored" in ended.output

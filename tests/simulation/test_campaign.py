@@ -31,14 +31,14 @@ from tests.simulation.support import invoke
 SHORT = Setting(nodes=3, seconds=3.0, presets=("core",))
 
 
-def test_worker_processes_find_what_one_process_finds() -> None:
+def test_parallel_and_serial_runs_give_the_same_results() -> None:
     alone = [outcome.result for outcome in run_seeds(range(6), SHORT, jobs=1)]
     shared = [outcome.result for outcome in run_seeds(range(6), SHORT, jobs=2)]
     assert alone == shared
     assert [result.seed for result in alone] == [*range(6)]
 
 
-def test_totals_are_sums() -> None:
+def test_campaign_totals_sum_the_results_of_all_runs() -> None:
     totals, outcomes = CampaignTotals(), [run_seed(seed, SHORT) for seed in range(3)]
     for outcome in outcomes:
         totals.add(outcome)
@@ -47,7 +47,7 @@ def test_totals_are_sums() -> None:
     assert totals.simulated_seconds_per_cpu_second > 0
 
 
-def test_the_command_prints_speed_and_totals() -> None:
+def test_simulate_command_prints_speed_and_totals() -> None:
     ended = invoke("--seeds", "3", "--from", "7", "--nodes", "3", "--seconds", "3", "--jobs", "1")
     assert ended.exit_code == 0, ended.output
     for words in ("3 runs, 0 failed", "simulated seconds per CPU second", "acknowledged commands"):
@@ -83,11 +83,11 @@ def test_workers_exit_when_the_command_is_killed() -> None:
         parent.communicate(timeout=120)  # the workers hold the pipe open until they exit
 
 
-def test_an_endless_run_is_a_usage_error() -> None:
+def test_infinite_duration_is_a_usage_error() -> None:
     assert invoke("--seconds", "inf").exit_code == 2
 
 
-def test_a_pair_counts_only_if_both_features_work_during_the_same_faults() -> None:
+def test_coverage_counts_a_feature_pair_only_if_both_are_used_in_the_same_fault_period() -> None:
     coverage = PairCoverage(scheduler := Scheduler())
     coverage.on_use(Feature.LEASES)
     coverage.on_fault(1.0)
@@ -101,7 +101,7 @@ def test_a_pair_counts_only_if_both_features_work_during_the_same_faults() -> No
     assert coverage.pairs == {frozenset((Feature.SHARDS, Feature.ARCHIVE))}
 
 
-def test_a_preset_requires_its_features_and_mixed_adds_others() -> None:
+def test_preset_always_enables_its_features_and_the_mixed_option_adds_random_ones() -> None:
     preset = Setting(presets=("sharded", "disk"))
     plain = [preset.plan(seed).features for seed in range(30)]
     mixed = [replace(preset, is_mixed=True).plan(seed).features for seed in range(30)]
@@ -111,14 +111,14 @@ def test_a_preset_requires_its_features_and_mixed_adds_others() -> None:
     assert not any(Feature.COORDINATION in features for features in mixed)
 
 
-def test_a_story_tells_who_led_and_how_it_ended() -> None:
+def test_trace_shows_leader_elections_and_the_final_verdict() -> None:
     ended = invoke("--core", "--seed", "4", "--nodes", "3", "--seconds", "5", "--story")
     assert ended.exit_code == 0, ended.output
     for words in ("seed 4: 3 nodes", "becomes leader in term", "all faults healed", "all invariants held"):
         assert words in ended.output
 
 
-def test_a_failing_seed_comes_with_its_story_and_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_seed_prints_its_violation_and_a_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     answer_before_the_sync(monkeypatch)
     failing = next(seed for seed in range(400) if isinstance(run_seed(seed, Setting()).result, Failure))
     ended = invoke("--seed", str(failing))
@@ -132,7 +132,7 @@ def test_a_failing_seed_comes_with_its_story_and_the_command_that_replays_it(mon
     assert "=> durable before ack" in invoke(*reduced.split()).output
 
 
-def test_a_failure_is_reduced_to_the_features_and_faults_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_is_minimized_to_the_features_and_faults_that_cause_it(monkeypatch: pytest.MonkeyPatch) -> None:
     a_snapshot_forgets_the_upgrade(monkeypatch)
     setting = Setting(nodes=3, seconds=5.0)
     seeds = (seed for seed in range(100) if setting.plan(seed).has(Feature.UPGRADES))
@@ -146,7 +146,7 @@ def test_a_failure_is_reduced_to_the_features_and_faults_that_it_needs(monkeypat
         assert not isinstance(result, Failure) or result.invariant != failure.invariant
 
 
-def test_a_failure_names_the_options_that_replay_it() -> None:
+def test_replay_command_includes_the_preset_and_mixed_options() -> None:
     assert (
         Setting(presets=("sharded", "disk"), is_mixed=True)
         .replay_command(3)
@@ -166,11 +166,11 @@ def test_an_unknown_feature_is_a_usage_error() -> None:
     assert "'shrads' is not a feature or fault" in ended.output
 
 
-def test_a_story_needs_a_seed() -> None:
+def test_trace_option_requires_a_seed() -> None:
     assert invoke("--story").exit_code == 2
 
 
-def test_the_disk_option_needs_a_key_value_store() -> None:
+def test_workers_option_cannot_be_combined_with_disk_or_sharded() -> None:
     assert invoke("--disk", "--seed", "1", "--seconds", "2").exit_code == 0
     assert invoke("--disk", "--workers").exit_code == invoke("--sharded", "--workers").exit_code == 2
 

@@ -32,6 +32,8 @@ def test_a_joint_quorum_needs_both_majorities() -> None:
         (Configuration((1, 2, 3)), Configuration(), False),
     ],
 )
-def test_overlap(one: Configuration, other: Configuration, expected: bool) -> None:
+def test_quorums_overlap_only_across_safe_membership_changes(
+    one: Configuration, other: Configuration, expected: bool
+) -> None:
     assert quorums_overlap(one, other) is expected
     assert quorums_overlap(other, one) is expected

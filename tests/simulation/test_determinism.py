@@ -24,7 +24,7 @@ def test_different_seeds_give_different_runs() -> None:
     assert len({simulate(seed, seconds=2.0).digest for seed in range(6)}) == 6
 
 
-def test_a_run_does_not_depend_on_the_order_of_hashes() -> None:
+def test_simulation_does_not_depend_on_the_python_hash_seed() -> None:
     environment = {**os.environ, "PYTHONHASHSEED": "1" if os.environ.get("PYTHONHASHSEED") == "0" else "0"}
     program = f"from {__name__} import digests; print(digests())"
     done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)

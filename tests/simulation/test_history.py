@@ -19,7 +19,7 @@ from tests.simulation.support import first_failure
 LIMIT = 30  # seeds
 
 
-def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_linearizability_check_alone_detects_stale_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node answers reads from its own state, and the invariant on reads is switched off."""
 
     def answer_at_once(self: ReadHandler) -> None:
@@ -34,7 +34,7 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
     assert "cannot be linearized; expected" in str(failure.violation)
 
 
-def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_linearizability_check_alone_detects_a_command_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other checks, which would find this first, are switched off."""
     monkeypatch.setattr("rayraft.lab.simulation.model.ReferenceModel.apply", lambda self, entry, replies: "")
     for blind in ("on_command_reply", "on_read_reply", "_check_matches_model"):
@@ -47,7 +47,9 @@ def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pyte
     assert failure.violation.name == "linearizable history"
 
 
-def test_histories_have_every_kind_of_operation_and_are_quick_to_check(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulated_histories_cover_every_operation_type_and_need_few_checker_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     checked: list[tuple[History, Report]] = []
 
     def recording_check(history: History, model: Any) -> Report:
@@ -77,6 +79,6 @@ def test_a_history_that_is_not_linearizable_fails_the_run(monkeypatch: pytest.Mo
     assert failure.violation.name == "linearizable history"
 
 
-def test_a_lost_write_is_found_although_no_client_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_write_is_detected_even_if_no_client_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(World, "leader_state", lambda self: {})
     assert first_failure(simulate, range(1), seconds=2.0).violation.name == "linearizable history"

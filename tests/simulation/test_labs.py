@@ -125,7 +125,7 @@ class Calm(Simulation):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_leader_that_is_cut_off_is_replaced_and_does_no_harm(seed: int) -> None:
+def test_partitioned_leader_is_replaced_and_rejoins_without_disruption(seed: int) -> None:
     group = Calm(seed=seed)
     first = group.wait_for_another()
     connect = group.cut_off(first)
@@ -158,7 +158,7 @@ def test_without_a_quorum_nothing_is_committed(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_what_was_answered_outlives_every_restart(seed: int) -> None:
+def test_acknowledged_commands_survive_repeated_crashes_and_restarts(seed: int) -> None:
     group = Calm(5, seed, snapshot_entries=10)
     for step in range(12):
         group.work(3)
@@ -167,7 +167,7 @@ def test_what_was_answered_outlives_every_restart(seed: int) -> None:
     group.agree()
 
 
-def test_who_was_away_for_long_gets_a_snapshot() -> None:
+def test_follower_partitioned_for_long_catches_up_from_a_snapshot() -> None:
     group = Calm(snapshot_entries=10)
     away = group.wait_for_another() % 3 + 1
     connect = group.cut_off(away)
@@ -180,7 +180,7 @@ def test_who_was_away_for_long_gets_a_snapshot() -> None:
 # --- what it costs ----------------------------------------------------------------------------------------------------
 
 
-def test_an_election_ten_requests_and_rest() -> None:
+def test_election_replication_and_idling_stay_within_their_message_budgets() -> None:
     """At most 30 requests between nodes for an election, 14 for each node for ten commands, 60 in an idle second."""
     group = Calm()
     assert 1 <= group.requests <= 30
@@ -192,7 +192,7 @@ def test_an_election_ten_requests_and_rest() -> None:
     assert group.requests - before <= 60
 
 
-def test_an_entry_goes_to_each_follower_once() -> None:
+def test_each_entry_is_sent_to_each_follower_only_once() -> None:
     group = Calm()
     before = group.bytes
     group.work(50)
@@ -201,7 +201,7 @@ def test_an_entry_goes_to_each_follower_once() -> None:
     assert group.bytes - before < 2 * len(msgspec.msgpack.encode(log)) + 50 * 300, "with answers and heartbeats"
 
 
-def test_logs_that_differ_meet_soon() -> None:
+def test_divergent_logs_converge_after_few_rejected_appends() -> None:
     """A leader that was cut off has many entries that nobody else has. A refusal skips a whole term (§5.3)."""
     group = Calm(5)
     old = group.wait_for_another()
@@ -266,13 +266,15 @@ def the_log_is_never_cut(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "test"),
     [
-        (one_step_back_at_a_time, test_logs_that_differ_meet_soon),
-        (everything_is_sent_again, test_an_entry_goes_to_each_follower_once),
-        (five_times_the_heartbeats, test_an_election_ten_requests_and_rest),
+        (one_step_back_at_a_time, test_divergent_logs_converge_after_few_rejected_appends),
+        (everything_is_sent_again, test_each_entry_is_sent_to_each_follower_only_once),
+        (five_times_the_heartbeats, test_election_replication_and_idling_stay_within_their_message_budgets),
         (the_log_is_never_cut, test_snapshots_keep_the_log_short),
     ],
 )
-def test_a_waste_is_noticed(plant: Plant, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_and_log_size_budget_tests_catch_each_planted_inefficiency(
+    plant: Plant, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError):
         test()

@@ -14,7 +14,7 @@ import pytest
 
 from rayraft.lab.simulation import simulate
 from tests.simulation.museum import PAGE, Rate, measure, page, recorded_rates
-from tests.simulation.stories import STORIES, TOLD
+from tests.simulation.named_tests import CORE_TESTS, NAMED_TESTS
 from tests.simulation.support import PLANTED_BUGS, first_failure
 
 DETECTIONS = 3
@@ -38,44 +38,44 @@ def check_rates(recorded: Mapping[str, Rate]) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_detection_rates_have_not_fallen(group: int) -> None:
+def test_detection_rates_of_planted_bugs_have_not_regressed(group: int) -> None:
     check_rates({name: RATES[name] for name in COMMON[group::GROUPS]})
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("bug", [name for name in MEASURED if name not in COMMON])
-def test_a_low_detection_rate_has_not_fallen(bug: str) -> None:
+def test_detection_rate_of_a_rarely_caught_bug_has_not_regressed(bug: str) -> None:
     check_rates({bug: RATES[bug]})
 
 
-def test_a_fallen_rate_fails_the_check() -> None:
+def test_regressed_detection_rate_fails_the_check() -> None:
     with pytest.raises(AssertionError, match="fallen by more than"):
         check_rates({"a_deposed_leader_is_obeyed": Rate(6, 1)})
 
 
-def test_every_planted_bug_has_a_rate_or_a_named_test() -> None:
+def test_every_planted_bug_has_a_detection_rate_or_a_dedicated_test() -> None:
     assert list(RATES) == sorted(PLANTED_BUGS)
-    assert [name for name, rate in RATES.items() if rate.detections < DETECTIONS and name not in STORIES] == []
+    assert [name for name, rate in RATES.items() if rate.detections < DETECTIONS and name not in NAMED_TESTS] == []
     assert PAGE.read_text() == page(RATES), "run python -m tests.simulation.museum"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", {bug.scenario: name for name, bug in PLANTED_BUGS.items()}.values())
-def test_a_scenario_passes_without_its_bug(bug: str) -> None:
+def test_each_mutation_test_scenario_passes_on_unmodified_code(bug: str) -> None:
     assert all(PLANTED_BUGS[bug].scenario(seed).commits for seed in range(3))
 
 
-@pytest.mark.parametrize("bug", [*STORIES, *TOLD])
-def test_a_planted_bug_is_caught_by_its_named_test(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    story = (STORIES | TOLD)[bug]
-    story()
+@pytest.mark.parametrize("bug", [*NAMED_TESTS, *CORE_TESTS])
+def test_planted_bug_is_caught_by_its_dedicated_test(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    named_test = (NAMED_TESTS | CORE_TESTS)[bug]
+    named_test()
     PLANTED_BUGS[bug].plant(monkeypatch)
     with pytest.raises(CAUGHT):
-        story()
+        named_test()
 
 
-def test_a_failure_names_its_seed_invariant_and_event(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_failure_message_names_the_seed_invariant_and_event_number(monkeypatch: pytest.MonkeyPatch) -> None:
     PLANTED_BUGS["answer_before_the_sync"].plant(monkeypatch)
     failure = first_failure(simulate, range(10))
     text = str(failure)

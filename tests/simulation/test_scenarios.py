@@ -34,7 +34,7 @@ class DiesAfterInstall(MemoryLogStore):
         raise Crash
 
 
-def test_a_crash_after_an_install_leaves_a_disk_that_opens() -> None:
+def test_crash_after_a_snapshot_install_leaves_a_consistent_log_store() -> None:
     """A snapshot and the committed entry after it arrive in one turn, and the process dies between the two writes."""
     meta = SnapshotMeta(10, 1, GROUP)
     machine, snapshots = ReplicatedMachine(ObjectMachine(Notebook)), MemorySnapshotStore()
@@ -76,7 +76,7 @@ def open_sessions(replica: Replica, count: int) -> None:
         replica.turn(5.0 + number)
 
 
-def test_a_crash_before_a_snapshot_is_recorded_leaves_the_one_before_it() -> None:
+def test_crash_before_a_snapshot_is_recorded_recovers_from_the_previous_one() -> None:
     """The new snapshot is durable, but the log does not refer to it yet, so a restart needs the old one."""
     store, snapshots = DiesBeforeCompact(Configuration((1,))), MemorySnapshotStore()
     replica = alone(store, snapshots, 0.0)
@@ -93,7 +93,7 @@ def test_a_crash_before_a_snapshot_is_recorded_leaves_the_one_before_it() -> Non
     assert again.machine.digest() == replica.machine.digest()
 
 
-def test_an_answer_of_an_older_term_does_not_count() -> None:
+def test_append_response_from_an_older_term_does_not_commit() -> None:
     """Node 1 leads again, and a late message from two terms ago acknowledges entries that were replaced since.
 
     Several hundred random runs did not show this, because one node must lead twice while a message is on its way.

@@ -39,22 +39,22 @@ def counts_of(reports: Iterable[Report]) -> Counter[str]:
     return sum((Counter(report.faults, operations=report.acknowledged + report.reads) for report in reports), Counter())
 
 
-def test_mixed_seeds_keep_all_invariants() -> None:
+def test_runs_with_random_feature_mixes_keep_all_invariants() -> None:
     assert run(range(12), MIXED, jobs=1).pair_counts
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_a_preset_keeps_all_invariants(preset: str) -> None:
+def test_each_simulation_preset_keeps_all_invariants(preset: str) -> None:
     assert run(range(2), Setting(seconds=10.0, presets=(preset,)), jobs=1).report_field_sums["acknowledged"] > 20
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
-def test_groups_of_any_size(nodes: int) -> None:
+def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int) -> None:
     for seed in (1, 2, 3):
         assert simulate(seed, nodes=nodes, seconds=10.0).nodes == nodes
 
 
-def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
+def test_invariants_hold_if_a_removed_node_crashes_while_rejecting_requests() -> None:
     assert simulate(18237, seconds=10.0).acknowledged > 0
 
 
@@ -66,18 +66,18 @@ def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
         pytest.param(2469, id="the archive is attached again during an outage"),
     ],
 )
-def test_a_mixed_seed_that_has_failed(seed: int) -> None:
+def test_previously_failing_seed_keeps_all_invariants(seed: int) -> None:
     assert run(range(seed, seed + 1), Setting()).runs == 1
 
 
-def test_the_loss_window_is_checked_after_a_late_rollback_is_repaired() -> None:
+def test_previously_failing_seed_with_a_bucket_rollback_keeps_all_invariants() -> None:
     assert Simulation(MIXED.plan(1003039)).run().faults[Damage.ROLLBACK.value]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", range(MIXED_SEEDS, MIXED_SEEDS + SLOW_SEEDS, SLOW_CHUNK))
-def test_many_mixed_seeds(first: int) -> None:
+def test_thousands_of_random_feature_mixes_keep_all_invariants(first: int) -> None:
     assert run(range(first, first + SLOW_CHUNK), Setting()).runs == SLOW_CHUNK
 
 
@@ -98,7 +98,7 @@ def test_mixed_seeds_cover_every_supported_pair_of_features_under_a_fault() -> N
 
 
 @pytest.mark.long
-def test_core_seeds_reach_every_fault_and_read_mode() -> None:
+def test_core_preset_seeds_exercise_every_basic_fault_type_and_read_consistency_level() -> None:
     totals = run(range(CORE_SEEDS), Setting(seconds=15.0, presets=("core",)))
     faults, sums = totals.fault_counts, totals.report_field_sums
     assert {fault.value for fault in Fault if fault not in WRONG_DISK_FAULTS} <= set(faults)
@@ -117,7 +117,7 @@ def test_core_seeds_reach_every_fault_and_read_mode() -> None:
 
 
 @pytest.mark.long
-def test_workers_crash_and_take_over_locks_jobs_and_runs() -> None:
+def test_coordination_seeds_exercise_worker_crashes_and_takeovers_of_locks_and_workflows() -> None:
     seeds = 24
     counts = counts_of(simulate(seed, Feature.COORDINATION) for seed in range(seeds))
     assert counts["worker dies"] > 5 * seeds
@@ -131,7 +131,7 @@ def test_workers_crash_and_take_over_locks_jobs_and_runs() -> None:
 
 
 @pytest.mark.long
-def test_keys_move_between_shards_under_load() -> None:
+def test_sharded_seeds_cover_resharding_and_key_moves_under_load() -> None:
     seeds, features = 12, (Feature.SHARDS, Feature.TWO_OPERATORS)
     counts = counts_of(simulate(seed, *features, nodes=3, seconds=15.0) for seed in range(seeds))
     assert counts["calls rejected by a shard"] > seeds
@@ -142,7 +142,7 @@ def test_keys_move_between_shards_under_load() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_archive_seeds_reach_every_disaster_and_store_fault() -> None:
+def test_archive_preset_seeds_exercise_every_disaster_and_object_store_fault() -> None:
     counts = run(range(86), Setting(presets=("archive",))).fault_counts
     features = ["gaps", "fenced", "objects deleted", "archived calls", "point-in-time restores"]
     features += ["point-in-time refusals", "restores overtaken by cleanup"]

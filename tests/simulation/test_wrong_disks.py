@@ -20,7 +20,7 @@ from tests.simulation import wrong_disks
 from tests.simulation.wrong_disks import Fault, Violation, simulate
 
 
-def test_a_seed_replays_exactly() -> None:
+def test_same_seed_gives_the_same_simulation_result() -> None:
     assert simulate(3) == simulate(3)
 
 
@@ -32,24 +32,24 @@ def test_a_seed_replays_exactly() -> None:
     ],
 )
 @pytest.mark.timeout(1800)
-def test_no_wrong_disk_is_served_from(seeds: range) -> None:
+def test_no_node_serves_from_a_rolled_back_cloned_or_foreign_disk(seeds: range) -> None:
     counts = sum(map(simulate, seeds), Counter[str]())
     assert all(counts[name] for name in ("refusals", "splits", "stale starts", *(fault.value for fault in Fault)))
 
 
 @pytest.mark.parametrize("seed", [1284, 1695, 3232])
-def test_a_delayed_report_does_not_end_probation(seed: int) -> None:
+def test_rolled_back_disk_is_rejected_even_if_an_outdated_message_from_the_leader_arrives(seed: int) -> None:
     """The leader's report predates the writes that the disk has lost, and arrives after the restart."""
     assert simulate(seed)["refusals"]
 
 
-def test_an_excluded_clone_does_not_report_that_the_serving_group_has_stopped() -> None:
+def test_rejected_disk_clone_does_not_raise_a_false_split_brain_alarm() -> None:
     counts = simulate(4326)
     assert counts["refusals"]
     assert not counts["splits"]
 
 
-def test_a_new_voter_that_restarts_with_an_empty_log_leaves_probation() -> None:
+def test_new_voter_restarted_with_an_empty_log_can_still_help_elect_a_leader() -> None:
     """It knows no peer to ask, and without a leader no peer has news to gossip."""
     group = wrong_disks.Group(0)
     group.load = 0.0
@@ -68,13 +68,13 @@ def test_a_new_voter_that_restarts_with_an_empty_log_leaves_probation() -> None:
     assert [process.node for process in group.processes if process.raft.is_leader] == [other]
 
 
-def test_a_report_from_a_version_without_in_reply_to_is_an_answer() -> None:
+def test_peer_report_message_decodes_with_a_missing_optional_field_or_extra_fields() -> None:
     fields = [{}, True, 1, (1, 1), False, ""]
     assert msgspec.convert(fields, Report).in_reply_to is None
     assert msgspec.convert([*fields, 7, "a later field"], Report).in_reply_to == 7
 
 
-def test_a_node_that_restarts_after_its_removal_is_not_taken_for_a_clone() -> None:
+def test_node_restarted_after_its_removal_is_not_mistaken_for_a_clone() -> None:
     """Its acknowledgments must not be credited to its previous process, the only one that the members know."""
     group = wrong_disks.Group(0)
     group.load = 1.0
@@ -127,7 +127,7 @@ def split_ignored(patch: pytest.MonkeyPatch) -> None:
         (split_ignored, {"one history", "liveness"}),
     ],
 )
-def test_planted_bug_is_found(
+def test_simulator_catches_each_planted_disk_guard_bug(
     plant: Callable[[pytest.MonkeyPatch], None], invariants: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)

@@ -147,7 +147,7 @@ def _broken_cases() -> list[ParameterSet]:
         pytest.param("transfer", 174_205, id="transfer", marks=pytest.mark.slow),
     ],
 )
-def test_every_state_is_sound(config: str, states: int, tmp_path: Path) -> None:
+def test_tla_model_keeps_its_invariants_in_every_reachable_state(config: str, states: int, tmp_path: Path) -> None:
     """The number of states is checked, too, because a model in which little can happen breaks no invariant."""
     verdict = _check(config, tmp_path)
     assert verdict.status == SOUND, verdict.output
@@ -156,25 +156,25 @@ def test_every_state_is_sound(config: str, states: int, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", _broken_cases())
-def test_a_broken_rule_is_noticed(case: Broken, tmp_path: Path) -> None:
+def test_model_checker_finds_a_violation_for_each_planted_bug(case: Broken, tmp_path: Path) -> None:
     verdict = _check(case.config, tmp_path, case.invariant, Bug=f'"{case.rule}"', **case.constants)
     assert (verdict.status, verdict.violated) == (VIOLATED, case.invariant), verdict.output
 
 
-def test_every_rule_that_can_be_broken_is_tried() -> None:
+def test_every_planted_bug_in_the_tla_models_has_a_test_case() -> None:
     """The cases above have exactly the names with which the modules compare `Bug`."""
     known = {rule for module in SPEC.glob("*.tla") for rule in re.findall(r'Bug = "(\w+)"', module.read_text("utf-8"))}
     assert {case.rule for case in BROKEN} == known
 
 
-def test_a_witness_is_no_copy(tmp_path: Path) -> None:
+def test_witness_does_not_protect_data_if_the_only_full_copy_is_lost(tmp_path: Path) -> None:
     """Data that one of two full members holds alone is lost with its disk. The group then stops, but does not lie."""
     verdict = _check("witness", tmp_path, "PayloadSurvives", MaxLost="1")
     assert (verdict.status, verdict.violated) == (VIOLATED, "PayloadSurvives"), verdict.output
 
 
 @pytest.mark.slow
-def test_within_the_bounds_a_lost_disk_is_replaced(tmp_path: Path) -> None:
+def test_tla_model_reaches_a_state_where_a_lost_disk_is_replaced(tmp_path: Path) -> None:
     """The model must reach a state in which the new id has taken over and the next disk is lost.
 
     Otherwise the configuration `replaced` would prove nothing.

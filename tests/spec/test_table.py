@@ -20,7 +20,7 @@ def rows() -> list[tuple[str, str, str]]:
 
 
 @pytest.mark.parametrize(("rule", "model", "code"), rows(), ids=lambda cell: cell.strip()[:40])
-def test_what_the_table_names_is_there(rule: str, model: str, code: str) -> None:
+def test_spec_readme_names_only_existing_model_actions_and_functions(rule: str, model: str, code: str) -> None:
     models = "\n".join(path.read_text() for path in (ROOT / "spec").glob("*.tla"))
     for action in set(_NAME.findall(model)) - {path.stem for path in (ROOT / "spec").glob("*.tla")}:
         assert re.search(rf"^{action}\b.*==", models, re.MULTILINE) or f"{action}," in models, action

@@ -23,11 +23,11 @@ from rayraft.ray.spread.cluster import check_routes
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.spread.operations import ShardCommand, StartShards
 from rayraft.spread.resharding import reshard
-from tests.client.support import PATIENCE, FlakyGroup
-from tests.client.test_handle import access_to
+from tests.client.support import WAIT_TIMEOUT, FlakyGroup, access_to
 
-# With few calls in a request, several requests are under way when keys leave.
-CONFIG = ClientConfig(backoff=0.001, max_backoff=0.01, attempt_timeout=0.05, hedge_after=0.05, window=4, packet_calls=2)
+# With few calls in a request, several requests are under way when keys leave. The network loses and repeats requests
+# by itself; with shorter timeouts, retries would congest it on a busy machine.
+CONFIG = ClientConfig(backoff=0.001, max_backoff=0.01, attempt_timeout=0.5, hedge_after=0.5, window=4, packet_calls=2)
 
 
 @rayraft.by_key("notes")
@@ -118,7 +118,7 @@ class Spread:
     def order(self, order: ShardCommand) -> Any:
         call = encode_call(order.method, order.args, {})
         client = self._operators[order.group]
-        return (client.query if order.is_query else client.command)(call, PATIENCE, waits=True).result()
+        return (client.query if order.is_query else client.command)(call, WAIT_TIMEOUT, waits=True).result()
 
     def reshard(self, groups: int, *, dies_after: int = 1 << 30) -> Table | None:
         """Spread the object over ``groups`` groups. Whoever does it dies after so many orders."""
@@ -171,7 +171,7 @@ def side_by_side(*works: Any) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(4 * PATIENCE)
+        thread.join(4 * WAIT_TIMEOUT)
     if errors:
         raise errors[0]
     assert not any(thread.is_alive() for thread in threads), "somebody waits for ever"

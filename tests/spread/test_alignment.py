@@ -68,14 +68,14 @@ def history() -> list[list[bytes]]:
     return [shards.snapshots() for _ in shards.resharding(3)]
 
 
-def test_every_moment_of_a_reshard_lines_up() -> None:
+def test_no_shard_is_reported_stale_at_any_step_of_a_reshard() -> None:
     shards = Shards()
     for _ in itertools.chain(shards.resharding(3), shards.resharding(1), shards.resharding(3)):
         assert shards.stale() == []
 
 
 @pytest.mark.parametrize("steps_per_read", [1, 2, 5])
-def test_a_running_reshard_lines_up(steps_per_read: int) -> None:
+def test_staleness_check_passes_while_a_reshard_runs_concurrently(steps_per_read: int) -> None:
     for head_start in range(len(history())):
         shards = Shards()
         steps = shards.resharding(3)
@@ -88,7 +88,7 @@ def test_a_running_reshard_lines_up(steps_per_read: int) -> None:
         assert stale_shards(execute, shards.count, 2) == []
 
 
-def test_shards_from_different_moments_are_refused_or_complete() -> None:
+def test_mix_of_shard_snapshots_from_a_reshard_is_accepted_only_if_it_has_each_key_once() -> None:
     refused = accepted = 0
     for snapshots in itertools.product(*(dict.fromkeys(each) for each in zip(*history(), strict=True))):
         shards = Shards(snapshots)
@@ -102,11 +102,11 @@ def test_shards_from_different_moments_are_refused_or_complete() -> None:
 
 
 @pytest.mark.parametrize("old", range(3))
-def test_the_older_shard_is_named(old: int) -> None:
+def test_staleness_check_identifies_the_outdated_shard(old: int) -> None:
     assert Shards([history()[0 if number == old else -1][number] for number in range(3)]).stale() == [old]
 
 
-def test_a_shard_from_a_later_reshard_is_not_added() -> None:
+def test_reshard_rejects_a_new_shard_with_data_from_a_later_reshard() -> None:
     shards = Shards([*history()[0][:2], history()[-1][2]])
     assert shards.stale() == []
     with pytest.raises(rayraft.BadConfiguration, match="shard 2 has data from a reshard"):

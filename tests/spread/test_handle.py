@@ -21,7 +21,7 @@ from rayraft.machine.shards import Elsewhere
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.spread.handle import ShardedHandle, ShardedMethod, ShardedObject
 from rayraft.spread.router import Routing
-from tests.client.test_handle import Store, access_to
+from tests.client.support import Store, access_to
 
 SHARDS = 4
 KEYS = [f"key-{number}" for number in range(40)]
@@ -43,7 +43,7 @@ def held(store: Store) -> set[str]:
     return set(store.log.machine.machine._object._data)  # type: ignore[attr-defined]
 
 
-def test_a_key_is_in_one_group_and_all_groups_have_some(kv: ShardedHandle, stores: list[Store]) -> None:
+def test_each_key_is_stored_in_exactly_one_shard_and_no_shard_is_empty(kv: ShardedHandle, stores: list[Store]) -> None:
     for number, key in enumerate(KEYS):
         kv.put(key, number)
     for number, store in enumerate(stores):
@@ -53,7 +53,7 @@ def test_a_key_is_in_one_group_and_all_groups_have_some(kv: ShardedHandle, store
     assert kv.increment.remote(KEYS[3], by=2).result() == 5
 
 
-def test_answers_of_all_groups_are_made_one(kv: ShardedHandle) -> None:
+def test_multi_shard_queries_merge_their_results(kv: ShardedHandle) -> None:
     kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
     assert kv.count() == len(KEYS)
     assert [key for key, _ in kv.scan()] == sorted(KEYS)
@@ -73,7 +73,7 @@ def test_a_call_to_all_shards_times_out_if_one_keeps_refusing_it(
     assert raised.value.outcome_known
 
 
-def test_a_call_that_meets_an_ended_group_goes_by_the_newer_ways(
+def test_call_to_a_closed_shard_handle_retries_with_the_new_routing(
     kv: ShardedHandle, stores: list[Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread has followed the keys, and closed the handle of the group, since this call began."""
@@ -95,8 +95,10 @@ def test_a_call_that_meets_an_ended_group_goes_by_the_newer_ways(
         kv.count()
 
 
-def test_what_is_one_step_in_a_group_is_refused_over_several(kv: ShardedHandle, stores: list[Store]) -> None:
-    with pytest.raises(BadCall, match=r"put_many: its keys are in 4 shards.*common \{tag\}.*in_parts=True"):
+def test_write_spanning_several_shards_is_rejected_without_the_chunked_option(
+    kv: ShardedHandle, stores: list[Store]
+) -> None:
+    with pytest.raises(BadCall, match=r"put_many: its keys are in 4 shards.*common \{tag\}.*chunked=True"):
         kv.put_many(dict.fromkeys(KEYS, 0))
     batch = kv.batch().__enter__()
     for key in KEYS:
@@ -115,7 +117,7 @@ def test_what_is_one_step_in_a_group_is_refused_over_several(kv: ShardedHandle, 
     assert batch.results == list(range(len(KEYS)))
 
 
-def test_a_transaction_works_with_the_keys_of_one_group(kv: ShardedHandle) -> None:
+def test_transaction_works_within_one_shard_and_is_rejected_across_shards(kv: ShardedHandle) -> None:
     @rayraft.transaction
     def move(kv: Any, a: str, b: str) -> int:
         kv[b] = kv.get(b, 0) + kv[a]
@@ -134,7 +136,7 @@ def test_a_transaction_works_with_the_keys_of_one_group(kv: ShardedHandle) -> No
         )
 
 
-def test_a_transaction_does_not_scan_all_groups(kv: ShardedHandle, stores: list[Store]) -> None:
+def test_transaction_that_scans_all_shards_is_rejected(kv: ShardedHandle, stores: list[Store]) -> None:
     @rayraft.transaction
     def count(kv: Any) -> None:
         kv["{ann}/keys"] = len(kv.scan())
@@ -145,7 +147,7 @@ def test_a_transaction_does_not_scan_all_groups(kv: ShardedHandle, stores: list[
     assert not any("{ann}/keys" in held(store) for store in stores)
 
 
-def test_coroutines_await_all_groups(kv: ShardedHandle) -> None:
+def test_multi_shard_calls_can_be_awaited(kv: ShardedHandle) -> None:
     async def work() -> tuple[int, list[Any]]:
         await asyncio.gather(*(kv.put.remote(key, 1) for key in KEYS))
         return await kv.count.remote(), await kv.scan.remote(limit=1)
@@ -153,7 +155,7 @@ def test_coroutines_await_all_groups(kv: ShardedHandle) -> None:
     assert asyncio.run(work()) == (len(KEYS), [("key-0", 1)])
 
 
-def test_what_needs_one_group_says_so(kv: ShardedHandle) -> None:
+def test_unsupported_operations_on_a_sharded_handle_raise_clear_errors(kv: ShardedHandle) -> None:
     with pytest.raises(BadCall, match="has 4 shards, but this operation needs a single shard"):
         rayraft.watch(kv)
     with pytest.raises(BadCall, match="4 shards"):
@@ -164,7 +166,7 @@ def test_what_needs_one_group_says_so(kv: ShardedHandle) -> None:
         kv.pop("a")
 
 
-def test_slots_stay_as_they_are() -> None:
+def test_key_to_hash_slot_mapping_is_stable() -> None:
     """Groups have their keys by them, and that is on their disks."""
     assert [slot_for_key(key) for key in ("a", "{a}b", "x{a}", b"a", 1, -5, "ä", "")] == [
         15939, 15939, 15939, 2580, 555, 14193, 12675, 0,
@@ -176,7 +178,7 @@ def test_slots_stay_as_they_are() -> None:
 
 
 @pytest.mark.parametrize("key", [1.5, None, ("a", 1), ["a"]])
-def test_a_key_that_would_not_be_the_same_everywhere_is_refused(key: Any) -> None:
+def test_shard_key_of_an_unsupported_type_is_rejected(key: Any) -> None:
     with pytest.raises(BadCall, match="a key must be a string, bytes or an integer"):
         slot_for_key(key)
 
@@ -190,7 +192,7 @@ def test_a_key_that_would_not_be_the_same_everywhere_is_refused(key: Any) -> Non
         ({"key": "amount"}, "amount selects the shard, so it cannot have a default value"),
     ],
 )
-def test_a_wrong_mark_is_refused_at_once(options: dict[str, Any], problem: str) -> None:
+def test_invalid_routing_options_are_rejected_at_class_definition(options: dict[str, Any], problem: str) -> None:
     with pytest.raises(BadConfiguration, match=problem):
 
         class Bank:
@@ -198,7 +200,7 @@ def test_a_wrong_mark_is_refused_at_once(options: dict[str, Any], problem: str) 
             def deposit(self, who: str, amount: int = 1) -> None: ...
 
 
-def test_a_class_without_keys_is_told_what_to_add() -> None:
+def test_sharding_a_method_without_routing_raises_with_advice() -> None:
     class Bank:
         @rayraft.command(key="who")
         def deposit(self, who: str) -> None: ...
@@ -211,7 +213,7 @@ def test_a_class_without_keys_is_told_what_to_add() -> None:
         check_routes(Bank, 2)
 
 
-def test_a_mark_without_a_route_is_stored_as_before() -> None:
+def test_command_decorator_without_shard_routing_keeps_its_old_pickle_format() -> None:
     """Older versions load the classes that nodes have stored."""
 
     class Bank:
@@ -223,7 +225,7 @@ def test_a_mark_without_a_route_is_stored_as_before() -> None:
     assert b"route" not in pickle.dumps(mark)
 
 
-def test_a_handle_that_an_older_version_has_stored_can_be_used(kv: ShardedHandle) -> None:
+def test_handle_pickled_by_an_older_version_still_works(kv: ShardedHandle) -> None:
     """It does not say how to connect to further groups."""
     fields = [
         kv._sharded_object.name,
@@ -239,7 +241,7 @@ def test_a_handle_that_an_older_version_has_stored_can_be_used(kv: ShardedHandle
     assert again.get("a") == 1
 
 
-def test_merge_gets_the_arguments_that_it_asks_for() -> None:
+def test_merge_function_receives_the_call_arguments_that_it_declares() -> None:
     def best(answers: list[list[int]], count: int) -> list[int]:
         return sorted(chain(*answers), reverse=True)[:count]
 

@@ -34,7 +34,7 @@ def check_groups(diary: Spread) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_every_note_is_there_once_and_in_order(seed: int) -> None:
+def test_writes_during_a_reshard_apply_exactly_once_and_in_order(seed: int) -> None:
     check_notes(seed)
 
 
@@ -66,7 +66,7 @@ def check_notes(seed: int) -> None:
         check_groups(diary)
 
 
-def test_an_interrupted_resharding_goes_on() -> None:
+def test_interrupted_reshard_can_be_resumed() -> None:
     with spread(1, 2) as diary:
         kv: Any = diary.handle()
         for who in PEOPLE:
@@ -81,7 +81,7 @@ def test_an_interrupted_resharding_goes_on() -> None:
         check_groups(diary)
 
 
-def test_answers_of_all_groups_miss_no_key_and_have_none_twice() -> None:
+def test_multi_shard_calls_during_a_reshard_see_each_key_exactly_once() -> None:
     with spread(5, 2) as diary:
         over = threading.Event()
         kv = diary.handle()
@@ -120,7 +120,7 @@ def test_answers_of_all_groups_miss_no_key_and_have_none_twice() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
-def test_calls_for_one_several_and_all_groups_keep_their_order(seed: int) -> None:
+def test_single_and_multi_shard_calls_keep_their_order_during_a_reshard(seed: int) -> None:
     rng = random.Random(seed)
     with spread(seed, 2) as diary:
         diary.handle().options(in_parts=True).note_all(dict.fromkeys(PEOPLE, 0))
@@ -191,7 +191,9 @@ def sends_new_calls_first(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("plant", [sends_again_what_may_be_done, sends_new_calls_first])
-def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_duplication_and_reordering_bugs_are_caught(
+    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     for seed in range(40):  # a seed does not fix the schedule of the threads
         try:
@@ -206,7 +208,7 @@ async def await_count(diary: Any) -> int:
     return found
 
 
-def test_a_batch_whose_keys_have_parted_has_no_effect() -> None:
+def test_batch_whose_keys_were_split_by_a_reshard_fails_without_effect() -> None:
     with spread(3, 1) as diary:
         kv: Any = diary.handle()
         with kv.batch() as batch:
@@ -224,7 +226,7 @@ def test_a_batch_whose_keys_have_parted_has_no_effect() -> None:
         assert kv.read_all(PEOPLE) == {who: [0] for who in PEOPLE}
 
 
-def test_a_handle_that_was_passed_on_follows_too() -> None:
+def test_handle_derived_with_options_follows_a_reshard() -> None:
     with spread(4, 2) as diary:
         kv: Any = diary.handle()
         kv.note("ann", 0)
@@ -234,7 +236,7 @@ def test_a_handle_that_was_passed_on_follows_too() -> None:
         assert kv.count() == 1
 
 
-def test_a_call_waits_for_its_keys_although_nobody_says_at_first_where_they_are(
+def test_call_for_a_moving_key_retries_a_failed_routing_table_fetch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with spread(9, 2) as diary:
@@ -252,7 +254,7 @@ def test_a_call_waits_for_its_keys_although_nobody_says_at_first_where_they_are(
         assert kv.note("ann", 0) == 1
 
 
-def test_keys_that_cannot_go_stay_and_are_served() -> None:
+def test_reshard_blocked_by_a_pending_timer_leaves_all_keys_served() -> None:
     with spread(8, 1) as diary:
         kv: Any = diary.handle()
         for who in PEOPLE:
@@ -270,7 +272,7 @@ def test_keys_that_cannot_go_stay_and_are_served() -> None:
 
 
 @for_both_stores
-def test_one_group_that_is_left_is_a_group_as_any_other(store_class: type) -> None:
+def test_resharding_to_one_shard_allows_transactions_over_all_keys(store_class: type) -> None:
     """What needs all keys in one group works again, also a transaction over all keys."""
 
     @rayraft.transaction
@@ -288,7 +290,7 @@ def test_one_group_that_is_left_is_a_group_as_any_other(store_class: type) -> No
         assert kv.increment(PEOPLE[0]) == 2
 
 
-def test_calls_that_nobody_waits_for_follow_when_the_handle_is_gone() -> None:
+def test_pending_calls_are_rerouted_after_their_handle_is_dropped() -> None:
     with spread(6, 2) as diary:
         kv: Any = diary.handle()
         for who in PEOPLE:

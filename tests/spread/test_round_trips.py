@@ -64,23 +64,25 @@ class Shards:
         return encode(MoveStatus({BEGIN_SENDING: SENDING, STORE_PAGE: RECEIVED}.get(command.method, MOVED)))
 
 
-def test_latency_does_not_shrink_the_moves() -> None:
+def test_high_latency_does_not_shrink_reshard_batches() -> None:
     near, far = Shards(0.001), Shards(0.1)
     assert far.round_trips[READ_PAGE] < near.round_trips[READ_PAGE] / 2
     assert near.longest_export <= 1.01 * TARGET_MOVE_SECONDS
     assert far.longest_export <= 1.01 * 0.1
 
 
-def test_moves_are_sized_by_bytes() -> None:
+def test_reshard_batches_are_limited_by_bytes() -> None:
     assert MAX_MOVE_BYTES / 2 < Shards(1.0, bytes_per_slot=20_000).largest_move <= MAX_MOVE_BYTES
 
 
-def test_commands_for_all_shards_share_their_round_trips() -> None:
+def test_reshard_sends_its_control_commands_to_all_shards_in_parallel() -> None:
     round_trips = Shards(0.1).round_trips
     assert (round_trips[PREPARE_RESHARD], round_trips[ASSIGN_SHARD], round_trips[FINISH_MOVES]) == (5 + 2, 1, 1)
 
 
-def test_counting_latency_as_work_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_that_counts_network_latency_as_reshard_processing_time_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     run = CommandTimer.run
 
     def count_everything(self: Any, command: ShardCommand) -> Any:
@@ -89,4 +91,4 @@ def test_counting_latency_as_work_is_caught(monkeypatch: pytest.MonkeyPatch) -> 
         return result
 
     monkeypatch.setattr(CommandTimer, "run", count_everything)
-    caught_by(test_latency_does_not_shrink_the_moves)
+    caught_by(test_high_latency_does_not_shrink_reshard_batches)

@@ -20,7 +20,7 @@ from rayraft.raft.types import Entry, HardState, SnapshotMeta
 from rayraft.storage import rocks_open
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
-from tests.storage.helpers import ALL, THREE, entry
+from tests.storage.support import ALL, THREE, entry
 
 SECTOR = 512
 ZEROS = (0, 0, 3, 1 << 16)

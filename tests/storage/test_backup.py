@@ -49,7 +49,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> bytes:
     return write(tmp_path_factory.mktemp("backup") / "file")
 
 
-def test_what_was_written_is_read_again(tmp_path: Path) -> None:
+def test_backup_header_and_snapshot_round_trip(tmp_path: Path) -> None:
     path = tmp_path / "file"
     write(path)
     assert verify_backup(path) == header()
@@ -61,7 +61,9 @@ def test_what_was_written_is_read_again(tmp_path: Path) -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(data=st.data())
-def test_any_flipped_bit_is_found(whole: bytes, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
+def test_backup_verification_detects_any_flipped_bit(
+    whole: bytes, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
+) -> None:
     place = data.draw(st.integers(0, len(whole) - 1))
     damaged = bytearray(whole)
     damaged[place] ^= 1 << data.draw(st.integers(0, 7))
@@ -73,7 +75,7 @@ def test_any_flipped_bit_is_found(whole: bytes, tmp_path_factory: pytest.TempPat
 
 @settings(max_examples=200, deadline=None)
 @given(data=st.data())
-def test_any_shorter_or_longer_file_is_refused(
+def test_backup_verification_rejects_a_truncated_file_or_trailing_bytes(
     whole: bytes, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "cut"
@@ -84,19 +86,19 @@ def test_any_shorter_or_longer_file_is_refused(
 
 
 @pytest.mark.parametrize("content", [b"", b"a text\n", bytes(1000)])
-def test_a_foreign_file_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_file_that_is_not_a_backup_is_rejected(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "file"
     path.write_bytes(content)
     with pytest.raises(DamagedBackup, match="not a rayraft backup"):
         verify_backup(path)
 
 
-def test_a_missing_file_is_refused_by_name(tmp_path: Path) -> None:
+def test_missing_backup_file_error_names_the_path(tmp_path: Path) -> None:
     with pytest.raises(DamagedBackup, match="nowhere"):
         verify_backup(tmp_path / "nowhere")
 
 
-def test_a_snapshot_of_another_index_is_refused(tmp_path: Path) -> None:
+def test_snapshot_whose_index_differs_from_the_header_is_rejected(tmp_path: Path) -> None:
     with BackupWriter(tmp_path / "file") as writer:
         writer.write_header(header(index=71))
         writer.write(snapshot(header()))
@@ -105,7 +107,7 @@ def test_a_snapshot_of_another_index_is_refused(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_old_backup_stays_when_a_new_one_fails(tmp_path: Path) -> None:
+def test_failed_backup_leaves_the_existing_backup_file_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "file"
     old = write(path)
 
@@ -120,19 +122,19 @@ def test_an_old_backup_stays_when_a_new_one_fails(tmp_path: Path) -> None:
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
-def test_what_a_killed_backup_has_left_is_in_nobodys_way(tmp_path: Path) -> None:
+def test_leftover_temp_file_from_a_killed_backup_does_not_block_a_new_backup(tmp_path: Path) -> None:
     """In a container, the next process may have the same id."""
     (tmp_path / f"file.{os.getpid()}.tmp").write_text("half of it")
     write(tmp_path / "file")
     assert verify_backup(tmp_path / "file") == header()
 
 
-def test_a_directory_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_target_directory_error_names_the_path(tmp_path: Path) -> None:
     with pytest.raises(DiskFailed, match="nowhere"):
         BackupWriter(tmp_path / "nowhere" / "file")
 
 
-def test_a_reader_without_checksums_would_not_notice(
+def test_planted_bug_skipping_checksums_lets_a_corrupt_backup_verify(
     whole: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This planted bug proves that the tests above depend on the checksums."""

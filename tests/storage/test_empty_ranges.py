@@ -36,18 +36,22 @@ def check_against_a_model(database: StateDatabase, seed: int) -> None:
 
 
 @pytest.mark.parametrize("limit", [4, 1024])
-def test_scans_match_a_model(database: StateDatabase, limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scans_that_skip_deleted_key_ranges_return_the_same_rows_as_a_reference_model(
+    database: StateDatabase, limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(empty_ranges, "MAX_EMPTY_RANGES", limit)
     check_against_a_model(database, seed=limit)
 
 
-def test_planted_stale_range_is_caught(database: StateDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_not_invalidating_cached_empty_ranges_is_caught(
+    database: StateDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(EmptyRanges, "on_write", lambda self, rows: None)
     with pytest.raises(AssertionError, match="wrong rows"):
         check_against_a_model(database, seed=1)
 
 
-def test_an_urgent_item_does_not_make_a_queue_visit_its_tombstones_again(
+def test_insert_at_the_front_of_a_queue_does_not_cause_a_tombstone_rescan(
     database: StateDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database.write(dict.fromkeys(KEYS[10:], b"item"))

@@ -17,7 +17,7 @@ from rayraft.storage.identity import create_identity
 from rayraft.storage.snapshots import FileSnapshotStore
 
 
-def test_two_who_write_one_file_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_writes_to_one_file_use_separate_temp_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each must write to a temporary file of its own. Two upgrades may run at once."""
     path, sync = tmp_path / "file", os.fsync
 
@@ -32,7 +32,9 @@ def test_two_who_write_one_file_at_once(tmp_path: Path, monkeypatch: pytest.Monk
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_what_can_not_be_written_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_keeps_the_old_content_and_leaves_no_temp_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(fd: int) -> None:
         raise OSError(errno.ENOSPC, "no space")
 
@@ -45,14 +47,14 @@ def test_what_can_not_be_written_leaves_nothing(tmp_path: Path, monkeypatch: pyt
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_what_a_killed_process_has_left_is_removed(tmp_path: Path) -> None:
+def test_leftover_temp_files_are_removed(tmp_path: Path) -> None:
     write_file(tmp_path / "file", b"old")
     (tmp_path / "file.0123abcd.tmp").write_bytes(b"ne")
     remove_temporary_files(tmp_path)
     assert list(tmp_path.iterdir()) == [tmp_path / "file"]
 
 
-def test_what_a_node_writes_is_for_its_owner_alone(tmp_path: Path) -> None:
+def test_node_files_and_directories_have_owner_only_permissions(tmp_path: Path) -> None:
     """The files hold users' data, and pickles that the nodes run."""
     old = os.umask(0o022)
     try:

@@ -21,7 +21,7 @@ def found(directory: Path, node_id: int = 2) -> Identity:
     return create_identity(directory, group="bank", cluster_id="c0ffee", node_id=node_id, voters=(1, 2, 3))
 
 
-def test_missing_and_empty_directories_have_none(tmp_path: Path) -> None:
+def test_missing_or_empty_directory_has_no_identity(tmp_path: Path) -> None:
     assert read_identity(tmp_path / "missing") is None
     assert read_identity(tmp_path) is None
     (tmp_path / "lost+found").mkdir()
@@ -30,7 +30,7 @@ def test_missing_and_empty_directories_have_none(tmp_path: Path) -> None:
     assert read_identity(tmp_path) is None
 
 
-def test_roundtrip_and_sealing(tmp_path: Path) -> None:
+def test_node_identity_round_trips_through_its_file_and_sealing_twice_changes_nothing(tmp_path: Path) -> None:
     directory = tmp_path / "group" / "node"
     identity = found(directory)
     assert read_identity(directory) == identity
@@ -42,7 +42,7 @@ def test_roundtrip_and_sealing(tmp_path: Path) -> None:
     assert read_identity(directory) == sealed == seal(directory)
 
 
-def test_the_class_that_the_log_begins_with_is_that_of_the_sealing(tmp_path: Path) -> None:
+def test_sealing_records_the_initial_state_machine_class(tmp_path: Path) -> None:
     """A new group that was interrupted may be completed with another class, because nothing was logged before."""
     assert found(tmp_path).founding is None
     founding = FoundingClass("Purse", ("put",), ("total",), "ab12", (3, 11))
@@ -51,7 +51,7 @@ def test_the_class_that_the_log_begins_with_is_that_of_the_sealing(tmp_path: Pat
     assert read_identity(tmp_path) == seal(tmp_path)
 
 
-def test_an_identity_of_before_has_no_class(tmp_path: Path) -> None:
+def test_identity_file_from_an_older_version_loads_without_an_initial_class(tmp_path: Path) -> None:
     found(tmp_path)
     content = msgspec.json.decode((tmp_path / "identity").read_bytes().splitlines()[0])
     del content["founding"]
@@ -62,11 +62,11 @@ def test_an_identity_of_before_has_no_class(tmp_path: Path) -> None:
     assert identity.founding is None
 
 
-def test_every_disk_has_its_own_id(tmp_path: Path) -> None:
+def test_each_new_data_directory_gets_a_unique_disk_id(tmp_path: Path) -> None:
     assert found(tmp_path / "a").disk_id != found(tmp_path / "b").disk_id
 
 
-def test_occupied_directories_are_refused(tmp_path: Path) -> None:
+def test_creating_a_node_identity_in_a_non_empty_directory_is_rejected(tmp_path: Path) -> None:
     found(tmp_path / "a")
     with pytest.raises(WrongDirectory, match="node 2 of group 'bank'"):
         found(tmp_path / "a", node_id=3)
@@ -78,7 +78,7 @@ def test_occupied_directories_are_refused(tmp_path: Path) -> None:
         read_identity(tmp_path / "b")
 
 
-def test_data_without_an_identity_is_not_empty(tmp_path: Path) -> None:
+def test_directory_with_a_log_but_no_identity_is_rejected(tmp_path: Path) -> None:
     found(tmp_path)
     (tmp_path / "log").mkdir()
     (tmp_path / "identity").unlink()
@@ -86,7 +86,7 @@ def test_data_without_an_identity_is_not_empty(tmp_path: Path) -> None:
         read_identity(tmp_path)
 
 
-def test_what_a_node_writes_after_its_directory_was_emptied_is_no_data(tmp_path: Path) -> None:
+def test_directory_with_only_auxiliary_node_files_counts_as_empty(tmp_path: Path) -> None:
     EventLog(tmp_path).record("has lost its connection to node 1")
     for name in (
         LAST_PROCESS_FILE,
@@ -103,20 +103,20 @@ def test_what_a_node_writes_after_its_directory_was_emptied_is_no_data(tmp_path:
 
 
 @pytest.mark.parametrize("name", ["events", "backup/monday", "snapshots/1.snapshot", "places/home"])
-def test_other_data_under_a_familiar_name_is_refused(tmp_path: Path, name: str) -> None:
+def test_foreign_data_named_like_node_files_is_rejected(tmp_path: Path, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("valuable")
     with pytest.raises(WrongDirectory, match="holds other data"):
         read_identity(tmp_path)
 
 
-def test_sealing_needs_an_identity(tmp_path: Path) -> None:
+def test_sealing_a_directory_without_an_identity_raises(tmp_path: Path) -> None:
     with pytest.raises(WrongDirectory, match="no identity"):
         seal(tmp_path)
 
 
 @pytest.mark.parametrize("keep", [0, 10, -1])
-def test_cut_identity(tmp_path: Path, keep: int) -> None:
+def test_truncated_identity_file_is_reported_as_damaged(tmp_path: Path, keep: int) -> None:
     found(tmp_path)
     path = tmp_path / "identity"
     path.write_bytes(path.read_bytes()[:keep])
@@ -124,7 +124,7 @@ def test_cut_identity(tmp_path: Path, keep: int) -> None:
         read_identity(tmp_path)
 
 
-def test_every_flipped_bit_is_found(tmp_path: Path) -> None:
+def test_bit_flip_in_any_byte_of_the_identity_file_raises_storage_error(tmp_path: Path) -> None:
     found(tmp_path)
     path = tmp_path / "identity"
     good = path.read_bytes()
@@ -134,7 +134,7 @@ def test_every_flipped_bit_is_found(tmp_path: Path) -> None:
             read_identity(tmp_path)
 
 
-def test_unusable_paths(tmp_path: Path) -> None:
+def test_unusable_path_raises_disk_failed(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DiskFailed, match="reading it failed"):  # which a node tries again
         read_identity(tmp_path / "file")
@@ -142,7 +142,7 @@ def test_unusable_paths(tmp_path: Path) -> None:
         found(Path("/proc/no/such/place"))
 
 
-def test_check(tmp_path: Path) -> None:
+def test_check_identity_rejects_a_wrong_group_node_id_or_cluster_id(tmp_path: Path) -> None:
     identity = found(tmp_path)
     check_identity(identity, directory="disk", group="bank", cluster_id="c0ffee", node_id=2)
     check_identity(identity, directory="disk", group="bank", cluster_id=None, node_id=2)

@@ -50,7 +50,7 @@ def hosts(tmp_path: Path) -> Hosts:
     return Hosts(tmp_path / "node-1")
 
 
-def test_a_second_cluster_is_refused_with_the_first_one_s_address(hosts: Hosts) -> None:
+def test_second_cluster_is_rejected_with_the_lease_holders_address(hosts: Hosts) -> None:
     first = hosts.holder("a")
     hosts.meanwhile = lambda: hosts.now % HEARTBEAT_SECONDS or first.renew()
     with pytest.raises(DirectoryInUse, match="on host a, in the Ray cluster at a:6379"):
@@ -58,7 +58,7 @@ def test_a_second_cluster_is_refused_with_the_first_one_s_address(hosts: Hosts) 
     first.renew()
 
 
-def test_a_released_lease_and_that_of_an_ended_process_are_taken_at_once(hosts: Hosts) -> None:
+def test_lease_is_acquired_immediately_after_release_or_holder_exit(hosts: Hosts) -> None:
     hosts.holder("a").release()
     hosts.holder("b")
     hosts.ended["process on b"] = True
@@ -67,7 +67,7 @@ def test_a_released_lease_and_that_of_an_ended_process_are_taken_at_once(hosts: 
     assert [path.name for path in hosts.directory.iterdir()] == ["lease-3"]
 
 
-def test_a_local_disk_is_taken_at_once_after_a_reboot_or_a_copy(hosts: Hosts, tmp_path: Path) -> None:
+def test_local_disk_lease_is_acquired_immediately_after_a_reboot_or_copy(hosts: Hosts, tmp_path: Path) -> None:
     hosts.shared = False
     hosts.holder("a")._unlock()  # as the end of its process does
     holder = hosts.holder("b")
@@ -77,7 +77,7 @@ def test_a_local_disk_is_taken_at_once_after_a_reboot_or_a_copy(hosts: Hosts, tm
     holder.check()
 
 
-def test_a_paused_holder_in_another_container_keeps_its_local_disk(hosts: Hosts) -> None:
+def test_paused_holder_in_another_container_keeps_its_local_disk_lease(hosts: Hosts) -> None:
     hosts.shared = False
     first = hosts.holder("a")
     with pytest.raises(DirectoryInUse, match="on host a"):
@@ -86,7 +86,9 @@ def test_a_paused_holder_in_another_container_keeps_its_local_disk(hosts: Hosts)
 
 
 @pytest.mark.parametrize("attempt", [DirectoryLease.acquire, DirectoryLease.refuse_if_held])
-def test_the_file_server_sees_a_remote_holder(hosts: Hosts, attempt: Callable[[DirectoryLease], None]) -> None:
+def test_process_on_the_file_server_cannot_take_a_lease_that_a_remote_host_keeps_renewing(
+    hosts: Hosts, attempt: Callable[[DirectoryLease], None]
+) -> None:
     first = hosts.holder("a")
     hosts.shared, hosts.meanwhile = False, lambda: hosts.now % HEARTBEAT_SECONDS or first.renew()
     with pytest.raises(DirectoryInUse, match="on host a"):
@@ -94,7 +96,7 @@ def test_the_file_server_sees_a_remote_holder(hosts: Hosts, attempt: Callable[[D
     first.renew()
 
 
-def test_a_holder_on_the_file_server_is_fenced_by_a_remote_successor(hosts: Hosts) -> None:
+def test_lease_holder_on_the_file_server_is_fenced_after_a_remote_host_takes_over(hosts: Hosts) -> None:
     hosts.shared = False
     first = hosts.holder("server")
     hosts.shared = True
@@ -103,7 +105,7 @@ def test_a_holder_on_the_file_server_is_fenced_by_a_remote_successor(hosts: Host
         first.ensure_valid()
 
 
-def test_a_lease_that_is_lost_or_released_is_invalid_before_it_expires(hosts: Hosts) -> None:
+def test_lease_becomes_invalid_as_soon_as_its_file_is_lost_or_it_is_released(hosts: Hosts) -> None:
     first, file = hosts.holder("a"), hosts.directory / "lease-1"
     file.rename(hosts.directory / "aside")
     with pytest.raises(LostDisk):
@@ -117,7 +119,7 @@ def test_a_lease_that_is_lost_or_released_is_invalid_before_it_expires(hosts: Ho
         second.ensure_valid()
 
 
-def test_the_log_opens_although_a_revoked_holder_still_locks_it(hosts: Hosts) -> None:
+def test_new_lease_holder_opens_the_log_even_if_the_old_holder_still_has_it_locked(hosts: Hosts) -> None:
     log, configuration = hosts.directory / "log", Configuration(voters=(1,))
     hosts.holder("a")
     RocksLogStore(log, configuration).close()
@@ -134,7 +136,9 @@ def test_the_log_opens_although_a_revoked_holder_still_locks_it(hosts: Hosts) ->
 
 
 @pytest.mark.parametrize(("heartbeat", "waits"), [(b"7", True), (b"pending", True), (b"released", False)])
-def test_a_lease_without_the_lock_field_may_have_a_remote_holder(hosts: Hosts, heartbeat: bytes, waits: bool) -> None:
+def test_unreleased_lease_in_the_old_format_must_expire_before_takeover(
+    hosts: Hosts, heartbeat: bytes, waits: bool
+) -> None:
     record = b'{"host":"a","process":"a/1/0","boot":"b","ray_address":"a:6379","inode":1}'
     (hosts.directory / "lease-4").write_bytes(b"%-16s\n%s\n" % (heartbeat, record))
     assert read_lease(hosts.directory).owner.ray_address == "a:6379"
@@ -143,7 +147,9 @@ def test_a_lease_without_the_lock_field_may_have_a_remote_holder(hosts: Hosts, h
     assert (hosts.now > 2 * LEASE_SECONDS) == waits
 
 
-def test_offline_work_excludes_nodes_and_leaves_a_copy_a_copy(hosts: Hosts, tmp_path: Path) -> None:
+def test_lease_held_by_an_offline_tool_blocks_nodes_and_does_not_hide_a_copied_directory(
+    hosts: Hosts, tmp_path: Path
+) -> None:
     acquire_lease(hosts.directory).release()
     copy = shutil.copytree(hosts.directory, tmp_path / "copy")
     with holding_leases([hosts.directory, copy, copy, tmp_path / "missing"]) as ensure_valid:
@@ -156,7 +162,7 @@ def test_offline_work_excludes_nodes_and_leaves_a_copy_a_copy(hosts: Hosts, tmp_
     acquire_lease(hosts.directory).release()
 
 
-def test_a_paused_process_of_this_host_keeps_its_lease(hosts: Hosts) -> None:
+def test_expired_lease_is_not_taken_over_while_its_holder_is_alive_on_the_same_host(hosts: Hosts) -> None:
     first = hosts.holder("a")
     hosts.ended["process on a"] = False
     hosts.now += 100
@@ -165,7 +171,7 @@ def test_a_paused_process_of_this_host_keeps_its_lease(hosts: Hosts) -> None:
     first.ensure_valid()
 
 
-def test_a_holder_that_wakes_after_a_takeover_acknowledges_nothing(hosts: Hosts) -> None:
+def test_lease_holder_cannot_write_or_acknowledge_after_a_takeover(hosts: Hosts) -> None:
     first = hosts.holder("a")
     acknowledged: list[bool] = []
     store = RocksLogStore(hosts.directory / "log", Configuration(voters=(1,)), fence=first.ensure_valid)
@@ -179,14 +185,14 @@ def test_a_holder_that_wakes_after_a_takeover_acknowledges_nothing(hosts: Hosts)
     assert not acknowledged
 
 
-def test_a_deleted_directory_is_a_lost_disk(hosts: Hosts) -> None:
+def test_renewing_the_lease_of_a_deleted_directory_raises_lost_disk(hosts: Hosts) -> None:
     first = hosts.holder("a")
     shutil.rmtree(hosts.directory)
     with pytest.raises(LostDisk):
         first.renew()
 
 
-def test_a_copy_is_told_from_a_directory_that_was_moved(hosts: Hosts, tmp_path: Path) -> None:
+def test_lease_distinguishes_a_copied_directory_from_a_moved_directory(hosts: Hosts, tmp_path: Path) -> None:
     hosts.holder("a")
     shutil.copytree(hosts.directory, tmp_path / "copy")
     hosts.directory.rename(tmp_path / "moved")
@@ -194,13 +200,13 @@ def test_a_copy_is_told_from_a_directory_that_was_moved(hosts: Hosts, tmp_path: 
 
 
 @pytest.mark.parametrize("content", [b"", bytes(200), b"7\n{"])
-def test_a_lease_that_was_torn_by_a_power_loss_is_waited_out(hosts: Hosts, content: bytes) -> None:
+def test_torn_lease_file_is_taken_over_only_after_the_lease_period(hosts: Hosts, content: bytes) -> None:
     (hosts.directory / "lease-4").write_bytes(content)
     hosts.holder("a").check()
     assert hosts.now > LEASE_SECONDS
 
 
-def test_the_holder_of_an_emptied_directory_leaves_the_next_lease_alone(hosts: Hosts) -> None:
+def test_old_holder_of_a_wiped_directory_does_not_modify_the_new_lease(hosts: Hosts) -> None:
     old = hosts.holder("a")
     (hosts.directory / "lease-1").unlink()
     hosts.holder("b")

@@ -45,19 +45,19 @@ def violation(seed: int) -> str:
     return ""
 
 
-def test_only_the_newest_holder_acts() -> None:
+def test_only_the_newest_lease_holder_acts_under_random_faults() -> None:
     counts = sum((World(seed).run() for seed in range(60)), Counter[str]())
     takeovers = {f"{old} to {new}" for old in ("server", "client") for new in ("server", "client")}
     assert counts.keys() >= {*takeovers, "pause", "cut off", "process crash", "host crash", "DirectoryInUse"}
     assert "LostDisk" not in counts
 
 
-def test_a_seed_replays_the_same_run() -> None:
+def test_lease_simulation_is_deterministic_for_a_given_seed() -> None:
     assert World(7).run() == World(7).run()
 
 
 @pytest.mark.parametrize("bug", PLANTED_BUGS)
-def test_a_planted_bug_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_simulation_catches_each_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     method, correct, wrong, invariant = PLANTED_BUGS[bug]
     source = textwrap.dedent(inspect.getsource(getattr(DirectoryLease, method)))
     assert source.count(correct) == 1

@@ -14,10 +14,12 @@ from rayraft.storage import rocks_open
 from rayraft.storage.locking import DirectoryLock
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.tail import truncate_torn_tail
-from tests.storage.helpers import THREE, killed, opened, raw, start, wal
+from tests.storage.support import THREE, killed, opened, raw, start, wal
 
 
-def test_a_second_store_is_refused_while_the_first_truncates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_cannot_be_opened_a_second_time_while_its_torn_tail_is_being_truncated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     killed(tmp_path, "store.write(HardState(1), run(1, 11)); store.sync()")
     with open(wal(tmp_path), "ab") as file:
         file.write(bytes(100))
@@ -36,7 +38,7 @@ def test_a_second_store_is_refused_while_the_first_truncates(tmp_path: Path, mon
     assert refusals
 
 
-def test_a_refused_store_creates_nothing(tmp_path: Path) -> None:
+def test_store_rejected_by_the_directory_lock_creates_no_files(tmp_path: Path) -> None:
     lock = DirectoryLock(tmp_path)
     with pytest.raises(DirectoryInUse):
         RocksLogStore(tmp_path, THREE)
@@ -45,7 +47,7 @@ def test_a_refused_store_creates_nothing(tmp_path: Path) -> None:
     RocksLogStore(tmp_path, THREE).close()
 
 
-def test_a_forked_child_neither_releases_nor_keeps_the_lock(tmp_path: Path) -> None:
+def test_forked_child_cannot_release_the_directory_lock_or_hold_it_after_its_parent_dies(tmp_path: Path) -> None:
     body = (
         "if not os.fork():\n"
         "    store._lock.release()\n"
@@ -64,7 +66,7 @@ def test_a_forked_child_neither_releases_nor_keeps_the_lock(tmp_path: Path) -> N
         RocksLogStore(tmp_path, THREE).close()
 
 
-def test_release_does_not_wait_for_a_copy_of_the_descriptor(tmp_path: Path) -> None:
+def test_lock_is_released_even_while_a_duplicate_descriptor_is_open(tmp_path: Path) -> None:
     lock = DirectoryLock(tmp_path)
     copy = os.dup(lock._fd)
     lock.release()
@@ -72,13 +74,15 @@ def test_release_does_not_wait_for_a_copy_of_the_descriptor(tmp_path: Path) -> N
     os.close(copy)
 
 
-def test_a_process_that_holds_only_the_lock_of_rocksdb_is_respected(tmp_path: Path) -> None:
+def test_store_is_rejected_if_only_the_rocksdb_lock_is_held(tmp_path: Path) -> None:
     RocksLogStore(tmp_path, THREE).close()
     with raw(tmp_path), pytest.raises(DirectoryInUse):
         RocksLogStore(tmp_path, THREE)
 
 
-def test_a_file_system_without_flock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_store_is_rejected_on_a_file_system_without_flock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def unsupported(fd: int, operation: int) -> None:
         raise OSError(errno.ENOSYS, "Function not implemented")
 

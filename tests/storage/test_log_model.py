@@ -18,7 +18,7 @@ from rayraft.raft.types import Entry, HardState, SnapshotMeta
 from rayraft.storage.memory import MemoryLogStore
 from rayraft.storage.protocol import LogStore
 from rayraft.storage.rocks import RocksLogStore
-from tests.storage.helpers import ALL, THREE, entry, wal
+from tests.storage.support import ALL, THREE, entry, wal
 
 
 class Model:

@@ -198,7 +198,9 @@ ALL = LOG + SNAPSHOTS
 @pytest.mark.parametrize(
     ("plant", "machine"), ALL, ids=[f"{plant.__name__}-{machine.__name__}" for plant, machine in ALL]
 )
-def test_the_model_finds(plant: Plant, machine: type[RuleBasedStateMachine], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_based_tests_catch_each_planted_storage_bug(
+    plant: Plant, machine: type[RuleBasedStateMachine], monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch)
     with pytest.raises(DIFFERENCE):
         run(machine)

@@ -15,8 +15,8 @@ from rayraft.raft.types import HardState
 from rayraft.storage import tail
 from rayraft.storage.rocks import WAL_CHECK_INTERVAL, RocksLogStore
 from rayraft.storage.rocks_open import WRITE_BUFFER_BYTES
-from tests.storage.helpers import THREE, entry, flip, killed, opened, wal
 from tests.storage.power import SECTOR, History, Moment, fast_directory, older_guard, small_buffers, state_of, torn
+from tests.storage.support import THREE, entry, flip, killed, opened, wal
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def assert_kept(history: History, moment: Moment, log: RocksLogStore) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_log_opens_with_all_that_was_synced(directory: Path, seed: int) -> None:
+def test_log_keeps_all_synced_writes_after_a_power_loss(directory: Path, seed: int) -> None:
     history = recorded(directory / "log", seed)
     for number in range(40):
         image = directory / str(number)
@@ -57,7 +57,7 @@ def test_the_log_opens_with_all_that_was_synced(directory: Path, seed: int) -> N
 
 
 @pytest.mark.parametrize("seed", range(10, 13))
-def test_a_changed_bit_is_found_although_the_guard_is_old(directory: Path, seed: int) -> None:
+def test_bit_flip_in_the_log_is_detected_even_after_a_power_loss(directory: Path, seed: int) -> None:
     history = recorded(directory / "log", seed)
     found = 0
     for number in range(25):
@@ -74,7 +74,7 @@ def test_a_changed_bit_is_found_although_the_guard_is_old(directory: Path, seed:
 
 
 @pytest.mark.parametrize("seed", range(20, 23))
-def test_the_power_fails_again_while_the_log_is_opened(
+def test_synced_writes_survive_a_second_power_loss_during_log_recovery(
     directory: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history = recorded(directory / "log", seed)
@@ -109,7 +109,7 @@ def test_the_power_fails_again_while_the_log_is_opened(
 
 
 @pytest.mark.parametrize("seed", range(30, 33))
-def test_one_power_loss_after_the_other(directory: Path, seed: int) -> None:
+def test_synced_writes_survive_repeated_power_losses(directory: Path, seed: int) -> None:
     """The log is used for a while in between, and the guard may still have its content of long ago."""
     history = recorded(directory / "0", seed, steps=30)
     for number in range(1, 20):
@@ -124,7 +124,7 @@ def test_one_power_loss_after_the_other(directory: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40, 42))
-def test_the_power_fails_while_a_table_is_listed(tmp_path: Path, seed: int) -> None:
+def test_synced_writes_survive_a_torn_rocksdb_manifest_update(tmp_path: Path, seed: int) -> None:
     """RocksDB has written the log to a table, and begun to say so in its MANIFEST. The write-ahead logs are there."""
     rng = random.Random(seed)
     history = History(tmp_path / "log", rng)
@@ -148,7 +148,7 @@ def test_the_power_fails_while_a_table_is_listed(tmp_path: Path, seed: int) -> N
             assert state_of(log) == history.states[-1]
 
 
-def test_the_power_fails_while_a_table_is_listed_whose_writes_were_never_synced(tmp_path: Path) -> None:
+def test_log_opens_after_a_torn_manifest_update_for_unsynced_writes(tmp_path: Path) -> None:
     """A large write fills a buffer at once, and its write-ahead log is lost."""
     rng = random.Random(1)
     path = tmp_path / "log"
@@ -176,7 +176,7 @@ def test_the_power_fails_while_a_table_is_listed_whose_writes_were_never_synced(
             log.check()
 
 
-def test_a_changed_bit_in_the_list_of_files_is_found(tmp_path: Path) -> None:
+def test_bit_flip_in_the_rocksdb_manifest_is_detected(tmp_path: Path) -> None:
     rng = random.Random(1)
     history = recorded(tmp_path / "log", 1, steps=10)
     (manifest,) = (history.path / "rocksdb").glob("MANIFEST*")
@@ -189,7 +189,7 @@ def test_a_changed_bit_in_the_list_of_files_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(50, 52))
-def test_the_power_fails_while_a_log_is_founded(tmp_path: Path, seed: int) -> None:
+def test_log_is_usable_after_a_power_loss_during_its_creation(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     killed(tmp_path / "log", "")
     (written,) = (tmp_path / "log" / "rocksdb").glob("*.log")
@@ -215,20 +215,22 @@ def extended(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_an_extended_file_opens_whole(extended: Path) -> None:
+def test_log_with_a_preallocated_wal_keeps_all_entries_after_a_kill(extended: Path) -> None:
     with opened(extended, create=False) as log:
         assert state_of(log).entries == tuple(entry(index, 1) for index in range(1, 2 * WAL_CHECK_INTERVAL + 1))
 
 
-def test_zeros_between_two_files_would_cost_the_second(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_treating_wal_zero_padding_as_a_lost_write_is_caught(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A planted bug: the unused end of a file is taken for a write that was lost."""
     monkeypatch.setattr(tail, "_truncate_zeros", lambda wal: None)
     with pytest.raises((AssertionError, DamagedLog)):
-        test_the_log_opens_with_all_that_was_synced(directory, 0)
+        test_log_keeps_all_synced_writes_after_a_power_loss(directory, 0)
 
 
 @pytest.mark.parametrize("lost", [1, SECTOR, 10 * SECTOR])
-def test_synced_writes_that_became_zeros_are_not_taken_for_the_unused_end(extended: Path, lost: int) -> None:
+def test_zeroed_synced_writes_are_reported_as_damage_not_wal_padding(extended: Path, lost: int) -> None:
     written = wal(extended).read_bytes().rstrip(b"\0")
     wal(extended).write_bytes(written[:-lost].ljust(WRITE_BUFFER_BYTES, b"\0"))
     with pytest.raises(DamagedLog):

@@ -31,13 +31,13 @@ def original(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("exited", [True, False, None])
-def test_a_restart_or_a_rename_is_not_a_copy(original: Path, exited: bool | None) -> None:
+def test_restarted_or_renamed_directory_is_not_marked_as_a_copy(original: Path, exited: bool | None) -> None:
     run_node(original, exited=exited).release()
     run_node(moved := original.rename(original.with_name("moved")), exited=exited)
     assert not (moved / PROVENANCE_FILE).exists()
 
 
-def test_a_copy_stays_one_and_owns_only_the_archives_it_was_given(original: Path) -> None:
+def test_copied_data_directory_owns_no_archive_until_one_is_explicitly_granted(original: Path) -> None:
     copy = shutil.copytree(original, original.with_name("copy"))
     for _ in range(2):
         run_node(copy).release()
@@ -50,7 +50,7 @@ def test_a_copy_stays_one_and_owns_only_the_archives_it_was_given(original: Path
 
 
 @pytest.mark.parametrize(("exited", "own_archives"), [(True, None), (None, ())])
-def test_only_the_same_host_can_tell_a_move_from_a_copy(
+def test_directory_copy_is_treated_as_a_move_only_if_the_old_node_is_known_to_be_dead(
     original: Path, exited: bool | None, own_archives: tuple[str, ...] | None
 ) -> None:
     copy = shutil.copytree(original, original.with_name("copy"))
@@ -59,7 +59,7 @@ def test_only_the_same_host_can_tell_a_move_from_a_copy(
     assert read_provenance(copy).own_archives == own_archives
 
 
-def test_a_holder_on_another_host_may_be_alive_until_the_archive_is_granted(original: Path) -> None:
+def test_directory_taken_from_a_possibly_live_node_is_flagged_until_granted_an_archive(original: Path) -> None:
     run_node(original)
     run_node(original, exited=None).release()
     run_node(original)
@@ -68,6 +68,6 @@ def test_a_holder_on_another_host_may_be_alive_until_the_archive_is_granted(orig
     assert read_provenance(original) == Provenance()
 
 
-def test_a_damaged_record_counts_as_a_copy(original: Path) -> None:
+def test_directory_with_a_corrupt_provenance_file_is_treated_as_a_copy(original: Path) -> None:
     (original / PROVENANCE_FILE).write_text("{}")
     assert read_provenance(original).own_archives == ()

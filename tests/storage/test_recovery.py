@@ -22,7 +22,7 @@ from rayraft.storage.identity import (
 )
 from rayraft.storage.recovery import plan_recovery, recover
 from rayraft.storage.rocks import RocksLogStore
-from tests.storage.helpers import wal
+from tests.storage.support import wal
 
 VOTERS = (1, 2, 3, 4, 5)
 
@@ -58,7 +58,7 @@ def reopen(directory: Path) -> RocksLogStore:
     return RocksLogStore(directory / "log", Configuration(), owner=identity.disk_id, create=False)
 
 
-def test_the_most_advanced_log_becomes_the_truth(tmp_path: Path) -> None:
+def test_recovery_keeps_the_most_up_to_date_surviving_log(tmp_path: Path) -> None:
     long, newer = disk(tmp_path, 1, [1, 1, 1, 1]), disk(tmp_path, 4, [1, 1, 2], commit=2)
     plan = plan_recovery([long, newer])
     assert (plan.most_advanced_survivor.node, plan.lost_voters) == (4, [2, 3, 5])
@@ -74,19 +74,19 @@ def test_the_most_advanced_log_becomes_the_truth(tmp_path: Path) -> None:
     store.close()
 
 
-def test_fencing_tokens_grow_although_the_old_clock_was_ahead(tmp_path: Path) -> None:
+def test_recovered_cluster_id_has_a_later_timestamp_even_if_the_old_clock_was_ahead(tmp_path: Path) -> None:
     ahead = 4_000_000_000
     survivor = disk(tmp_path, 1, [1], cluster=new_cluster_id(ahead))
     recover(plan_recovery([survivor]))
     assert cluster_creation_time(read_identity(survivor).cluster_id) > ahead
 
 
-def test_a_witness_that_is_ahead_of_the_kept_log_is_left_out(tmp_path: Path) -> None:
+def test_recovery_excludes_a_witness_whose_log_is_ahead_of_the_surviving_full_replica(tmp_path: Path) -> None:
     full, witness = disk(tmp_path, 1, [1], witnesses=(5,)), disk(tmp_path, 5, [1, 1, 1], commit=3, witnesses=(5,))
     assert plan_recovery([full, witness]).configuration.voters == (1,)
 
 
-def test_the_lost_nodes_can_not_come_back(tmp_path: Path) -> None:
+def test_recovery_changes_the_cluster_id_so_lost_nodes_cannot_rejoin(tmp_path: Path) -> None:
     survivor = disk(tmp_path, 1, [1])
     found_later = disk(tmp_path, 2, [1, 1])
     shutil.move(found_later, tmp_path / "away")
@@ -98,7 +98,7 @@ def test_the_lost_nodes_can_not_come_back(tmp_path: Path) -> None:
     assert ours.voters == (1,)
 
 
-def test_a_disk_that_can_not_be_read_is_named_and_retired(tmp_path: Path) -> None:
+def test_unreadable_disk_is_listed_in_the_plan_and_marked_as_removed(tmp_path: Path) -> None:
     good, bad = disk(tmp_path, 1, [1]), disk(tmp_path, 2, [1])
     (bad / "log" / "acknowledged").write_bytes(b"nonsense")
     plan = plan_recovery([good, bad])
@@ -109,12 +109,12 @@ def test_a_disk_that_can_not_be_read_is_named_and_retired(tmp_path: Path) -> Non
     assert identity.removed
 
 
-def test_it_is_refused_while_a_majority_is_there(tmp_path: Path) -> None:
+def test_recovery_is_rejected_while_a_quorum_survives(tmp_path: Path) -> None:
     with pytest.raises(BadConfiguration, match="Start the group as usual"):
         plan_recovery([disk(tmp_path, node, [1]) for node in (1, 2, 3)])
 
 
-def test_between_two_sets_of_voters_it_is_refused_exactly_while_both_can_elect(tmp_path: Path) -> None:
+def test_recovery_in_joint_consensus_is_rejected_only_if_both_quorums_survive(tmp_path: Path) -> None:
     """A majority of all voters together says nothing: each set needs its own majority to elect a leader."""
     joint = Configuration(voters=(4, 5, 6), outgoing=(1, 2, 3), highest_id=6)
     assert plan_recovery([disk(tmp_path / "a", node, [1], changed=joint) for node in (1, 2, 3, 4)]).lost_voters == [
@@ -126,7 +126,7 @@ def test_between_two_sets_of_voters_it_is_refused_exactly_while_both_can_elect(t
         plan_recovery([disk(tmp_path / "b", node, [1], changed=overlapping) for node in (1, 2)])
 
 
-def test_it_is_refused_while_a_part_of_the_group_runs(tmp_path: Path) -> None:
+def test_recovery_is_rejected_while_any_node_is_running(tmp_path: Path) -> None:
     stale, *running = [disk(tmp_path, node, [1] * node) for node in (1, 2, 3)]
     stores = [reopen(directory) for directory in running]
     with pytest.raises(DirectoryInUse, match="is running"):
@@ -136,7 +136,7 @@ def test_it_is_refused_while_a_part_of_the_group_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("who", ["a survivor", "one that could not be read"])
-def test_nothing_is_written_when_a_node_was_started_after_the_plan(tmp_path: Path, who: str) -> None:
+def test_recovery_aborts_without_writing_if_a_node_started_after_planning(tmp_path: Path, who: str) -> None:
     survivor, other = disk(tmp_path, 1, [1, 1]), disk(tmp_path, 2, [1])
     mark = other / "log" / "acknowledged"
     content = mark.read_bytes()
@@ -150,7 +150,7 @@ def test_nothing_is_written_when_a_node_was_started_after_the_plan(tmp_path: Pat
     assert_untouched(survivor, other)
 
 
-def test_nothing_is_written_when_a_node_ran_after_the_plan(tmp_path: Path) -> None:
+def test_recovery_aborts_without_writing_if_a_log_changed_after_planning(tmp_path: Path) -> None:
     survivor, other = disk(tmp_path, 1, [1, 1]), disk(tmp_path, 2, [1])
     plan = plan_recovery([survivor, other])
     store = reopen(other)
@@ -169,14 +169,14 @@ def assert_untouched(*directories: Path) -> None:
         assert (identity.cluster_id, identity.removed) == ("c", False)
 
 
-def test_disks_of_two_groups_of_one_name_are_refused(tmp_path: Path) -> None:
+def test_recovery_rejects_disks_with_the_same_group_name_but_different_cluster_ids(tmp_path: Path) -> None:
     ours, leftover = disk(tmp_path, 1, [1, 1]), disk(tmp_path, 2, [1], cluster="older")
     with pytest.raises(BadConfiguration, match="different groups") as refused:
         plan_recovery([ours, leftover])
     assert f"{ours}: 'g', cluster c; {leftover}: 'g', cluster older" in str(refused.value)
 
 
-def test_a_directory_that_is_named_twice_counts_once(tmp_path: Path) -> None:
+def test_recovery_counts_a_directory_given_by_several_paths_only_once(tmp_path: Path) -> None:
     directory = disk(tmp_path, 1, [1, 1])
     (tmp_path / "link").symlink_to(directory)
     plan = plan_recovery([directory, tmp_path / "node-2" / ".." / "node-1", tmp_path / "link"])
@@ -184,14 +184,14 @@ def test_a_directory_that_is_named_twice_counts_once(tmp_path: Path) -> None:
     assert plan.lost_voters == [2, 3, 4, 5]
 
 
-def test_a_copy_of_a_disk_is_no_second_voter(tmp_path: Path) -> None:
+def test_recovery_rejects_two_copies_of_the_same_nodes_disk(tmp_path: Path) -> None:
     directory = disk(tmp_path, 1, [1, 1])
     shutil.copytree(directory, tmp_path / "copy")
     with pytest.raises(BadConfiguration, match=r"belong to node 1: .*node-1 ends at index 2 .*copy ends at index 2"):
         plan_recovery([directory, tmp_path / "copy"])
 
 
-def test_what_was_recovered_apart_is_not_merged(tmp_path: Path) -> None:
+def test_separately_recovered_disks_cannot_be_merged(tmp_path: Path) -> None:
     one, two = disk(tmp_path, 1, [1, 1]), disk(tmp_path, 2, [1])
     recover(plan_recovery([one]))
     with pytest.raises(BadConfiguration, match="different groups"):
@@ -201,13 +201,15 @@ def test_what_was_recovered_apart_is_not_merged(tmp_path: Path) -> None:
         plan_recovery([one, two])
 
 
-def test_a_witness_alone_has_nothing_to_recover_from(tmp_path: Path) -> None:
+def test_recovery_from_only_a_witness_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(BadConfiguration, match="none of these disks has readable data"):
         plan_recovery([disk(tmp_path, 5, [1, 1], witnesses=(5,))])
 
 
 @pytest.mark.parametrize("steps", range(9))
-def test_an_interrupted_recovery_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int) -> None:
+def test_recovery_interrupted_by_a_power_loss_succeeds_when_run_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int
+) -> None:
     directories = [disk(tmp_path, 1, [1, 1]), disk(tmp_path, 2, [1])]
     for done in (steps % 3, steps // 3):  # how many identities are rewritten before the power fails, in two attempts
         attempt = plan_recovery(directories)
@@ -242,7 +244,7 @@ def lose_power_after(steps: int, patch: pytest.MonkeyPatch) -> None:
 # --- who votes afterwards ---------------------------------------------------------------------------------------------
 
 
-def test_only_members_vote_and_the_others_have_left(tmp_path: Path) -> None:
+def test_recovery_makes_surviving_members_voters_and_removes_non_members(tmp_path: Path) -> None:
     """One node was removed while it was away, and another was to join. Neither is a member in the log that is kept."""
     members = Configuration(voters=(1, 3, 4), learners=(6,), highest_id=6)
     best, learner = (disk(tmp_path, node, [1, 1], changed=members) for node in (1, 6))
@@ -260,7 +262,7 @@ def test_only_members_vote_and_the_others_have_left(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2])
-def test_those_who_are_left_out_do_not_hinder_a_recovery_that_is_repeated(
+def test_interrupted_recovery_with_non_member_disks_can_be_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
     members = Configuration(voters=(1, 3, 4), learners=(6,), highest_id=6)
@@ -278,7 +280,7 @@ def test_those_who_are_left_out_do_not_hinder_a_recovery_that_is_repeated(
     assert [identity and identity.removed for identity in identities] == [False, False, True, True]
 
 
-def test_witnesses_are_no_majority_afterwards(tmp_path: Path) -> None:
+def test_recovery_drops_witnesses_that_would_form_a_majority(tmp_path: Path) -> None:
     members = Configuration(voters=(1, 2, 3, 4, 5, 6), witnesses=(4, 5), highest_id=6)
     directories = [disk(tmp_path, node, [1], changed=members) for node in (3, 4, 5)]
     plan = plan_recovery(directories)
@@ -290,7 +292,7 @@ def test_witnesses_are_no_majority_afterwards(tmp_path: Path) -> None:
     assert [identity and identity.removed for identity in identities] == [False, False, True]
 
 
-def test_a_disk_counts_after_a_power_loss(tmp_path: Path) -> None:
+def test_recovery_accepts_a_disk_with_a_torn_unsynced_log_tail(tmp_path: Path) -> None:
     """Its log ends in pieces. Only what was never synced is missing there."""
     directory = disk(tmp_path, 1, [1, 1, 1])
     store = reopen(directory)

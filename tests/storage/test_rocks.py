@@ -17,7 +17,7 @@ from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.rocks_logs import read_records
 from rayraft.storage.rocks_open import MIN_BLOB_BYTES
 from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
-from tests.storage.helpers import ALL, THREE, cut, entry, flip, killed, opened, raw, run, start, wal
+from tests.storage.support import ALL, THREE, cut, entry, flip, killed, opened, raw, run, start, wal
 
 LARGE = b"x" * (2 * MIN_BLOB_BYTES)
 # One write and sync for each of the entries 1..100, with the vote and the commit index that go with them.
@@ -71,14 +71,14 @@ class TestCrash:
             assert store.hard_state() == HardState(1, 1, last - 1)
             store.check()
 
-    def test_truncation_and_entries_are_one_write(self, tmp_path: Path) -> None:
+    def test_log_truncation_and_replacement_entries_survive_a_crash_together(self, tmp_path: Path) -> None:
         killed(tmp_path / "log", HUNDRED + "store.write(HardState(2, 3, 60), run(70, 75, term=2)); store.sync()")
         with opened(tmp_path / "log") as store:
             assert store.entries(1, 75, ALL) == run(1, 70) + run(70, 75, term=2)
             assert store.last_index() == 74
             assert store.hard_state() == HardState(2, 3, 60)
 
-    def test_compaction_and_installation_survive(self, tmp_path: Path) -> None:
+    def test_compaction_and_snapshot_install_survive_a_crash(self, tmp_path: Path) -> None:
         killed(tmp_path / "a", HUNDRED + "store.compact(SnapshotMeta(90, 1, THREE), 81)")
         with opened(tmp_path / "a") as store:
             assert (store.first_index(), store.last_index(), store.term(80)) == (81, 100, 1)
@@ -91,7 +91,7 @@ class TestCrash:
             store.check()
 
     @pytest.mark.parametrize("database", [False, True])
-    def test_interrupted_founding_starts_again(self, tmp_path: Path, database: bool) -> None:
+    def test_interrupted_log_creation_is_completed_on_the_next_open(self, tmp_path: Path, database: bool) -> None:
         SyncWatermark.create(tmp_path / "acknowledged").close()
         if database:
             Rdict(str(tmp_path / "rocksdb"), Options(raw_mode=True)).close()
@@ -102,7 +102,7 @@ class TestCrash:
 
 
 class TestDamage:
-    def test_flipped_bit_in_the_middle_of_the_write_ahead_log(self, tmp_path: Path) -> None:
+    def test_bit_flip_in_the_middle_of_the_wal_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED)
         flip(wal(tmp_path), wal(tmp_path).stat().st_size // 2)
         error = damage(tmp_path)
@@ -110,7 +110,7 @@ class TestDamage:
         assert "a bit of write" in str(error)
 
     @pytest.mark.parametrize("bit", range(8))
-    def test_flipped_bit_in_the_kind_of_a_record(self, tmp_path: Path, bit: int) -> None:
+    def test_bit_flip_in_a_wal_record_type_raises_damaged_log(self, tmp_path: Path, bit: int) -> None:
         """RocksDB never ends to read a record of the kind that some of these bits make."""
         killed(tmp_path, HUNDRED)
         data = wal(tmp_path).read_bytes()
@@ -118,7 +118,7 @@ class TestDamage:
         wal(tmp_path).write_bytes(data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :])
         assert damage(tmp_path).index == 50
 
-    def test_flipped_bit_in_a_table(self, tmp_path: Path) -> None:
+    def test_bit_flip_in_an_sst_file_raises_damaged_log(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -128,7 +128,7 @@ class TestDamage:
         assert 1 < error.index < 101
         assert "checksum" in str(error)
 
-    def test_flipped_bit_in_a_large_record(self, tmp_path: Path) -> None:
+    def test_bit_flip_in_a_blob_file_raises_damaged_log(self, tmp_path: Path) -> None:
         """Large records are in files beside the tables, with checksums of their own."""
         large_log(tmp_path, range(1, 101))
         (beside,) = files_beside_tables(tmp_path)
@@ -137,13 +137,13 @@ class TestDamage:
         assert 40 <= error.index <= 60
         assert "checksum" in str(error) or "CRC" in str(error)
 
-    def test_a_missing_file_of_large_records(self, tmp_path: Path) -> None:
+    def test_missing_blob_file_raises_damaged_log(self, tmp_path: Path) -> None:
         large_log(tmp_path, range(1, 101))
         (beside,) = files_beside_tables(tmp_path)
         beside.unlink()
         assert damage(tmp_path).index == 1
 
-    def test_a_large_record_is_checked_when_it_is_read_while_running(self, tmp_path: Path) -> None:
+    def test_blob_file_corruption_is_detected_while_the_store_is_open(self, tmp_path: Path) -> None:
         large_log(tmp_path, range(1, 101))
         with opened(tmp_path) as store:
             assert store.entries(1, 101, ALL) == [large(index) for index in range(1, 101)]
@@ -164,7 +164,9 @@ class TestDamage:
             (b"", "fails its checksum"),
         ],
     )
-    def test_bad_record(self, tmp_path: Path, value: bytes, reason: str) -> None:
+    def test_invalid_entry_raises_damaged_log_with_its_index_and_reason(
+        self, tmp_path: Path, value: bytes, reason: str
+    ) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -175,7 +177,7 @@ class TestDamage:
         assert reason in str(error)
 
     @pytest.mark.parametrize("missing", [1, 50, 99])
-    def test_hole(self, tmp_path: Path, missing: int) -> None:
+    def test_missing_entry_raises_damaged_log_with_its_index(self, tmp_path: Path, missing: int) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -183,7 +185,7 @@ class TestDamage:
             del db[entry_key(missing)]
         assert damage(tmp_path).index == missing
 
-    def test_log_that_ends_before_its_snapshot(self, tmp_path: Path) -> None:
+    def test_log_that_ends_before_its_snapshot_raises_damaged_log(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.compact(SnapshotMeta(100, 1, THREE), 91)
@@ -194,7 +196,9 @@ class TestDamage:
     @pytest.mark.parametrize(
         ("key", "index"), [(HARD_STATE, 101), (LOG_START_KEY, 1)], ids=["term and vote", "beginning of the log"]
     )
-    def test_lost_or_bad_state(self, tmp_path: Path, key: bytes, index: int) -> None:
+    def test_missing_or_corrupt_hard_state_or_log_start_raises_damaged_log(
+        self, tmp_path: Path, key: bytes, index: int
+    ) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -207,7 +211,9 @@ class TestDamage:
         assert damage(tmp_path).index == index
 
     @pytest.mark.parametrize("state", [HardState(1, 1, 101), HardState(0, 0, 50)], ids=["commit", "term"])
-    def test_implausible_hard_state(self, tmp_path: Path, state: HardState) -> None:
+    def test_hard_state_inconsistent_with_the_log_is_rejected_on_write_and_open(
+        self, tmp_path: Path, state: HardState
+    ) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -218,7 +224,7 @@ class TestDamage:
             db[HARD_STATE] = pack(HARD_STATE, state)
         assert damage(tmp_path).index == 101
 
-    def test_missing_table_or_database(self, tmp_path: Path) -> None:
+    def test_missing_sst_files_or_database_raise_damaged_log(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -229,7 +235,7 @@ class TestDamage:
             file.unlink()
         assert damage(tmp_path).index == 1
 
-    def test_damage_found_while_running(self, tmp_path: Path) -> None:
+    def test_reading_a_corrupt_entry_raises_while_other_entries_stay_readable(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -242,40 +248,40 @@ class TestDamage:
 
 
 class TestGuard:
-    def test_synced_tail_that_was_cut(self, tmp_path: Path) -> None:
+    def test_truncated_synced_entry_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED)
         cut(wal(tmp_path), 5)
         error = damage(tmp_path)
         assert error.index == 100
         assert "writes 201 to 202 had been synced" in str(error)
 
-    def test_synced_vote_that_was_cut(self, tmp_path: Path) -> None:
+    def test_truncated_synced_vote_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED + "store.write(HardState(2, 3, 99), []); store.sync()")
         cut(wal(tmp_path), 5)
         assert damage(tmp_path).index == 101  # every entry is there; the vote is not
 
-    def test_synced_replacement_that_was_cut(self, tmp_path: Path) -> None:
+    def test_truncated_synced_overwrite_of_entries_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED + "store.write(HardState(2, 3, 60), run(70, 75, term=2)); store.sync()")
         cut(wal(tmp_path), 5)
         assert damage(tmp_path).index == 70  # the old entries 70..100 are there again
 
-    def test_several_writes_of_one_sync_that_were_cut(self, tmp_path: Path) -> None:
+    def test_truncation_across_writes_of_one_sync_reports_the_first_lost_index(self, tmp_path: Path) -> None:
         replace = "store.write(HardState(2, 3, 60), run(70, 75, term=2)); store.write(None, [entry(75, 2, b'')])"
         killed(tmp_path, HUNDRED + replace + "; store.sync()")
         cut(wal(tmp_path), 200)  # the second one, and a part of the first
         assert damage(tmp_path).index == 70
 
-    def test_several_synced_writes_that_were_cut(self, tmp_path: Path) -> None:
+    def test_truncation_of_many_synced_writes_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED)
         cut(wal(tmp_path), wal(tmp_path).stat().st_size // 2)
         assert damage(tmp_path).index <= 60
 
-    def test_lost_write_ahead_log(self, tmp_path: Path) -> None:
+    def test_missing_write_ahead_log_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED)
         wal(tmp_path).unlink()
         assert damage(tmp_path).index == 1
 
-    def test_unsynced_tail_may_be_cut(self, tmp_path: Path) -> None:
+    def test_log_with_a_truncated_unsynced_tail_opens_at_its_last_synced_state(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED + "store.write(HardState(2, 3, 60), run(70, 75, term=2))")
         cut(wal(tmp_path), 5)
         with opened(tmp_path) as store:
@@ -286,12 +292,12 @@ class TestGuard:
         with opened(tmp_path) as store:
             assert store.last_index() == 101
 
-    def test_shorter_log_is_no_false_alarm(self, tmp_path: Path) -> None:
+    def test_log_shortened_by_a_newer_term_is_not_reported_as_damaged(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED.replace("i - 1", "0") + "store.write(HardState(2), [entry(5, 2)]); store.sync()")
         with opened(tmp_path) as store:
             assert store.last_index() == 5
 
-    def test_missing_or_damaged_guard(self, tmp_path: Path) -> None:
+    def test_missing_or_corrupt_sync_watermark_raises_damaged_log(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 101))
             store.sync()
@@ -302,7 +308,7 @@ class TestGuard:
 
 
 class TestDirectory:
-    def test_new_log(self, tmp_path: Path) -> None:
+    def test_new_log_is_empty_and_has_the_initial_configuration(self, tmp_path: Path) -> None:
         with opened(tmp_path / "some" / "where") as store:
             assert (store.first_index(), store.last_index(), store.term(0)) == (1, 0, 0)
             assert store.hard_state() == HardState()
@@ -310,19 +316,19 @@ class TestDirectory:
         with opened(tmp_path / "some" / "where", create=False) as store:
             assert store.snapshot() == SnapshotMeta(0, 0, THREE)
 
-    def test_first_configuration_is_the_one_founded_with(self, tmp_path: Path) -> None:
+    def test_reopened_log_keeps_the_configuration_it_was_created_with(self, tmp_path: Path) -> None:
         with opened(tmp_path):
             pass
         store = RocksLogStore(tmp_path, Configuration(voters=(7,)))
         assert store.snapshot().configuration == THREE
         store.close()
 
-    def test_lost_log_of_a_sealed_node(self, tmp_path: Path) -> None:
+    def test_missing_log_raises_lost_disk_when_creation_is_disabled(self, tmp_path: Path) -> None:
         with pytest.raises(LostDisk):
             RocksLogStore(tmp_path, THREE, create=False)
         assert list(tmp_path.iterdir()) == []
 
-    def test_log_of_another_disk(self, tmp_path: Path) -> None:
+    def test_log_owned_by_another_disk_raises_wrong_directory(self, tmp_path: Path) -> None:
         with opened(tmp_path, owner="disk a"):
             pass
         with pytest.raises(WrongDirectory, match="disk a"):
@@ -330,7 +336,7 @@ class TestDirectory:
         with opened(tmp_path, owner="disk a"):
             pass
 
-    def test_in_use_by_another_process(self, tmp_path: Path) -> None:
+    def test_log_open_in_another_process_raises_directory_in_use(self, tmp_path: Path) -> None:
         process = start("print('open', flush=True)\nsys.stdin.read()\n", tmp_path)
         assert process.stdout is not None
         assert process.stdout.readline() == "open\n"
@@ -340,11 +346,11 @@ class TestDirectory:
         with opened(tmp_path):
             pass
 
-    def test_in_use_by_this_process(self, tmp_path: Path) -> None:
+    def test_log_already_open_in_this_process_raises_directory_in_use(self, tmp_path: Path) -> None:
         with opened(tmp_path), pytest.raises(DirectoryInUse):
             RocksLogStore(tmp_path, THREE)
 
-    def test_closed_store(self, tmp_path: Path) -> None:
+    def test_closed_store_rejects_reads_and_writes(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
             store.write(HardState(1), run(1, 3))
         store.close()
@@ -412,7 +418,7 @@ class TestFailure:
             store.check()
             assert store.entries(5, 11, ALL) == run(5, 11)
 
-    def test_without_fsync_the_rest_is_the_same(self, tmp_path: Path) -> None:
+    def test_store_with_fsync_disabled_never_syncs_the_wal_but_keeps_its_entries(self, tmp_path: Path) -> None:
         with opened(tmp_path, fsync=False) as store:
             store._db = FailingDatabase(store._db, "flush_wal")  # type: ignore[assignment]
             store.write(HardState(1), run(1, 11))
@@ -422,7 +428,7 @@ class TestFailure:
             assert store.entries(5, 11, ALL) == run(5, 11)
 
 
-def test_a_directory_of_another_version_gets_the_settings_of_this_one(tmp_path: Path) -> None:
+def test_log_from_another_version_is_opened_with_the_current_rocksdb_options(tmp_path: Path) -> None:
     large_log(tmp_path, range(1, 101))
     with raw(tmp_path) as db:
         older = dict(db.items())
@@ -439,7 +445,7 @@ def test_a_directory_of_another_version_gets_the_settings_of_this_one(tmp_path: 
     assert files_beside_tables(tmp_path)
 
 
-def test_what_was_dropped_gives_its_room_back(tmp_path: Path) -> None:
+def test_log_compaction_frees_the_blob_files_of_dropped_entries(tmp_path: Path) -> None:
     """Nothing is copied for that: a file of large records is deleted when the last of them is dropped.
 
     RocksDB merges tables in its own threads, once there are enough of them, so the test goes on until it has.

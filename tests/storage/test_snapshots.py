@@ -16,7 +16,7 @@ from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.memory import MemorySnapshotStore
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
-from tests.storage.helpers import THREE, cut, finish_discarding, flip
+from tests.storage.support import THREE, cut, finish_discarding, flip
 
 META = SnapshotMeta(42, 3, THREE)
 OTHER = SnapshotMeta(43, 3, THREE)
@@ -49,7 +49,9 @@ def make(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str], Snap
 
 class TestBothStores:
     @pytest.mark.parametrize("body", [b"", b"x", CONTENT, bytes(5_000_000)])
-    def test_roundtrip(self, make: Callable[[str], SnapshotStore], body: bytes) -> None:
+    def test_saved_snapshot_loads_and_reads_back_unchanged(
+        self, make: Callable[[str], SnapshotStore], body: bytes
+    ) -> None:
         store = make("a")
         size = store.save(META, writer(body))
         assert content(store) == body
@@ -59,7 +61,7 @@ class TestBothStores:
         assert raw.endswith(body)
         assert store.read(META, size, 10) == b""
 
-    def test_unknown_snapshot(self, make: Callable[[str], SnapshotStore]) -> None:
+    def test_unknown_snapshot_raises_key_error(self, make: Callable[[str], SnapshotStore]) -> None:
         store = make("a")
         for call in (store.size, store.load, store.finish, lambda meta: store.read(meta, 0, 1)):
             with pytest.raises(KeyError):
@@ -85,13 +87,13 @@ class TestBothStores:
         store.save(META, write)
         assert content(store) == CONTENT
 
-    def test_saving_again_replaces(self, make: Callable[[str], SnapshotStore]) -> None:
+    def test_saving_the_same_snapshot_again_replaces_its_content(self, make: Callable[[str], SnapshotStore]) -> None:
         store = make("a")
         store.save(META, writer(CONTENT))
         store.save(META, writer(b"other"))
         assert content(store) == b"other"
 
-    def test_late_doubled_and_reordered_chunks(self, make: Callable[[str], SnapshotStore]) -> None:
+    def test_transfer_tolerates_late_duplicate_and_reordered_chunks(self, make: Callable[[str], SnapshotStore]) -> None:
         leader, follower = make("leader"), make("follower")
         size = leader.save(META, writer(CONTENT))
         chunks = {offset: leader.read(META, offset, 1000) for offset in range(0, size, 1000)}
@@ -113,7 +115,9 @@ class TestBothStores:
         assert follower.read(META, 0, size) == leader.read(META, 0, size)
 
     @pytest.mark.parametrize("kind", ["short", "flipped", "long", "of another index", "header only", "empty"])
-    def test_received_damage_is_found_and_forgotten(self, make: Callable[[str], SnapshotStore], kind: str) -> None:
+    def test_corrupt_received_snapshot_is_discarded_and_can_be_resent(
+        self, make: Callable[[str], SnapshotStore], kind: str
+    ) -> None:
         leader, follower = make("leader"), make("follower")
         size = leader.save(META, writer(CONTENT))
         good = leader.read(META, 0, size)
@@ -134,7 +138,9 @@ class TestBothStores:
         follower.finish(META)
         assert content(follower) == CONTENT
 
-    def test_discarding(self, make: Callable[[str], SnapshotStore]) -> None:
+    def test_discard_except_removes_older_complete_and_partial_snapshots(
+        self, make: Callable[[str], SnapshotStore]
+    ) -> None:
         store = make("a")
         store.save(META, writer(CONTENT))
         store.save(OTHER, writer(CONTENT))
@@ -145,7 +151,9 @@ class TestBothStores:
             store.size(META)
         assert store.receive(SnapshotMeta(40, 3, THREE), 4, b"more") == 0
 
-    def test_discarding_leaves_what_is_half_received_of_a_newer_one(self, make: Callable[[str], SnapshotStore]) -> None:
+    def test_discard_except_keeps_a_newer_partially_received_snapshot(
+        self, make: Callable[[str], SnapshotStore]
+    ) -> None:
         store = make("a")
         newer, newest = SnapshotMeta(50, 3, THREE), SnapshotMeta(51, 3, THREE)
         store.save(META, writer(CONTENT))
@@ -157,7 +165,7 @@ class TestBothStores:
         assert store.receive(newer, 8, b"more") == 0, "more than one is half received"
 
     @given(order=st.lists(st.integers(0, 10), max_size=60), size=st.integers(1, 40))
-    def test_any_order_of_chunks_gives_a_prefix(self, order: list[int], size: int) -> None:
+    def test_receive_appends_a_chunk_only_at_the_next_expected_offset(self, order: list[int], size: int) -> None:
         store, raw = MemorySnapshotStore(), bytes(range(200))
         held = 0
         for number in order:
@@ -169,7 +177,9 @@ class TestBothStores:
 
 class TestFiles:
     @pytest.mark.parametrize("damage", [lambda path: flip(path, 5000), lambda path: flip(path, 9), lambda p: cut(p, 1)])
-    def test_damaged_file(self, tmp_path: Path, damage: Callable[[Path], None]) -> None:
+    def test_loading_a_corrupt_file_raises_damaged_snapshot(
+        self, tmp_path: Path, damage: Callable[[Path], None]
+    ) -> None:
         store = FileSnapshotStore(tmp_path)
         store.save(META, writer(CONTENT))
         (path,) = tmp_path.iterdir()
@@ -177,7 +187,7 @@ class TestFiles:
         with pytest.raises(DamagedSnapshot, match=path.name):
             store.load(META)
 
-    def test_every_cut_is_found(self, tmp_path: Path) -> None:
+    def test_snapshot_file_truncated_at_any_length_raises_damaged_snapshot(self, tmp_path: Path) -> None:
         store = FileSnapshotStore(tmp_path)
         size = store.save(META, writer(b"some content"))
         (path,) = tmp_path.iterdir()
@@ -186,11 +196,11 @@ class TestFiles:
             with pytest.raises(DamagedSnapshot):
                 store.load(META)
 
-    def test_another_object_finds_it(self, tmp_path: Path) -> None:
+    def test_reopened_store_loads_a_saved_snapshot(self, tmp_path: Path) -> None:
         FileSnapshotStore(tmp_path).save(META, writer(CONTENT))
         assert content(FileSnapshotStore(tmp_path)) == CONTENT
 
-    def test_forked_child_saves_for_its_parent(self, tmp_path: Path) -> None:
+    def test_snapshot_saved_by_a_forked_child_is_visible_to_the_parent(self, tmp_path: Path) -> None:
         store = FileSnapshotStore(tmp_path)
         child = os.fork()
         if child == 0:
@@ -202,7 +212,7 @@ class TestFiles:
         assert os.waitpid(child, 0)[1] == 0
         assert content(store) == CONTENT
 
-    def test_new_owner_goes_on_with_what_is_half_received(self, tmp_path: Path) -> None:
+    def test_reopened_store_resumes_a_partial_transfer(self, tmp_path: Path) -> None:
         leader = MemorySnapshotStore()
         size = leader.save(META, writer(CONTENT))
         assert FileSnapshotStore(tmp_path).receive(META, 0, leader.read(META, 0, 1000)) == 1000
@@ -212,7 +222,7 @@ class TestFiles:
         store.finish(META)
         assert content(store) == CONTENT
 
-    def test_what_was_half_received_and_damaged_is_found_at_the_end(self, tmp_path: Path) -> None:
+    def test_corrupt_partial_transfer_is_detected_on_finish_after_reopening(self, tmp_path: Path) -> None:
         """A power loss may leave only zeros of it."""
         leader = MemorySnapshotStore()
         size = leader.save(META, writer(CONTENT))
@@ -225,7 +235,9 @@ class TestFiles:
         store.finish(META)
         assert content(store) == CONTENT
 
-    def test_what_is_received_leaves_the_log_its_room(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_transfer_aborts_rather_than_use_disk_space_reserved_for_the_log(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """A transfer begins only with room for the whole snapshot.
 
         If that is used up later, what was received is deleted.
@@ -247,7 +259,7 @@ class TestFiles:
         assert list(tmp_path.iterdir()) == []
         assert store.receive(META, 2000, leader.read(META, 2000, 1000), size) == 0, "from the start again"
 
-    def test_what_can_not_be_made_durable_for_want_of_room_is_forgotten(
+    def test_received_snapshot_is_deleted_if_fsync_fails_on_a_full_disk(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def full(file: BinaryIO) -> None:
@@ -261,7 +273,7 @@ class TestFiles:
             store.finish(META)
         assert list(tmp_path.iterdir()) == []
 
-    def test_new_owner_removes_what_is_half_saved(self, tmp_path: Path) -> None:
+    def test_reopened_store_removes_a_partially_saved_snapshot(self, tmp_path: Path) -> None:
         store = FileSnapshotStore(tmp_path)
         store.save(META, writer(CONTENT))
         store.receive(OTHER, 0, b"half")
@@ -277,7 +289,9 @@ class TestFiles:
         assert content(FileSnapshotStore(tmp_path)) == CONTENT
         assert sorted(path.suffix for path in tmp_path.iterdir()) == [".part", ".snapshot"]
 
-    def test_what_is_discarded_gives_its_room_back(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_discarded_snapshot_file_is_deleted_from_disk(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr("rayraft.storage.files._TRUNCATE_CHUNK_BYTES", len(CONTENT) // 3)  # in several steps
         store = FileSnapshotStore(tmp_path)
         for meta in (META, OTHER):
@@ -286,7 +300,7 @@ class TestFiles:
         finish_discarding()
         assert len(list(tmp_path.iterdir())) == 1
 
-    def test_failing_disk(self, tmp_path: Path) -> None:
+    def test_disk_error_raises_disk_failed_and_leaves_no_files(self, tmp_path: Path) -> None:
         def full(file: BinaryIO) -> None:
             raise OSError(28, "No space left on device")
 
@@ -298,7 +312,7 @@ class TestFiles:
             FileSnapshotStore("/proc/no/such/place")
 
 
-def test_half_received_memory_snapshot_is_lost_in_a_crash() -> None:
+def test_in_memory_snapshot_store_discards_a_partially_received_snapshot_on_a_crash() -> None:
     store = MemorySnapshotStore()
     store.save(META, writer(CONTENT))
     store.receive(OTHER, 0, b"half")

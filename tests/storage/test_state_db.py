@@ -53,7 +53,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     node.database.close()
 
 
-def test_a_restart_keeps_the_cache_and_the_filter(node: Node) -> None:
+def test_restart_keeps_the_block_cache_and_bloom_filter_options(node: Node) -> None:
     def settings() -> list[str]:
         log = Path(node.database._source.path(), "LOG").read_text()
         return re.findall(r"(?:capacity |filter_policy|enable_blob_garbage_collection): (\S+)", log)
@@ -69,7 +69,9 @@ def test_a_restart_keeps_the_cache_and_the_filter(node: Node) -> None:
 @pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
 @pytest.mark.parametrize("size", [300, 5000, 200_000])
 @pytest.mark.parametrize("how", ["one range", "many ranges", "deletions", "shrinking"])
-def test_space_returns(node: Node, how: str, size: int, restarts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_space_is_reclaimed_after_rows_are_deleted_or_shrunk(
+    node: Node, how: str, size: int, restarts: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rayraft.machine.disk.rows.MAX_UNFLUSHED_FREED_BYTES", 50_000)
     count = 2_000_000 // size
     tables = [2 * (number % 50 if how == "many ranges" else 0) + 2 for number in range(count)]
@@ -95,7 +97,7 @@ def test_space_returns(node: Node, how: str, size: int, restarts: bool, monkeypa
     assert node.database.get_many(live) == [random.Random(key).randbytes(600) for key in live]
 
 
-def test_a_little_garbage_causes_no_rewrite(node: Node) -> None:
+def test_deleting_a_few_rows_does_not_rewrite_blob_files(node: Node) -> None:
     for number in range(100):
         node.put(1 + (number < 10), number, 50_000)
     node.rows.flush()
@@ -121,7 +123,7 @@ def bytes_read() -> int:
 
 @pytest.mark.skipif(not Path("/proc/thread-self/io").exists(), reason="needs Linux's I/O accounting")
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_listing_reads_no_large_values(node: Node, reverse: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_only_scan_does_not_read_large_values(node: Node, reverse: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_db, "SLOW_STEP_SECONDS", float("inf"))
     for number in range(30):
         node.put(1, number, 200_000 if number % 3 else 10)
@@ -153,20 +155,20 @@ def check_listings(node: Node) -> None:
 
 
 @pytest.mark.parametrize("slow_step", [0.0, 1.0])
-def test_listings_match_a_model(node: Node, slow_step: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_only_scans_match_a_reference_model(node: Node, slow_step: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_db, "SLOW_STEP_SECONDS", slow_step)
     monkeypatch.setattr(large_rows, "LARGE_ROW_BYTES", 5)
     check_listings(node)
 
 
-def test_a_planted_stale_index_is_caught(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_leaving_the_large_row_index_stale_is_caught(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_rows, "LARGE_ROW_BYTES", 5)
     monkeypatch.setattr(state_db, "index_changes", lambda rows, _: large_rows.index_changes(rows, None))
     with pytest.raises(AssertionError, match="wrong keys"):
         check_listings(node)
 
 
-def test_the_index_is_discarded_after_an_earlier_release_has_written(node: Node) -> None:
+def test_large_row_index_is_discarded_after_an_older_release_wrote_to_the_db(node: Node) -> None:
     node.database.write(dict.fromkeys([b"a", b"b"], bytes(20_000)))
     node.snapshot()
     source = node.database._source

@@ -38,7 +38,7 @@ def replace_repeatedly(seed: int, successor: Callable[..., int]) -> None:
             start = successor(clock, old_start, entries=entries, elapsed=clock - taken_at, others=start)
 
 
-def test_tokens_grow_whatever_the_clocks_did() -> None:
+def test_fencing_tokens_increase_across_restores_despite_wrong_clocks() -> None:
     for seed in range(2000):
         replace_repeatedly(seed, successor_time)
 
@@ -51,35 +51,37 @@ def without(argument: str) -> Callable[..., int]:
 
 
 @pytest.mark.parametrize("successor", [lambda now, start, **_: int(now), without("others")])
-def test_ignored_evidence_is_caught(successor: Callable[..., int]) -> None:
+def test_planted_bug_ignoring_predecessor_groups_is_caught_reusing_fencing_tokens(
+    successor: Callable[..., int],
+) -> None:
     with pytest.raises(AssertionError, match="granted again"):
         [replace_repeatedly(seed, successor) for seed in range(2000)]
 
 
-def test_trusting_a_wrong_clock_for_the_elapsed_time_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_trusting_a_wrong_clock_is_caught_reusing_fencing_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(identity, "_WRONG_CLOCK_GAP_SECONDS", 0)
     with pytest.raises(AssertionError, match="granted again"):
         [replace_repeatedly(seed, successor_time) for seed in range(2000)]
 
 
-def test_correct_clocks_give_the_current_time() -> None:
+def test_new_cluster_id_uses_the_current_time_when_clocks_are_correct() -> None:
     assert successor_time(NOW, NOW - DAY, entries=1000 * HOUR, elapsed=23 * HOUR, others=NOW - 60) == NOW
 
 
-def test_restores_of_one_backup_are_ordered_although_its_group_was_ahead() -> None:
+def test_later_restore_of_a_backup_gets_a_later_cluster_id_timestamp_despite_clock_skew() -> None:
     first, second = (successor_time(NOW + later, NOW + 6 * HOUR, elapsed=later) for later in (60, 70))
     assert second == first + 10
 
 
-def test_a_long_log_leaves_room_when_the_clock_has_just_caught_up() -> None:
+def test_new_cluster_id_timestamp_is_advanced_for_a_long_log_to_avoid_fencing_token_reuse() -> None:
     assert successor_time(NOW, NOW, entries=1_000_000) > NOW + 100
 
 
-def test_a_successor_follows_the_newest_id_and_accepts_ids_without_a_time() -> None:
+def test_new_cluster_id_is_later_than_all_old_ids_even_if_one_has_no_timestamp() -> None:
     ahead = 4_000_000_000
     assert cluster_creation_time(successor_cluster_id(["c", new_cluster_id(ahead)], 0)) > ahead
 
 
-def test_a_time_that_no_id_can_hold_is_refused() -> None:
+def test_cluster_id_timestamp_overflow_is_rejected() -> None:
     with pytest.raises(BadConfiguration, match="between 1970 and 2106"):
         successor_cluster_id([new_cluster_id(2**32 - 1)], 0)

@@ -19,7 +19,7 @@ from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.rocks_open import MIN_BLOB_BYTES, is_corruption_error
 from rayraft.storage.scrub import Scrubber
 from rayraft.storage.sync_watermark import SyncWatermark
-from tests.storage.helpers import ALL, THREE, entry, opened, run
+from tests.storage.support import ALL, THREE, entry, opened, run
 
 OF_THE_SYSTEM = [
     "Too many open files (os error 24)",
@@ -39,16 +39,16 @@ OF_THE_DATA = [
 
 
 @pytest.mark.parametrize("words", OF_THE_SYSTEM)
-def test_what_the_system_refuses_is_no_damage(words: str) -> None:
+def test_rocksdb_resource_and_io_errors_are_not_classified_as_corruption(words: str) -> None:
     assert not is_corruption_error(Exception(words))
 
 
 @pytest.mark.parametrize("words", OF_THE_DATA)
-def test_what_is_gone_or_changed_is_damage(words: str) -> None:
+def test_rocksdb_checksum_and_missing_file_errors_are_classified_as_corruption(words: str) -> None:
     assert is_corruption_error(Exception(words))
 
 
-def test_errors_of_python_are_told_apart_too() -> None:
+def test_bad_record_is_corruption_but_memory_and_os_errors_are_not() -> None:
     assert is_corruption_error(BadRecord("fails its checksum"))
     assert not is_corruption_error(MemoryError())
     assert not is_corruption_error(OSError(errno.ESTALE, "Stale file handle"))
@@ -64,7 +64,7 @@ def few_files(limit: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_a_log_that_is_opened_with_too_few_files_allowed(tmp_path: Path) -> None:
+def test_opening_a_log_at_the_open_file_limit_fails_without_damaging_it(tmp_path: Path) -> None:
     """However far it gets, it reports the system's error. With more files allowed, it opens undamaged."""
     for first in (1, 101, 201):
         with opened(tmp_path) as store:
@@ -98,7 +98,7 @@ class Refusing:
         raise Exception(self._words)
 
 
-def test_a_record_that_cannot_be_read_now_is_not_damaged(tmp_path: Path) -> None:
+def test_io_error_reading_an_entry_raises_a_disk_error_not_damaged_log(tmp_path: Path) -> None:
     with opened(tmp_path) as store:
         store.write(HardState(1), run(1, 101))
         store.sync()
@@ -118,7 +118,9 @@ def test_a_record_that_cannot_be_read_now_is_not_damaged(tmp_path: Path) -> None
         assert store.entries(1, 101, ALL) == run(1, 101)
 
 
-def test_a_guard_that_cannot_be_read_now_is_not_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_io_error_reading_the_sync_watermark_raises_disk_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def read(guard: SyncWatermark) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
@@ -130,7 +132,7 @@ def test_a_guard_that_cannot_be_read_now_is_not_damaged(tmp_path: Path, monkeypa
             Scrubber(store).verify_next_entries()
 
 
-def test_a_directory_that_cannot_be_asked_has_not_lost_its_guard(
+def test_stale_file_handle_when_opening_a_log_raises_disk_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with opened(tmp_path):

@@ -22,7 +22,7 @@ import ray
 import rayraft
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.testing import Sandbox, blueprint
-from tests.coordination.support import PATIENCE, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Thread, until
 from tests.docs.pages import ROOT, blocks
 from tests.machine.support import for_both_stores
 
@@ -68,7 +68,7 @@ class Notes:
 # --- the rules of a real group ----------------------------------------------------------------------------------------
 
 
-def test_it_has_the_real_handle(sandbox: Sandbox) -> None:
+def test_sandbox_handle_supports_async_calls_batches_and_read_consistency_options(sandbox: Sandbox) -> None:
     async def add() -> int:
         return await notes.add.remote("c")
 
@@ -84,7 +84,7 @@ def test_it_has_the_real_handle(sandbox: Sandbox) -> None:
     assert sandbox.start(Notes).options(max_staleness_s=60).all() == [*"abcde"]
 
 
-def test_values_are_serialized(sandbox: Sandbox) -> None:
+def test_sandbox_serializes_arguments_and_results(sandbox: Sandbox) -> None:
     first, item = [0], [1]
     notes = sandbox.start(Notes, args=(first,))
     notes.add(item)
@@ -97,20 +97,22 @@ def test_values_are_serialized(sandbox: Sandbox) -> None:
         sandbox.start(Notes, name="other", args=(threading.Lock(),))
 
 
-def test_a_query_cannot_change_the_object(sandbox: Sandbox) -> None:
+def test_mutation_made_by_a_query_is_discarded_in_the_sandbox(sandbox: Sandbox) -> None:
     notes = sandbox.start(Notes)
     assert [notes.count("a"), notes.count("b")] == [(0, 0), (0, 0)]
 
 
 @pytest.mark.parametrize("check", [Sandbox.restart, Sandbox.close])
-def test_a_command_that_is_not_deterministic_is_found(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sandbox_detects_a_nondeterministic_command_on_restart_or_close(
+    check: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(blueprint, "find_first_divergence", lambda *_, **__: None)
     with pytest.raises(rayraft.StateDiverged, match="log of Notes"), Sandbox() as sandbox:  # noqa: PT012
         sandbox.start(Notes).add_from_outside()
         check(sandbox)
 
 
-def test_the_warnings_of_start_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_sandbox_start_logs_determinism_warnings(caplog: pytest.LogCaptureFixture) -> None:
     class Lottery:
         @rayraft.command
         def draw(self) -> None:
@@ -121,13 +123,13 @@ def test_the_warnings_of_start_are_logged(caplog: pytest.LogCaptureFixture) -> N
     assert "Lottery" in caplog.text
 
 
-def test_verification_can_be_turned_off(sandbox: Sandbox) -> None:
+def test_sandbox_replay_verification_can_be_disabled(sandbox: Sandbox) -> None:
     sandbox.start(Notes, verify=False).add_from_outside()
     sandbox.restart()
 
 
 @pytest.mark.long
-def test_the_command_is_named() -> None:
+def test_sandbox_divergence_error_names_the_nondeterministic_command() -> None:
     class Dice:
         @rayraft.command
         def roll(self) -> None:
@@ -137,7 +139,7 @@ def test_the_command_is_named() -> None:
         sandbox.start(Dice).roll()
 
 
-def test_a_restart_finds_state_that_cannot_be_saved(sandbox: Sandbox) -> None:
+def test_sandbox_restart_raises_on_unpicklable_state(sandbox: Sandbox) -> None:
     notes = sandbox.start(Notes, verify=False)
     notes.add_lock()
     with pytest.raises(rayraft.BadConfiguration, match="lock"):
@@ -145,7 +147,7 @@ def test_a_restart_finds_state_that_cannot_be_saved(sandbox: Sandbox) -> None:
     assert notes.add(1) == 2
 
 
-def test_a_restart_loses_what_a_snapshot_leaves_out(sandbox: Sandbox) -> None:
+def test_sandbox_restart_drops_attributes_excluded_from_the_snapshot(sandbox: Sandbox) -> None:
     class Cached(Notes):
         def __getstate__(self) -> Any:
             return {"counts": self.counts}
@@ -159,7 +161,7 @@ def test_a_restart_loses_what_a_snapshot_leaves_out(sandbox: Sandbox) -> None:
     assert notes.all() == []
 
 
-def test_a_restart_finds_a_snapshot_that_changes_the_state() -> None:
+def test_sandbox_restart_detects_a_lossy_snapshot_round_trip() -> None:
     class Forgetful(Notes):
         def __setstate__(self, state: Any) -> None:
             vars(self).update(state, items=[])
@@ -169,7 +171,7 @@ def test_a_restart_finds_a_snapshot_that_changes_the_state() -> None:
         sandbox.restart()
 
 
-def test_an_actor_class_runs(sandbox: Sandbox) -> None:
+def test_sandbox_runs_a_ray_actor_class(sandbox: Sandbox) -> None:
     @ray.remote
     class Counter:
         value = 0
@@ -194,7 +196,7 @@ def test_commands_in_flight_are_applied_once_across_restarts(sandbox: Sandbox) -
 
 
 @for_both_stores
-def test_a_ttl_ends_when_the_clock_says_so(store_class: type, sandbox: Sandbox) -> None:
+def test_key_ttl_expires_when_the_sandbox_clock_advances(store_class: type, sandbox: Sandbox) -> None:
     kv = sandbox.start(store_class)
     kv.put("key", 1, ttl=7200)
     sandbox.advance(hours=1)
@@ -215,7 +217,7 @@ def test_a_periodic_timer_fires_at_each_period(sandbox: Sandbox) -> None:
     assert notes.time() >= began + 86399
 
 
-def test_a_lock_is_held_until_its_ttl_ends(sandbox: Sandbox) -> None:
+def test_lock_is_held_until_the_sandbox_clock_passes_its_ttl(sandbox: Sandbox) -> None:
     coord = sandbox.start(rayraft.Coordinator)
     forever, limited = rayraft.Lock(coord, "forever").acquire(), rayraft.Lock(coord, "limited", ttl=3600).acquire()
     waiter = Thread(rayraft.Lock(sandbox.connect("Coordinator"), "limited").acquire)
@@ -223,13 +225,13 @@ def test_a_lock_is_held_until_its_ttl_ends(sandbox: Sandbox) -> None:
     sandbox.restart()
     assert not limited.lost.is_set()
     sandbox.advance(days=30)
-    assert limited.lost.wait(PATIENCE)
+    assert limited.lost.wait(WAIT_TIMEOUT)
     assert waiter.result().token > limited.token
     assert not forever.lost.is_set()
     assert not rayraft.Lock(coord, "forever").acquire(timeout=0)
 
 
-def test_a_delayed_job_becomes_available(sandbox: Sandbox) -> None:
+def test_delayed_job_becomes_available_when_the_sandbox_clock_advances(sandbox: Sandbox) -> None:
     queue = rayraft.Queue(sandbox.start(rayraft.Coordinator), "mail")
     queue.put("reminder", delay=86400)
     with pytest.raises(Empty):
@@ -239,7 +241,7 @@ def test_a_delayed_job_becomes_available(sandbox: Sandbox) -> None:
 
 
 @for_both_stores
-def test_a_watch_goes_on_across_a_restart(store_class: type, sandbox: Sandbox) -> None:
+def test_watch_continues_across_a_sandbox_restart(store_class: type, sandbox: Sandbox) -> None:
     kv = sandbox.start(store_class)
     kv.put("a", 1)
     changes = iter(rayraft.watch(kv, "a"))
@@ -252,7 +254,7 @@ def test_a_watch_goes_on_across_a_restart(store_class: type, sandbox: Sandbox) -
 # --- isolation and mistakes -------------------------------------------------------------------------------------------
 
 
-def test_it_leaves_the_process_as_it_was() -> None:
+def test_closed_sandbox_leaves_no_threads_or_global_state_behind() -> None:
     class Shared:
         items: list[int] = []  # noqa: RUF012
 
@@ -300,18 +302,18 @@ def test_sandboxes_are_independent(sandbox: Sandbox) -> None:
         (lambda sandbox: sandbox.connect("Notes").cluster.scale(3), "needs a Ray cluster"),
     ],
 )
-def test_a_mistake_is_explained(sandbox: Sandbox, mistake: Any, message: str) -> None:
+def test_sandbox_misuse_raises_with_an_explanation(sandbox: Sandbox, mistake: Any, message: str) -> None:
     sandbox.start(Notes)
     with pytest.raises(rayraft.RayraftError, match=message):
         mistake(sandbox)
 
 
-def test_pytest_loads_nothing_of_rayraft_unasked() -> None:
+def test_rayraft_registers_no_pytest_plugin_entry_point() -> None:
     assert not [entry for entry in entry_points(group="pytest11") if "rayraft" in entry.value]
 
 
 @pytest.mark.long
-def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
+def test_example_tests_in_the_testing_guide_pass_without_starting_ray(tmp_path: Path) -> None:
     for block in blocks(ROOT / "docs" / "testing.md"):
         if block.title:
             (tmp_path / block.title).write_text(block.text)

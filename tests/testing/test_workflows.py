@@ -15,7 +15,7 @@ from rayraft.coordination.replay import suspension
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.testing import Sandbox
 from rayraft.testing import sandbox as sandbox_module
-from tests.coordination.support import PATIENCE, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Thread, until
 
 DAY = 86400
 
@@ -63,7 +63,7 @@ def inline_child(coord: Any, kv: Any) -> int:
 
 @pytest.mark.parametrize("is_started", [True, False], ids=["started", "in a thread"])
 @pytest.mark.parametrize("function", [daily, daily_async, started_child, inline_child])
-def test_the_clock_ends_one_sleep_after_another(
+def test_advancing_the_sandbox_clock_completes_consecutive_sleeps(
     sandbox: Sandbox, coord: Any, kv: Any, function: Any, is_started: bool
 ) -> None:
     run = Flow(coord, "run", function, *([coord] if "child" in function.__name__ else []), kv)
@@ -86,11 +86,11 @@ def approval(kv: Any) -> str:
     return answer
 
 
-@pytest.mark.parametrize("patience", [0.0, 1e9], ids=["suspended", "in its thread"])
-def test_a_message_arrives_or_times_out(
-    sandbox: Sandbox, coord: Any, kv: Any, patience: float, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("suspend_after", [0.0, 1e9], ids=["suspended", "in its thread"])
+def test_receive_gets_a_message_or_times_out_by_the_sandbox_clock(
+    sandbox: Sandbox, coord: Any, kv: Any, suspend_after: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", patience)
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", suspend_after)
     answered, ignored = (Flow(coord, name, approval, kv).start() for name in "ab")
     sandbox.advance(days=6)
     answered.send("yes")
@@ -107,22 +107,24 @@ def flaky(kv: Any) -> int:
 
 
 @pytest.mark.parametrize("function", [lambda kv: flaky(kv), lambda kv: flaky.remote(kv).result()], ids=["", "remote"])
-def test_the_clock_ends_the_backoff_of_a_step(sandbox: Sandbox, coord: Any, kv: Any, function: Any) -> None:
+def test_advancing_the_sandbox_clock_ends_a_step_retry_backoff(
+    sandbox: Sandbox, coord: Any, kv: Any, function: Any
+) -> None:
     run = Flow(coord, "run", function, kv).start()
     sandbox.advance(hours=1)
     assert kv.get("count") == 2
     sandbox.advance(hours=1)
-    assert run.result(PATIENCE) == 3
+    assert run.result(WAIT_TIMEOUT) == 3
 
 
-def test_delays_and_timeouts_follow_the_clock(sandbox: Sandbox, coord: Any, kv: Any) -> None:
+def test_run_delays_and_timeouts_follow_the_sandbox_clock(sandbox: Sandbox, coord: Any, kv: Any) -> None:
     sandbox.advance(days=100)
     late = Flow(coord, "late", daily, kv, 1).start(datetime.fromtimestamp(sandbox.now() + DAY, timezone.utc))
     slow = Flow(coord, "slow", rayraft.receive).options(timeout=DAY).start()
     sandbox.advance(days=2)
-    assert late.result(PATIENCE) == 1
+    assert late.result(WAIT_TIMEOUT) == 1
     with pytest.raises(rayraft.FlowTimeout):
-        slow.result(PATIENCE)
+        slow.result(WAIT_TIMEOUT)
     assert Flows(coord).forget(state="cancelled", older_than=3600) == 1
 
 
@@ -134,24 +136,28 @@ def test_a_schedule_starts_a_run_at_each_tick(sandbox: Sandbox, coord: Any, kv: 
     assert kv.get("count") == 3
 
 
-def test_a_blocked_step_does_not_block_the_clock(sandbox: Sandbox, coord: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sandbox_clock_can_advance_while_a_workflow_step_is_blocked(
+    sandbox: Sandbox, coord: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sandbox_module, "RUNNING_STEP_WAIT_SECONDS", 0.05)
     entered, released = threading.Event(), threading.Event()
-    block = rayraft.step(lambda: (entered.set(), released.wait(PATIENCE))[1])
+    block = rayraft.step(lambda: (entered.set(), released.wait(WAIT_TIMEOUT))[1])
     waiter = Thread(Flow(coord, "run", lambda: block()).result)
-    assert entered.wait(PATIENCE)
+    assert entered.wait(WAIT_TIMEOUT)
     sandbox.advance(days=1)
     released.set()
     assert waiter.result()
 
 
-def test_steps_stay_in_this_process_when_ray_is_up(coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sandbox_runs_remote_steps_in_process_even_when_a_ray_cluster_is_available(
+    coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(workflow_runtime.backend, "has_cluster", lambda: True)
     monkeypatch.setattr(workflow_runtime.backend, "launch_step", None)
     assert Flow(coord, "run", lambda: count.remote(kv).result()).result() == 1
 
 
-def test_closing_ends_the_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_the_sandbox_stops_its_active_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 1e9)
     before = {*workflow_runtime.runs}
     with Sandbox() as sandbox:

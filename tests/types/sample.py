@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 from typing import Any, TypeVar
 
 import ray
@@ -107,7 +108,7 @@ def members_of_a_handle() -> None:
         rayraft.watch(jobs, "a")
         jobs.cluster.scale("five")  # wrong
         jobs.cluster.shut_down()  # wrong
-        jobs.options(timeout=1)  # wrong
+        jobs.options(time_limit=1)  # wrong
 
 
 def classes_without_the_base() -> None:
@@ -130,6 +131,25 @@ def classes_of_rayraft() -> None:
     store.cluster.shutdown()
     assert_type(rayraft.connect("kv", Store).options(read="lease").is_empty(), bool)
     rayraft.Lock(rayraft.start(rayraft.Coordinator, name="coord", data_dir="data"), "a")
+
+
+def timeouts_and_durations(sandbox: Sandbox, coord: rayraft.Handle, hour: timedelta) -> None:
+    settings = rayraft.Settings(replace_after=hour, client=rayraft.ClientConfig(linger=hour))
+    assert_type(settings.election_timeout, float)
+    archive = rayraft.Archive("s3://bucket", retention_days=hour)
+    jobs = rayraft.start(Jobs, name="jobs", data_dir="data", settings=settings, archive=archive, timeout=hour)
+    assert_type(rayraft.connect("jobs", Jobs, timeout=hour).count(), int)
+    assert_type(sandbox.start(Jobs, timeout_s=hour).count(), int)
+    assert_type(jobs.options(timeout=hour, chunked=True).add.remote("a").result(timeout=hour), int)
+    assert_type(jobs.cluster.upgrade(UrgentJobs, ignore_unreachable=True, timeout=hour), int)
+    assert_type(rayraft.Lock(coord, "a", ttl=hour).acquire(timeout_s=hour), rayraft.Held | None)
+    assert_type(rayraft.Queue(coord, "a").take(timeout_s=hour), rayraft.Job)
+    rayraft.Queue(coord, "a").get(timeout=hour)
+    rayraft.Flow(coord, "a").options(timeout_s=hour).result(timeout_s=hour)
+    rayraft.sleep(hour)
+    jobs.options(timeout="soon")  # wrong
+    rayraft.Lock(coord, "a").acquire(timeout_s="soon")  # wrong
+    rayraft.Settings(snapshot_entries=hour)  # wrong
 
 
 def state_on_disk() -> None:

@@ -44,7 +44,7 @@ def told(address: str, group: str) -> dict[str, Any]:
     return found
 
 
-def test_the_page_follows_a_change_of_leader(
+def test_web_ui_shows_the_new_leader_after_a_failover(
     address: str, start_group: Callable[..., rayraft.Handle], tmp_path: Path
 ) -> None:
     kv = start_group(rayraft.KeyValue, "seen")
@@ -62,7 +62,7 @@ def test_the_page_follows_a_change_of_leader(
     assert f"node {other} became the leader in term" in page
 
 
-def test_names_are_text_and_a_button_works(
+def test_web_ui_escapes_lock_names_and_requeues_a_failed_job(
     address: str, start_group: Callable[..., rayraft.Handle], tmp_path: Path
 ) -> None:
     coord = start_group(rayraft.Coordinator, "places", nodes=1)
@@ -84,7 +84,7 @@ def test_names_are_text_and_a_button_works(
     assert queue.qsize() == 1
 
 
-def test_a_stuck_run_is_explained_and_cancelled(
+def test_web_ui_shows_the_failing_step_of_a_stuck_workflow_and_cancels_it(
     address: str, start_group: Callable[..., rayraft.Handle], tmp_path: Path
 ) -> None:
     @rayraft.step(retries=1, interval_seconds=600)

@@ -45,7 +45,7 @@ def body(tmp_path: Path) -> Iterator[Callable[..., str]]:
     return show
 
 
-def test_what_has_failed_has_buttons_and_stays_text(body: Callable[..., str]) -> None:
+def test_failed_job_is_html_escaped_and_has_retry_and_drop_buttons(body: Callable[..., str]) -> None:
     job = {
         "place": "queue/mail",
         "id": "'<i>'",
@@ -69,7 +69,7 @@ def test_what_has_failed_has_buttons_and_stays_text(body: Callable[..., str]) ->
 
 @pytest.mark.long
 @pytest.mark.parametrize("answers", [1, 1000])
-def test_it_says_that_it_is_old(answers: int, body: Callable[..., str]) -> None:
+def test_page_marks_its_data_as_stale_when_the_server_stops_responding(answers: int, body: Callable[..., str]) -> None:
     page = body(group(), answers=answers, milliseconds=6000)
     assert "Node 1 is the leader." in page
     assert ("this data is stale" in page) == (answers == 1)
@@ -77,7 +77,7 @@ def test_it_says_that_it_is_old(answers: int, body: Callable[..., str]) -> None:
 
 
 @pytest.mark.long
-def test_a_tab_is_green_only_if_all_nodes_are_well(body: Callable[..., str]) -> None:
+def test_group_tab_shows_healthy_only_if_all_nodes_are_healthy(body: Callable[..., str]) -> None:
     down = [node | {"well": node["node"] != 3} for node in group()["nodes"]]
     page = body(
         group("idle"),
@@ -96,7 +96,7 @@ def test_a_tab_is_green_only_if_all_nodes_are_well(body: Callable[..., str]) -> 
 
 
 @pytest.mark.long
-def test_figures_are_as_people_write_them(body: Callable[..., str]) -> None:
+def test_numbers_are_formatted_with_units_and_without_scientific_notation(body: Callable[..., str]) -> None:
     idle = [[90.0, 0.0, 0.0, None, None], [91.0, 0.0, 0.0, None, None]]
     page = body(group(points=idle))
     assert "peak 0/s in 60 s" in page
@@ -123,7 +123,7 @@ def test_every_chart_has_axes_with_ticks_and_units(body: Callable[..., str]) -> 
 
 
 @pytest.mark.long
-def test_runs_are_shown_with_their_step(body: Callable[..., str]) -> None:
+def test_workflow_runs_are_shown_with_their_state_and_current_step(body: Callable[..., str]) -> None:
     run = {
         "run": "<i>",
         "state": "working",
@@ -133,12 +133,12 @@ def test_runs_are_shown_with_their_step(body: Callable[..., str]) -> None:
         "at": "fetch('a')",
         "who": "m/17/x",
     }
-    page = body(group(runs=[run, {**run, "state": "resting", "until": 5000.0}]))
+    page = body(group(runs=[run, {**run, "state": "suspended", "until": 5000.0}]))
     for text in ("&lt;i&gt;", "working", "60.0 s", "fetch('a')", "m/17/x", "until 01/01/1970"):
         assert text in page
 
 
-def test_a_stuck_run_shows_its_steps_as_text_and_can_be_cancelled(tmp_path: Path) -> None:
+def test_stuck_workflow_shows_html_escaped_steps_and_can_be_cancelled(tmp_path: Path) -> None:
     run = {"run": "a\u202eb", "id": '"a"', "state": "working", "since": 40.0, "until": None, "steps": 1, "at": ""}
     run |= {"who": "", "waits": [["a message", None]], "warning": "call continue_as_new"}
     step = {"number": 1, "step": "load()", "at": 50.0, "result": "'<b>'", "error": None, "attempt": 1}
@@ -165,7 +165,7 @@ def test_a_stuck_run_shows_its_steps_as_text_and_can_be_cancelled(tmp_path: Path
 
 
 @pytest.mark.long
-def test_a_fenced_shard_and_its_archive_are_shown_as_text(body: Callable[..., str]) -> None:
+def test_fenced_shard_is_flagged_and_its_archive_status_is_html_escaped(body: Callable[..., str]) -> None:
     lines = [{"text": "archive /mnt/<b>: fenced", "level": "bad"}]
     page = body(group("kv#0", archive=lines, fenced=True), group("kv#1"))
     assert '<p class="bad">kv#0: archive /mnt/&lt;b&gt;: fenced</p>' in page

@@ -37,11 +37,11 @@ def shown(data: bytes, limit: int = 200) -> str:
     "value",
     [None, True, -(1 << 70), 1.5, "é\n'", b"\0", [], (), (1,), set(), {1}, {"a": [1, (2, 3, 4, 5)], 6: {}}, Decimal(2)],
 )
-def test_plain_values_look_like_their_repr(value: Any) -> None:
+def test_preview_of_a_pickled_builtin_value_equals_its_repr(value: Any) -> None:
     assert shown(pickle_value(value)) == repr(value)
 
 
-def test_objects_show_their_class_and_attributes() -> None:
+def test_preview_of_a_pickled_object_shows_its_class_and_attributes() -> None:
     @dataclasses.dataclass
     class Order:  # pickled by value
         item: str
@@ -55,7 +55,7 @@ def test_objects_show_their_class_and_attributes() -> None:
     assert shown(b"\x80\x05\x8c\x07missing\x8c\x03run\x93K\x01\x85R.") == "run(1)"
 
 
-def test_errors_show_their_chain() -> None:
+def test_exception_preview_shows_its_cause_and_context_chain() -> None:
     error = KeyError("key")
     error.__context__ = HttpError(503, "busy")
     error.__context__.__cause__ = OSError("reset")
@@ -75,17 +75,17 @@ def test_errors_show_their_chain() -> None:
         ValueError("x" * 9000),
     ],
 )
-def test_a_truncated_pickle_shows_its_beginning(value: Any) -> None:
+def test_preview_of_a_truncated_pickle_shows_the_start_of_the_value(value: Any) -> None:
     assert shown(pickle_value(value)[:1000]) == repr(value)[:199] + "…"
 
 
-def test_a_truncated_chain_shows_its_first_error() -> None:
+def test_truncated_exception_chain_shows_the_outermost_exception() -> None:
     error = ValueError("x" * 9000)
     error.__cause__ = OSError()
     assert shown(pack_error(error)[:1000]) == repr(error)[:199] + "…"
 
 
-def test_shared_references_and_cycles_are_bounded() -> None:
+def test_preview_length_is_bounded_for_shared_references_and_cycles() -> None:
     shared: list[Any] = []
     for _ in range(60):  # 2 ** 60 paths, within MAX_OPCODES
         shared = [shared, shared]
@@ -96,7 +96,7 @@ def test_shared_references_and_cycles_are_bounded() -> None:
     assert shown(pack_error(error)).endswith("…")
 
 
-def test_damaged_data_never_raises() -> None:
+def test_preview_of_a_corrupt_pickle_never_raises() -> None:
     rng, data = random.Random(0), pack_error(HttpError(1, "a")) + pickle_value({"a": [Color.RED, {1}, (b"b", 2.0)]})
     for _ in range(2000):
         damaged = bytearray(data[rng.choice([0, data.rindex(b"\x80\x05")]) : rng.randrange(1, len(data))] or b"?")

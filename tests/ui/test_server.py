@@ -56,7 +56,7 @@ def ask(
     return found
 
 
-def test_it_serves_the_page_and_the_state(server: Server) -> None:
+def test_server_serves_the_html_page_and_the_json_state(server: Server) -> None:
     code, headers, page = ask(server, "/")
     assert (code, headers["Content-Type"]) == (200, "text/html; charset=utf-8")
     assert b"<title>rayraft</title>" in page
@@ -66,7 +66,7 @@ def test_it_serves_the_page_and_the_state(server: Server) -> None:
     assert ask(server, "/../identity")[0] == 404
 
 
-def test_other_sites_get_nothing(server: Server) -> None:
+def test_cross_site_requests_and_foreign_host_headers_get_403(server: Server) -> None:
     """A browser sends the name of the site as host, also if that name was made to point here."""
     for host in ("example.org", f"example.org:{server.port}", "127.0.0.1", f"127.0.0.1:{server.port + 1}", ""):
         assert ask(server, "/state", host=host or " ")[0] == 403
@@ -77,14 +77,14 @@ def test_other_sites_get_nothing(server: Server) -> None:
     assert ask(server, "/state")[1]["Cross-Origin-Resource-Policy"] == "same-origin"
 
 
-def test_without_buttons_it_only_reads(server: Server) -> None:
+def test_read_only_server_rejects_modifying_requests(server: Server) -> None:
     assert server.csrf_token == ""
     assert ask(server, "/change", method="POST", X_Rayraft_Key="")[0] == 405
     for method in ("PUT", "DELETE", "OPTIONS"):
         assert ask(server, "/state", method=method)[0] == 501
 
 
-def test_a_button_needs_the_key_of_the_page(changing: tuple[Server, list[JobAction]]) -> None:
+def test_job_action_requires_the_csrf_token_and_same_origin(changing: tuple[Server, list[JobAction]]) -> None:
     server, done = changing
     found = re.search(r'<meta name="key" content="([^"]+)">', ask(server, "/")[2].decode())
     assert found is not None
@@ -119,13 +119,15 @@ def test_a_button_needs_the_key_of_the_page(changing: tuple[Server, list[JobActi
         (b" " * (MAX_BODY_BYTES + 1), 413),
     ],
 )
-def test_what_no_button_says_is_refused(changing: tuple[Server, list[JobAction]], wish: bytes, code: int) -> None:
+def test_invalid_or_oversized_action_request_is_rejected(
+    changing: tuple[Server, list[JobAction]], wish: bytes, code: int
+) -> None:
     server, done = changing
     assert ask(server, "/change", method="POST", body=wish, X_Rayraft_Key=server.csrf_token)[0] == code
     assert done == []
 
 
-def test_cancelling_a_run_needs_the_key(changing: tuple[Server, list[Any]]) -> None:
+def test_cancelling_a_workflow_run_requires_the_csrf_token(changing: tuple[Server, list[Any]]) -> None:
     server, done = changing
     action = json.dumps({"group": "coord", "id": json.dumps("a\ud800")}).encode()
     assert ask(server, "/cancel", method="POST", body=action)[0] == 403
@@ -133,7 +135,7 @@ def test_cancelling_a_run_needs_the_key(changing: tuple[Server, list[Any]]) -> N
     assert done == [CancelAction("coord", json.dumps("a\ud800"))]
 
 
-def test_queries_are_validated_and_same_origin(server: Server) -> None:
+def test_invalid_or_cross_site_queries_are_rejected(server: Server) -> None:
     server.answer_query = repr
     assert b"StepsQuery(group='a&b', id='x', start=3)" in ask(server, "/steps?group=a%26b&id=x&start=3")[2]
     assert b"prefix='', unfinished=True" in ask(server, "/runs?group=a&prefix=&unfinished=true")[2]
@@ -142,7 +144,7 @@ def test_queries_are_validated_and_same_origin(server: Server) -> None:
     assert ask(server, "/runs?group=a", Sec_Fetch_Site="cross-site")[0] == 403
 
 
-def test_the_page_needs_nothing_from_elsewhere_and_sets_no_html(server: Server) -> None:
+def test_page_loads_no_external_resources_and_avoids_inner_html_and_eval(server: Server) -> None:
     page = server.page_html.decode()
     assert set(re.findall(r"https?://[^\"]+", page)) == {"http://www.w3.org/2000/svg"}, "a name, not an address"
     assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\b", page)

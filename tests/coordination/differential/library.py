@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import rayraft
-from tests.coordination.differential.world import PATIENCE, world
+from tests.coordination.differential.world import WAIT_TIMEOUT, world
 
 
 class Verdict(enum.Enum):
@@ -155,7 +155,7 @@ def flaky(label: str, is_fatal: bool) -> str:
 
 @rayraft.step
 def held(label: str) -> str:
-    assert world.gate(label).wait(PATIENCE)
+    assert world.gate(label).wait(WAIT_TIMEOUT)
     world.effect(label)
     return label
 
@@ -169,12 +169,12 @@ def release(label: str, gate: str) -> None:
 @rayraft.step
 async def hang(label: str) -> None:
     world.effect(f"optional {label}")
-    await asyncio.sleep(PATIENCE)
+    await asyncio.sleep(WAIT_TIMEOUT)
 
 
 @rayraft.step(timeout=0.002)
 def too_slow(label: str) -> None:
-    world.gate(label).wait(PATIENCE)
+    world.gate(label).wait(WAIT_TIMEOUT)
 
 
 @rayraft.step

@@ -26,7 +26,7 @@ from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.differential import plain
 from tests.coordination.differential.programs import Generator
-from tests.coordination.differential.world import PATIENCE, Effect, world
+from tests.coordination.differential.world import WAIT_TIMEOUT, Effect, world
 from tests.coordination.support import Solo, Thread, solo
 
 LIBRARY = Path(__file__).with_name("library.py")
@@ -180,7 +180,7 @@ class Harness:
             return rayraft.Flow(coord, "main", load(program.source)).options(timeout=RUN_TIMEOUT)
 
         def finish(flow: rayraft.Flow) -> Any:
-            restart, deadline = random.Random(seed).randrange(6), time.monotonic() + PATIENCE
+            restart, deadline = random.Random(seed).randrange(6), time.monotonic() + WAIT_TIMEOUT
             while is_started and coord.run_outcome("main")[0] is None:
                 assert time.monotonic() < deadline, flow.status()
                 if (run := worker.take_run_from_shared_pool(coord, 0.05)) is not None:

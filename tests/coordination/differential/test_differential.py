@@ -32,19 +32,19 @@ def check(seeds: range) -> None:
             workflows.validate(seed, (MODES[0], MODES[1 + seed % 2]))
 
 
-def test_generated_workflows() -> None:
+def test_generated_workflows_behave_like_plain_functions_despite_crashes() -> None:
     check(range(40))
 
 
 @pytest.mark.long
-def test_more_generated_workflows() -> None:
+def test_more_generated_workflows_behave_like_plain_functions_despite_crashes() -> None:
     check(range(40, 400))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", range(FIRST, END, CHUNK))
-def test_ten_thousand_generated_workflows(first: int) -> None:
+def test_ten_thousand_generated_workflows_match_the_plain_function(first: int) -> None:
     check(range(first, min(first + CHUNK, END)))
 
 
@@ -145,7 +145,9 @@ def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
         failed_children_are_retried,
     ],
 )
-def test_a_planted_bug_is_found(plant: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_differential_check_detects_a_planted_workflow_bug(
+    plant: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each plant returns a piece of the workflows that it can affect. The others are skipped to save time."""
     affected = plant(monkeypatch)
     seeds = [seed for seed in range(1000) if affected in Generator(seed).source]

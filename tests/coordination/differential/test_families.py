@@ -43,7 +43,7 @@ def check_every_point(seed: int, scenario: str) -> int:
     return point
 
 
-def test_generated_families() -> None:
+def test_generated_parent_child_workflows_keep_their_invariants() -> None:
     check(range(44))
 
 
@@ -56,32 +56,32 @@ def test_generated_families() -> None:
         pytest.param(5830, id="a replay cancels two tasks in the opposite order"),
     ],
 )
-def test_seeds_that_found_a_bug(seed: int) -> None:
+def test_parent_child_workflows_from_regression_seeds_keep_their_invariants(seed: int) -> None:
     for _ in range(10):  # the threads interleave differently each time
         Case(seed).check()
 
 
 @pytest.mark.long
-def test_more_generated_families() -> None:
+def test_more_generated_parent_child_workflows_keep_their_invariants() -> None:
     check(range(44, 176))
 
 
 @pytest.mark.long
-def test_cancellation_at_every_point() -> None:
+def test_parent_child_invariants_hold_when_cancelled_at_every_point() -> None:
     assert check_every_point(200, "cancel") > 30
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("scenario", ["cancel", "timeout", "terminate"])
-def test_every_point_of_more_families(scenario: str) -> None:
+def test_parent_child_invariants_hold_when_interrupted_at_every_point(scenario: str) -> None:
     assert sum(check_every_point(seed, scenario) for seed in range(10)) > 300
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", range(0, 10_000, CHUNK))
-def test_ten_thousand_generated_families(first: int) -> None:
+def test_ten_thousand_parent_child_workflows_keep_their_invariants(first: int) -> None:
     check(range(first, first + CHUNK))
 
 
@@ -163,7 +163,7 @@ def timed_out_children_are_not_retried(patch: pytest.MonkeyPatch) -> Symptom:
 
 def waiting_parents_keep_their_workers(patch: pytest.MonkeyPatch) -> Symptom:
     patch.setattr(ParentCall, "may_suspend", lambda *_: False)
-    patch.setattr(cluster, "PATIENCE", 1.0)
+    patch.setattr(cluster, "WAIT_TIMEOUT", 1.0)
     return Symptom("none", "is suspended", r"x \+= .*child")
 
 
@@ -215,8 +215,10 @@ def timers_advance_the_clock_of_steps(patch: pytest.MonkeyPatch) -> Symptom:
         timers_advance_the_clock_of_steps,
     ],
 )
-def test_a_planted_bug_is_found(plant: Callable[..., Symptom], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "PATIENCE", 5.0)  # a case that hangs only delays the search
+def test_parent_child_workflow_check_detects_a_planted_bug(
+    plant: Callable[..., Symptom], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "WAIT_TIMEOUT", 5.0)  # a case that hangs only delays the search
     symptom = plant(monkeypatch)
     cases = (Case(seed, symptom.scenario) for seed in range(symptom.first_seed, 5000))
     assert any(shows(case, symptom) for case in cases if re.search(symptom.source, case.family.source))

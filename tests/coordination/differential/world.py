@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import rayraft
 
-PATIENCE = 20.0
+WAIT_TIMEOUT = 20.0
 
 
 class Effect(NamedTuple):

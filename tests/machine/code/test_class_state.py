@@ -53,7 +53,7 @@ def ledger() -> Any:
     return Ledger
 
 
-def test_a_node_that_starts_from_a_snapshot_has_what_the_class_kept() -> None:
+def test_snapshot_restores_mutated_class_attributes() -> None:
     machine = ObjectMachine(ledger())
     assert [run(machine, "deposit", "ann", 100) for _ in range(3)] == [100, 200, 300]
     data = saved(machine)
@@ -65,7 +65,7 @@ def test_a_node_that_starts_from_a_snapshot_has_what_the_class_kept() -> None:
     assert ask(other, "balance_of", "ann") == (300, 3)
 
 
-def test_a_snapshot_of_a_class_that_keeps_nothing_is_the_state_alone() -> None:
+def test_snapshot_omits_unchanged_class_attributes() -> None:
     cls = ledger()
     machine = ObjectMachine(cls)
     empty = saved(machine)
@@ -76,7 +76,7 @@ def test_a_snapshot_of_a_class_that_keeps_nothing_is_the_state_alone() -> None:
     assert b"class_state" not in empty
 
 
-def test_an_upgrade_takes_it_over_and_has_its_own_constants() -> None:
+def test_upgrade_keeps_mutated_class_attributes_and_uses_the_new_constants() -> None:
     machine, new = ObjectMachine(ledger()), ledger()
     run(machine, "deposit", "ann", 100)
     new.RATES = {"eur": 10}
@@ -85,7 +85,7 @@ def test_an_upgrade_takes_it_over_and_has_its_own_constants() -> None:
     assert run(machine, "deposit", "ann", 1) == 110
 
 
-def test_what_the_commands_certainly_change_is_told_with_the_lines_that_put_it_right() -> None:
+def test_warning_names_mutated_class_attributes_and_suggests_a_fix() -> None:
     told = class_state_warning(ledger())
     assert "Ledger keeps state in a class attribute (balance, squares)" in told
     assert told.endswith(
@@ -94,7 +94,7 @@ def test_what_the_commands_certainly_change_is_told_with_the_lines_that_put_it_r
     assert class_state_warning(KeyValue) == ""
 
 
-def test_a_check_finds_state_in_the_class_and_lets_caches_and_constants_be() -> None:
+def test_determinism_check_flags_class_state_but_not_caches_or_constants() -> None:
     cls = ledger()
     check_determinism(cls, [("square", (3,)), ("square", (3,))])
     with pytest.raises(StateDiverged, match=r"class attribute \(count, balance\)"):

@@ -188,7 +188,9 @@ def started(group: Deployment, place: str, text: str, expression: str = "Item('t
     [DATACLASS, SLOTS, ENUM, NESTED],
     ids=["dataclass", "slots", "enum", "nested"],
 )
-def test_classes_move_from_a_script_to_a_module(group: Deployment, item: str, uses_item: str, place: str) -> None:
+def test_stored_values_survive_moving_their_class_from_a_script_to_a_module(
+    group: Deployment, item: str, uses_item: str, place: str
+) -> None:
     value = "Item.Part('tea')" if item is NESTED else "Item('tea')"
     started(group, place, item + STORE + uses_item, value)
     group.restart()
@@ -199,7 +201,7 @@ def test_classes_move_from_a_script_to_a_module(group: Deployment, item: str, us
     assert group.has(value)
 
 
-def test_a_move_is_noticed_although_the_class_does_not_use_the_moved_one(group: Deployment) -> None:
+def test_upgrade_detects_the_move_of_a_class_used_only_in_arguments(group: Deployment) -> None:
     started(group, "key", DATACLASS + STORE)
     assert group.changed_classes() == []
     group.run_script("from shop_models import Item" + STORE, shop_models=DATACLASS)
@@ -209,7 +211,7 @@ def test_a_move_is_noticed_although_the_class_does_not_use_the_moved_one(group: 
     assert group.changed_classes() == []
 
 
-def test_a_module_wins_over_the_definition_left_in_a_notebook(group: Deployment) -> None:
+def test_upgrade_prefers_a_module_class_to_a_stale_notebook_definition(group: Deployment) -> None:
     started(group, "key", DATACLASS + STORE)
     group.run_script(DATACLASS + "import shop_models\nStore = shop_models.Store", shop_models=DATACLASS + STORE)
     group.upgrade()
@@ -218,7 +220,7 @@ def test_a_module_wins_over_the_definition_left_in_a_notebook(group: Deployment)
 
 
 @for_each_place
-def test_two_candidates_are_refused_until_one_is_declared(group: Deployment, place: str) -> None:
+def test_ambiguous_class_move_is_rejected_until_renamed_from_is_declared(group: Deployment, place: str) -> None:
     started(group, place, DATACLASS + STORE)
     script, models = "from shop_models import Item, Store", "import shop_extras\n# mark\n" + DATACLASS + STORE
     group.run_script(script, shop_models=models, shop_extras=DATACLASS)
@@ -231,7 +233,7 @@ def test_two_candidates_are_refused_until_one_is_declared(group: Deployment, pla
     assert group.has()
 
 
-def test_two_script_classes_with_one_name_are_refused(group: Deployment) -> None:
+def test_upgrade_is_rejected_if_two_script_classes_share_the_name_of_a_stored_class(group: Deployment) -> None:
     started(group, "key", NESTED + STORE + USES_ITEM, "Item.Part('tea')")
     group.run_script(NESTED + NESTED.replace("Item", "Other") + STORE + USES_ITEM.replace("Item", "Item, Other"))
     with pytest.raises(UpgradeFailed, match="several classes named Part"):
@@ -240,7 +242,7 @@ def test_two_script_classes_with_one_name_are_refused(group: Deployment) -> None
 
 @for_each_place
 @pytest.mark.parametrize("in_module", [False, True])
-def test_an_undeclared_rename_is_refused(group: Deployment, place: str, in_module: bool) -> None:
+def test_upgrade_rejects_a_class_rename_without_renamed_from(group: Deployment, place: str, in_module: bool) -> None:
     def deploy(text: str) -> None:
         group.run_script("from shop_models import *" if in_module else text, shop_models=text)
 
@@ -260,7 +262,7 @@ def test_a_nested_class_follows_its_renamed_outer_class(group: Deployment) -> No
     assert group.has("Article.Part('tea')")
 
 
-def test_a_class_of_another_program_stays_as_it_is(group: Deployment) -> None:
+def test_stored_value_keeps_its_old_class_if_the_upgrading_script_does_not_define_it(group: Deployment) -> None:
     started(group, "disk", "from shop_models import Store\n" + DATACLASS + VERSION.format(1), shop_models=STORE)
     group.run_script("from shop_models import Store", shop_models=STORE + VERSION.format(2))
     group.upgrade()
@@ -269,7 +271,9 @@ def test_a_class_of_another_program_stays_as_it_is(group: Deployment) -> None:
 
 @for_each_place
 @pytest.mark.parametrize("uses_item", ["", USES_ITEM], ids=["argument only", "used by the class"])
-def test_values_get_a_class_that_a_notebook_redefines(group: Deployment, place: str, uses_item: str) -> None:
+def test_upgrade_gives_stored_values_the_class_redefined_in_a_notebook(
+    group: Deployment, place: str, uses_item: str
+) -> None:
     started(group, place, DATACLASS + VERSION.format(1) + STORE + uses_item)
     group.run_cell(DATACLASS + VERSION.format(2))
     group.upgrade()
@@ -302,7 +306,9 @@ def test_values_get_a_class_that_a_notebook_redefines(group: Deployment, place: 
         "enum value",
     ],
 )
-def test_an_incompatible_class_is_refused(group: Deployment, old: str, new: str, place: str) -> None:
+def test_upgrade_rejects_a_class_incompatible_with_stored_values(
+    group: Deployment, old: str, new: str, place: str
+) -> None:
     started(group, place, old + STORE + USES_ITEM)
     group.run_cell("tea = Item('tea')\n" + new)
     with pytest.raises(UpgradeFailed):
@@ -322,7 +328,9 @@ def test_an_incompatible_class_is_refused(group: Deployment, old: str, new: str,
     ],
     ids=["tuple field", "dataclass field", "enum member", "enum value"],
 )
-def test_a_value_that_is_stored_after_the_dry_run_is_checked(group: Deployment, old: str, new: str, place: str) -> None:
+def test_upgrade_rejects_an_incompatible_value_stored_after_the_dry_run(
+    group: Deployment, old: str, new: str, place: str
+) -> None:
     started(group, place, old + STORE + USES_ITEM, "0")
     group.run_cell("tea = Item('tea')\n" + new)
     with pytest.raises(UpgradeFailed):
@@ -330,14 +338,14 @@ def test_a_value_that_is_stored_after_the_dry_run_is_checked(group: Deployment, 
     assert group.has("tea")
 
 
-def test_a_removed_function_is_refused(group: Deployment) -> None:
+def test_upgrade_rejects_removing_a_function_that_is_stored_as_a_value(group: Deployment) -> None:
     started(group, "disk", "from shop_models import *", "tax", shop_models="def tax(): ...\n" + STORE)
     group.run_script("from shop_models import *", shop_models=STORE)
     with pytest.raises(UpgradeFailed, match=r"key 0 .* has no tax"):
         group.upgrade()
 
 
-def test_records_from_another_shard_are_checked(group: Deployment) -> None:
+def test_upgrade_checks_records_imported_from_another_shard(group: Deployment) -> None:
     started(group, "disk", TUPLE + ENUM.replace("Item", "Kind") + STORE + USES_ITEM, "Kind.TEA")
     with group.on_node(), group.machine.rows.writable():
         disk = group.machine._object.disk
@@ -350,7 +358,7 @@ def test_records_from_another_shard_are_checked(group: Deployment) -> None:
         group.upgrade()
 
 
-def test_a_class_without_values_may_be_removed(group: Deployment) -> None:
+def test_upgrade_can_remove_a_class_with_no_stored_values(group: Deployment) -> None:
     started(group, "disk", DATACLASS + STORE + USES_ITEM)
     with group.on_node():
         run(group.machine, "forget")
@@ -370,7 +378,9 @@ def test_a_value_that_is_already_unreadable_does_not_block_upgrades(group: Deplo
     assert group.machine.version == 2
 
 
-def test_rows_are_not_read_if_their_classes_are_unchanged(group: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_does_not_scan_rows_whose_classes_are_unchanged(
+    group: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started(group, "disk", DATACLASS + STORE + USES_ITEM)
     group.run_script(DATACLASS + STORE + USES_ITEM + VERSION.format(2))
     monkeypatch.delattr(compatibility, "is_pickle")
@@ -379,7 +389,7 @@ def test_rows_are_not_read_if_their_classes_are_unchanged(group: Deployment, mon
 
 
 @for_each_place
-def test_a_frozen_dataclass_with_slots_is_an_argument(group: Deployment, place: str) -> None:
+def test_frozen_slots_dataclass_argument_survives_a_restart(group: Deployment, place: str) -> None:
     started(group, place, SLOTS + STORE)
     group.restart()
     assert group.has()
@@ -406,7 +416,7 @@ class Store:
 """
 
 
-def test_rebuilding_the_object_on_one_node_rewrites_no_row(group: Deployment) -> None:
+def test_rolling_back_a_mutating_query_after_an_upgrade_leaves_the_state_digest_unchanged(group: Deployment) -> None:
     group.run_script(CACHING.format(""))
     group.start()
     group.run_script(CACHING.format("    def __setstate__(self, state):\n        vars(self).update(state, retries=0)"))
@@ -422,7 +432,7 @@ def test_rebuilding_the_object_on_one_node_rewrites_no_row(group: Deployment) ->
 
 @pytest.mark.parametrize("uses_item", ["", USES_ITEM], ids=["argument only", "used by the class"])
 @pytest.mark.parametrize("item", [SLOTS, MUTABLE_SLOTS], ids=["frozen", "mutable"])
-def test_a_dataclass_with_slots_comes_back_equal(
+def test_slots_dataclass_round_trips_to_an_equal_value(
     group: Deployment, item: str, uses_item: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started(group, "disk", item + SAME + STORE + uses_item)
@@ -432,14 +442,14 @@ def test_a_dataclass_with_slots_comes_back_equal(
     assert group.call("same") == [group.script["Item"]("tea")]
 
 
-def test_results_have_the_classes_of_the_driver_after_an_upgrade(group: Deployment) -> None:
+def test_results_after_an_upgrade_are_instances_of_the_calling_scripts_own_classes(group: Deployment) -> None:
     started(group, "key", NESTED + textwrap.indent(SAME, "    ") + STORE + USES_ITEM, "Item.Part('tea')")
     group.upgrade()
     assert group.call("same") == [group.script["Item"].Part("tea")]
 
 
 @for_each_place
-def test_a_mutable_class_moves_only_without_its_slots(group: Deployment, place: str) -> None:
+def test_upgrade_rejects_moving_a_non_frozen_slots_dataclass_to_another_module(group: Deployment, place: str) -> None:
     started(group, place, MUTABLE_SLOTS + STORE)
     group.run_script("from shop_models import *", shop_models=MUTABLE_SLOTS + STORE)
     with pytest.raises(UpgradeFailed, match="__dict__"):

@@ -79,29 +79,29 @@ def made(source: str) -> type:
         ('"two", ', ""),
     ],
 )
-def test_an_edit_shows(before: str, after: str) -> None:
+def test_editing_a_class_changes_its_code_digest(before: str, after: str) -> None:
     assert before in SOURCE
     assert code_digest(made(SOURCE)) != code_digest(made(SOURCE.replace(before, after, 1)))
 
 
-def test_an_edit_of_a_base_shows_if_that_is_of_the_same_package() -> None:
+def test_base_class_edit_changes_the_digest_only_within_the_same_package() -> None:
     one, other = made(SOURCE), made(SOURCE.replace("-= 1", "-= 2"))
     for package, shows in (("purses", True), ("purses.more", True), ("wallets", False)):
         digests = {code_digest(type("Mine", (base,), {"__module__": package})) for base in (one, other)}
         assert (len(digests) > 1) is shows
 
 
-def test_another_version_of_rayraft_does_not() -> None:
+def test_code_digest_ignores_changes_to_rayraft_itself() -> None:
     before, after = (type("Store", (KeyValue,), {"__module__": "rayraft.more", "step": step}) for step in (1, 2))
     assert code_digest(before) == code_digest(after)
 
 
 @pytest.mark.parametrize(("before", "after"), [("\n", "\n\n# why\n"), ("an amount", "some coins")])
-def test_comments_lines_and_docstrings_do_not(before: str, after: str) -> None:
+def test_code_digest_ignores_comments_blank_lines_and_docstrings(before: str, after: str) -> None:
     assert code_digest(made(SOURCE)) == code_digest(made(SOURCE.replace(before, after)))
 
 
-def test_how_it_travels_does_not() -> None:
+def test_code_digest_is_unchanged_by_pickling_the_class() -> None:
     cls = made(SOURCE)
     known = code_digest(cls)
     assert known
@@ -109,7 +109,7 @@ def test_how_it_travels_does_not() -> None:
     assert code_digest(load_class(pack_class(cls), cls).cls) == known
 
 
-def test_every_process_makes_the_same() -> None:
+def test_code_digest_is_the_same_in_every_process() -> None:
     script = "from tests.machine.code.test_fingerprint import *; print(code_digest(made(SOURCE)))"
     found = {
         subprocess.run(
@@ -124,7 +124,7 @@ def test_every_process_makes_the_same() -> None:
     assert found == {f"{code_digest(made(SOURCE))}\n"}
 
 
-def test_what_can_not_be_looked_at_is_not_known() -> None:
+def test_code_digest_is_empty_for_a_class_that_cannot_be_inspected() -> None:
     class Odd:
         def __reduce_ex__(self, protocol: Any) -> Any:
             raise ValueError
@@ -184,14 +184,16 @@ def parts(text: str, name: str = "sums") -> dict[str, Any]:
         ("return 0.5", "return 0.25", ["Sums.half"]),
     ],
 )
-def test_an_edit_is_found_wherever_the_class_reaches(before: str, after: str, named: list[str]) -> None:
+def test_fingerprint_detects_edits_to_helpers_and_globals_the_class_uses(
+    before: str, after: str, named: list[str]
+) -> None:
     assert before in PARTS
     found = edited_parts(parts(PARTS), parts(PARTS.replace(before, after, 1)))
     assert set(found) <= set(named)
     assert found
 
 
-def test_neither_what_has_happened_nor_the_name_of_the_module_is_an_edit() -> None:
+def test_fingerprint_ignores_the_module_name() -> None:
     assert edited_parts(parts(PARTS), parts(PARTS, "__main__")) == []
 
 
@@ -207,7 +209,7 @@ class Sums:
 
 
 @pytest.mark.parametrize("text", [PARTS, NESTED])
-def test_a_class_that_travelled_is_no_edit(text: str) -> None:
+def test_pickled_class_has_the_same_fingerprint_as_the_original(text: str) -> None:
     """For a class of a script, only one side may have the source."""
     scope: dict[str, Any] = {"__name__": "__main__"}
     exec(text, scope)
@@ -219,7 +221,7 @@ def test_a_class_that_travelled_is_no_edit(text: str) -> None:
         )
 
 
-def test_an_import_is_found_in_a_function_with_hundreds_of_names() -> None:
+def test_fingerprint_covers_a_module_imported_inside_a_function_with_hundreds_of_names() -> None:
     names = "; ".join(f"self.field_{number} = {number}" for number in range(300))
     scope: dict[str, Any] = {"__name__": "sums"}
     exec(f"class Sums:\n    def add(self):\n        {names}\n        from rates import rate", scope)

@@ -10,7 +10,7 @@ from rayraft.machine import objects
 from rayraft.machine.code.functions import parse_source
 
 
-def test_threads_may_parse_at_once() -> None:
+def test_parse_source_is_thread_safe() -> None:
     text = Path(objects.__file__).read_text()
     expected = ast.dump(ast.parse(text))
     with ThreadPoolExecutor(8) as pool:

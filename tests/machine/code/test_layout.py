@@ -151,7 +151,7 @@ def found(machine: ObjectMachine, new: type) -> NewAttributes:
         (Custom, CustomWithDefault, "limit", 3),
     ],
 )
-def test_a_new_field_gets_its_default(old: type, new: type, name: str, value: int) -> None:
+def test_upgrade_gives_a_new_field_its_default(old: type, new: type, name: str, value: int) -> None:
     machine = stocked(old)
     added = found(machine, new)
     assert added.others == ()
@@ -171,7 +171,7 @@ def test_a_new_field_gets_its_default(old: type, new: type, name: str, value: in
         (Attrs, AttrsWithRequired, "limit"),
     ],
 )
-def test_a_field_without_a_plain_default_is_named(old: type, new: type, name: str) -> None:
+def test_upgrade_reports_a_new_field_without_a_simple_default(old: type, new: type, name: str) -> None:
     assert found(stocked(old), new).others == (name,)
 
 
@@ -185,7 +185,7 @@ def test_a_field_without_a_plain_default_is_named(old: type, new: type, name: st
         (Frozen, FrozenWithField, "limit"),
     ],
 )
-def test_the_suggested_hook_works(old: type, new: type, name: str) -> None:
+def test_generated_migration_hook_adds_the_field_and_keeps_the_data(old: type, new: type, name: str) -> None:
     scope: dict[str, Any] = {}
     exec("class Hook:\n" + generate_migration_hook(new, [name]), scope)
     migrated = scope["Hook"].__rayraft_migrate__.__func__(new, stocked(old)._object)

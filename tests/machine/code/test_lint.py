@@ -176,13 +176,13 @@ COMMANDS = [name for name, member in vars(Reads).items() if hasattr(member, "__r
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_command_that_is_not_deterministic_is_named_with_its_line(command: str) -> None:
+def test_lint_reports_a_nondeterministic_command_with_its_line(command: str) -> None:
     told = determinism_warning(only(command))
     assert f"Only.{command}, line " in told
     assert "of test_lint.py" in told
 
 
-def test_the_line_and_what_to_write_instead_are_told() -> None:
+def test_lint_warning_gives_the_line_and_a_suggested_replacement() -> None:
     line = Reads.by_module.__code__.co_firstlineno + 2
     assert f"line {line} of test_lint.py: time.time() reads the clock" in determinism_warning(only("by_module"))
     assert "use rayraft.now(), or pass the time as an argument" in determinism_warning(only("by_module"))
@@ -256,18 +256,18 @@ class Good(Base):
         return time.time()
 
 
-def test_ordinary_code_gives_no_warning() -> None:
+def test_determinism_lint_gives_no_warning_for_deterministic_code() -> None:
     assert determinism_warning(Good) == ""
     assert determinism_warning(rayraft.KeyValue) == ""
 
 
-def test_a_class_without_source_gives_no_warning() -> None:
+def test_determinism_lint_gives_no_warning_if_the_class_source_is_unavailable() -> None:
     names: dict[str, Any] = {}
     exec("import rayraft, time\nclass A:\n  @rayraft.command\n  def a(self): self.b = time.time()", names)
     assert determinism_warning(names["A"]) == ""
 
 
-def test_start_tells_it_before_anything_runs(
+def test_start_logs_the_determinism_warning_before_connecting_to_ray(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     class NoRay(Exception):

@@ -77,7 +77,7 @@ def found(cls: type) -> Any:
     return new_attributes(Till(), load_class(pack_class(cls), Till), MACHINE)
 
 
-def test_plain_ones_become_a_part_of_the_upgrade() -> None:
+def test_upgrade_adds_new_attributes_that_have_simple_initial_values() -> None:
     new = found(Plain)
     assert new.others == ()
     assert new.plain == {
@@ -100,7 +100,7 @@ def test_plain_ones_become_a_part_of_the_upgrade() -> None:
     }
 
 
-def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_on_another_python_version_also_adds_the_new_attributes(monkeypatch: pytest.MonkeyPatch) -> None:
     """It cannot run the bytecode, and takes the class that `start` was given."""
     packed = unpack_class(with_new_attribute_values(pack_class(Plain), found(Plain).values))
     of_a_script = msgspec.structs.replace(packed, named=b"").encode()
@@ -114,7 +114,7 @@ def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatc
     assert run(machine, "look")["limit"] == 9
 
 
-def test_others_are_named_with_the_hook_that_adds_them() -> None:
+def test_computed_attributes_are_reported_with_a_generated_migration_hook() -> None:
     hook = generate_migration_hook(Index, ["index", "steps", "total"])  # first: loading it here removes its source
     new = found(Index)
     assert (set(new.plain), new.others) == ({"total"}, ("index", "steps"))
@@ -135,15 +135,15 @@ def test_others_are_named_with_the_hook_that_adds_them() -> None:
     assert vars(scope["Mended"].__rayraft_migrate__(old))["index"] == {7: 0}
 
 
-def test_a_constructor_that_wants_other_arguments_is_read() -> None:
+def test_new_attributes_are_found_when_the_constructor_signature_changes() -> None:
     assert found(Demanding) == ({}, b"", ("more",))
 
 
 @pytest.mark.parametrize("cls", [Till, Hooked])
-def test_nothing_is_missing(cls: type) -> None:
+def test_upgrade_adds_no_attributes_if_the_class_is_unchanged_or_has_a_migration_hook(cls: type) -> None:
     assert found(cls) == NO_NEW_ATTRIBUTES
 
 
-def test_attributes_that_setstate_never_restores_are_refused() -> None:
+def test_upgrade_is_rejected_if_a_custom_setstate_would_leave_new_attributes_unset() -> None:
     with pytest.raises(UpgradeFailed, match=r"would lack index, steps, total, .* __setstate__"):
         found(Itself)

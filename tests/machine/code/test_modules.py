@@ -30,8 +30,8 @@ from rayraft.machine.code.modules import (
     unpack_sources,
 )
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from tests.machine.purses import Purse
 from tests.machine.support import ask, run
-from tests.machine.test_upgrade import Purse
 
 LEDGER = '''
 from __future__ import annotations
@@ -159,7 +159,7 @@ def founding(cls: type) -> bytes:
     return attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {})
 
 
-def test_what_the_user_wrote_is_kept_and_what_was_installed_is_not(project: Project) -> None:
+def test_user_modules_are_stored_but_installed_packages_are_not(project: Project) -> None:
     kept = read_attached_sources(founding(project.ledger()))
     assert kept is not None
     own = {"bank", "bank.ledger", "bank.rates", "bank.later", "bank.inner", "bank.inner.deep", "spaces", "spaces.one"}
@@ -175,7 +175,7 @@ def change_everything(project: Project) -> None:
     project.edit("bank/ledger.py", "(1, 2)", "(3, 4)")
 
 
-def test_a_founding_class_is_what_it_was(project: Project) -> None:
+def test_class_runs_the_source_stored_at_bootstrap_even_after_its_files_are_edited(project: Project) -> None:
     machine = founding(project.ledger())
     change_everything(project)
     forget()
@@ -187,7 +187,7 @@ def test_a_founding_class_is_what_it_was(project: Project) -> None:
     assert len(cloudpickle.dumps(founded._object)) < 200, "by name, as any object of a module"
 
 
-def test_a_class_by_its_text_needs_no_file(project: Project) -> None:
+def test_class_loads_from_stored_source_after_its_files_are_gone(project: Project) -> None:
     machine = founding(project.ledger())
     (project.path / "bank").rename(project.path / "other")
     forget()
@@ -195,7 +195,7 @@ def test_a_class_by_its_text_needs_no_file(project: Project) -> None:
     assert run(founded, "late") == 7
 
 
-def test_an_upgrade_is_loaded_beside_what_is_imported(project: Project) -> None:
+def test_loading_an_upgrade_does_not_replace_imported_modules(project: Project) -> None:
     old = project.ledger()
     packed = pack_class(old)
     project.edit("bank/later.py", "7", "700")
@@ -208,7 +208,7 @@ def test_an_upgrade_is_loaded_beside_what_is_imported(project: Project) -> None:
         assert loaded.cls().late() == 7
 
 
-def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) -> None:
+def test_upgrade_gives_stored_values_the_classes_of_the_edited_modules(project: Project) -> None:
     """The modules use a lock, which cannot be pickled. The module that has it need not be."""
     founded = ObjectMachine(*load_initial_class(founding(project.ledger())))
     run(founded, "put", importlib.import_module("bank.ledger").Item("tea"))
@@ -221,7 +221,9 @@ def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) ->
     assert founded._object.items[0].shout() == "Tea"
 
 
-def test_a_module_that_is_too_large_has_to_stay_as_it_was(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_editing_a_module_too_large_to_store_makes_the_class_unloadable(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(modules, "MAX_MODULE_CHARS", 200)
     machine = founding(project.ledger())
     project.edit("bank/rates.py", "RATE = 1", "RATE = 2")
@@ -248,13 +250,15 @@ def test_a_module_that_is_too_large_has_to_stay_as_it_was(project: Project, monk
         ("important = 1\nfrom_there = 2", set()),
     ],
 )
-def test_imports_are_found_wherever_they_are(text: str, imported: set[str]) -> None:
+def test_import_scanner_finds_nested_relative_and_multiline_imports(text: str, imported: set[str]) -> None:
     assert imported <= set(_modules_imported_by(text, "here.there.me", package=False))
     if not imported:
         assert _modules_imported_by(text, "here.there.me", package=False) == []
 
 
-def test_what_is_far_from_the_class_is_left_out_first(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_source_size_limit_drops_the_most_indirect_imports_first(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(modules, "MAX_TOTAL_SOURCE_CHARS", len(LEDGER) + 100)
     project.ledger()
     assert "bank.ledger" in collect_module_sources(["bank.ledger"])
@@ -294,7 +298,9 @@ def compare(project: Project, machine: bytes) -> list[str]:
         ("site-packages/installed.py", "1", "2", []),
     ],
 )
-def test_an_edit_is_named(project: Project, file: str, old: str, new: str, parts: list[str]) -> None:
+def test_fingerprint_comparison_names_the_edited_definition(
+    project: Project, file: str, old: str, new: str, parts: list[str]
+) -> None:
     machine = founding(project.ledger())
     assert compare(project, machine) == []
     project.edit(file, old, new)

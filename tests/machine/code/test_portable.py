@@ -72,7 +72,7 @@ def samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("minor", [minor for minor in range(10, 15) if (3, minor) != THIS_PYTHON])
-def test_values_pass_to_and_from_another_interpreter(minor: int, samples: Any, tmp_path: Path) -> None:
+def test_pickled_values_round_trip_through_another_python_version(minor: int, samples: Any, tmp_path: Path) -> None:
     values = samples.OWN + samples.STANDARD
     output = subprocess.check_output(
         [find_interpreter(minor), "-c", PROGRAM],
@@ -87,7 +87,7 @@ def test_values_pass_to_and_from_another_interpreter(minor: int, samples: Any, t
         without_code(pickles["lambda"])
 
 
-def test_paths_are_renamed_in_sealed_values_but_not_in_bytes() -> None:
+def test_pathlib_module_name_is_rewritten_in_nested_pickles_but_not_in_bytes() -> None:
     path = b"\x80\x05\x8c\x0epathlib._local\x94\x8c\tPosixPath\x94\x93\x94\x8c\x02/a\x94\x85\x94R\x94."  # from 3.13
     assert with_public_names(pickle.dumps([path])) == pickle.dumps([path])
     data = pickle.loads(with_public_names(pickle.dumps(Sealed(path)))).data

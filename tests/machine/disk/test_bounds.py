@@ -39,7 +39,9 @@ class Store:
     ("keys", "step"),
     [(iter, 100), (reversed, -100), (DiskDict.irange, 100), (lambda d: (key for key, _ in d.items()), 100)],
 )
-def test_endless_rekeying_raises(keys: Any, step: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endlessly_reinserting_keys_during_iteration_raises(
+    keys: Any, step: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(disk_dict, "MAX_EXTRA_STEPS", 10)
     monkeypatch.setattr(disk_dict, "MAX_EXTRA_RANGE_STEPS", 10)
 
@@ -55,7 +57,7 @@ def test_endless_rekeying_raises(keys: Any, step: int, monkeypatch: pytest.Monke
     assert run(machine, "do", lambda self: sorted(self.items.values())) == ["a", "b", "c"]
 
 
-def test_rekeying_that_ends_visits_the_new_keys() -> None:
+def test_iteration_visits_keys_reinserted_ahead_of_the_cursor() -> None:
     alarms = DiskDict({1: "a", 2: "b"})
     for key in alarms:
         if key < 1000:
@@ -85,7 +87,9 @@ JOBS: dict[str, Callable[[Store], Any]] = {
 @pytest.mark.parametrize(
     ("kind", "job"), [*((kind, "scan") for kind in VALUES), ("ndarray", "copy"), ("array", "union")]
 )
-def test_memory_is_bounded(kind: str, job: str, tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scanning_or_copying_a_disk_dict_uses_bounded_memory(
+    kind: str, job: str, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     size, count, database = 50_000, 60, StateDatabase(tmp_path)
     monkeypatch.setattr(rows, "MAX_OPEN_BYTES", size)
     monkeypatch.setattr(disk_dict, "COPY_BATCH_BYTES", size)
@@ -116,7 +120,9 @@ def test_memory_is_bounded(kind: str, job: str, tmp_path: Any, monkeypatch: pyte
         (lambda: frame(32), lambda value: value.loc),
     ],
 )
-def test_a_view_keeps_its_value_open(make: Callable[[], Any], reach: Callable[[Any], Any]) -> None:
+def test_array_view_of_a_stored_value_is_detected_as_a_reference_to_that_value(
+    make: Callable[[], Any], reach: Callable[[Any], Any]
+) -> None:
     for holder in [(make(),), (pickle.loads(pickle.dumps(make(), 5)),)]:
         assert sharing(holder) == Sharing.NONE
         view = reach(holder[0])
@@ -124,7 +130,9 @@ def test_a_view_keeps_its_value_open(make: Callable[[], Any], reach: Callable[[A
         del view
 
 
-def test_a_command_waits_for_a_busy_engine_instead_of_buffering(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_waits_for_a_busy_storage_engine_instead_of_overfilling_the_write_buffer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     class SlowEngine(FlakyEngine):
         def write(self, *args: Any) -> bool:
             is_written, self.busy_chance = super().write(*args), 1
@@ -146,7 +154,9 @@ def write_others(machine: ObjectMachine, size: int, count: int) -> None:
 
 @pytest.mark.parametrize("size", [1, 5_000_000])
 @pytest.mark.parametrize("meanwhile", ["nothing", "a read", "many writes", "large writes"])
-def test_a_change_through_a_kept_part_is_reported(size: int, meanwhile: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_mutation_through_a_retained_nested_reference_logs_a_warning(
+    size: int, meanwhile: str, caplog: pytest.LogCaptureFixture
+) -> None:
     def begin(self: Store) -> None:
         self.items["order"] = {"note": numpy.zeros(size, "u1"), "lines": []}
         self.kept = self.items["order"]["lines"]
@@ -167,7 +177,7 @@ def test_a_change_through_a_kept_part_is_reported(size: int, meanwhile: str, cap
 
 
 @pytest.mark.parametrize("limits_iteration", [False, True])
-def test_an_entry_of_an_older_version_replays_without_the_step_limit(
+def test_disk_dict_iteration_limit_does_not_apply_to_log_entries_from_older_versions(
     limits_iteration: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_dict, "MAX_EXTRA_RANGE_STEPS", 10)

@@ -82,7 +82,9 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_refused_item_changes_nothing(case: str, machine: ObjectMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_key_or_value_is_rejected_and_changes_nothing(
+    case: str, machine: ObjectMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(values, "MAX_VALUE_BYTES", 1000)
     (item, error, message), before, standalone = REFUSED[case], machine.digest(), Crawl()
     for work in (lambda self: self.seen.__setitem__(*item()), lambda self: self.seen.update([("b", 1), item()])):
@@ -93,11 +95,11 @@ def test_a_refused_item_changes_nothing(case: str, machine: ObjectMachine, monke
     assert (machine.digest(), ask(machine, "all"), standalone.seen) == (before, {"a": [1]}, {})
 
 
-def test_the_longest_key_is_accepted() -> None:
+def test_key_of_exactly_the_maximum_length_is_accepted() -> None:
     assert list(DiskDict({"k" * MAX_KEY_BYTES: 1})) == ["k" * MAX_KEY_BYTES]
 
 
-def test_a_change_in_place_that_cannot_be_stored_is_reported(
+def test_unpicklable_in_place_change_is_reported_and_keeps_the_old_value(
     machine: ObjectMachine, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Exits:
@@ -127,7 +129,7 @@ def test_a_value_that_cannot_be_unpickled_can_be_deleted(machine: ObjectMachine)
     assert ask(machine, "all") == {"a": [1]}
 
 
-def test_a_change_through_an_old_reference_is_reported(
+def test_mutation_through_a_stale_reference_is_logged_and_not_stored(
     machine: ObjectMachine, caplog: pytest.LogCaptureFixture
 ) -> None:
     for number in range(300):
@@ -142,7 +144,9 @@ def test_a_change_through_an_old_reference_is_reported(
     assert machine.digest() == other.digest()
 
 
-def test_a_command_holds_only_the_values_that_it_can_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_values_evicted_from_memory_during_a_command_keep_their_in_place_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(rows, "MAX_OPEN_BYTES", 2000)
     machine = on_engine(Crawl)
 
@@ -169,7 +173,7 @@ class Settings:
     tags: list[int] = dataclasses.field(default_factory=list)
 
 
-def test_references_to_any_part_of_a_value_are_found() -> None:
+def test_stored_value_counts_as_shared_while_user_code_references_any_nested_part() -> None:
     holder = (pickle.loads(pickle.dumps({"a": (Settings(1), [[]] * 2), "b": "text"})),)
     holder[0]["cycle"] = holder[0]
     assert not sharing(holder)
@@ -181,7 +185,7 @@ def test_references_to_any_part_of_a_value_are_found() -> None:
     assert sharing(([random.Random()],)) == Sharing.UNKNOWN
 
 
-def test_results_arguments_and_copies_have_their_own_items(machine: ObjectMachine) -> None:
+def test_copies_of_a_disk_dict_are_in_memory_and_independent_of_the_original(machine: ObjectMachine) -> None:
     def copy_and_change(self: Crawl) -> list[Any]:
         copies = [self.seen.copy(), copy.copy(self.seen), copy.deepcopy(self.seen), self.seen | {}]
         copies.append(pickle.loads(pickle.dumps(self.seen)))
@@ -198,7 +202,7 @@ def test_results_arguments_and_copies_have_their_own_items(machine: ObjectMachin
     assert ask(restarted(machine, Crawl), "look", lambda self: (self.seen, self.last)) == ({"a": [1]}, {"x": [1]})
 
 
-def test_the_rows_of_temporary_disk_dicts_are_deleted_together(machine: ObjectMachine) -> None:
+def test_rows_of_temporary_disk_dicts_are_removed_in_a_single_range_deletion(machine: ObjectMachine) -> None:
     for _ in range(20):
         run(machine, "do", lambda self: len(DiskDict(x=1)))
     machine.rows.flush()
@@ -243,14 +247,14 @@ class WithPydantic(pydantic.BaseModel):
         (WithPydantic, {"seen": DiskDict()}),
     ],
 )
-def test_defaults_and_arguments_end_up_on_disk(cls: type, kwargs: dict[str, Any]) -> None:
+def test_disk_dict_from_a_default_or_constructor_argument_is_stored_on_disk(cls: type, kwargs: dict[str, Any]) -> None:
     for key in "ab":
         machine = ObjectMachine(cls, (), kwargs)
         assert is_on_disk(machine._object.seen)
         assert run(machine, "add", key) == 1, "replicas share nothing"
 
 
-def test_a_class_attribute_is_refused() -> None:
+def test_disk_dict_as_a_class_attribute_is_rejected() -> None:
     class Shared(Crawl):
         index: DiskDict[str, int] = DiskDict()
 
@@ -258,7 +262,7 @@ def test_a_class_attribute_is_refused() -> None:
         ObjectMachine(Shared)
 
 
-def test_in_a_sandbox() -> None:
+def test_disk_dict_can_be_watched_and_survives_a_restart_in_a_sandbox() -> None:
     with Sandbox() as sandbox:
         crawl = sandbox.start(Crawl)
         crawl.visit("a", [1])
@@ -285,7 +289,7 @@ class Tags:
 
 
 @pytest.mark.long
-def test_digests_depend_on_the_hash_seed_only_if_the_values_do() -> None:
+def test_determinism_check_accepts_sets_in_a_disk_dict_unless_their_order_is_used() -> None:
     calls = [("tag", ("a", "abcdefgh")), ("tag", ("a", "ijkl"))]
     assert determinism_warning(Tags) == ""
     rayraft.check_determinism(Tags, calls)

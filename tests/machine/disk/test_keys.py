@@ -47,16 +47,16 @@ def check_keys(some: list[Any]) -> None:
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(st.lists(any_key, max_size=8))
 @example(TRICKY)
-def test_order_and_round_trip(some: list[Any]) -> None:
+def test_key_encoding_preserves_order_and_round_trips(some: list[Any]) -> None:
     check_keys(some)
 
 
-def test_a_missing_escape_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_encoding_check_detects_a_planted_escaping_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "_ESCAPED_END", b"\0")
     caught_by(check_keys, TRICKY)
 
 
-def test_equal_keys_of_other_types_are_the_same_key() -> None:
+def test_equal_keys_of_different_types_such_as_int_and_float_have_the_same_encoding() -> None:
     class Level(enum.IntEnum):
         LOW = 1
 

@@ -237,17 +237,17 @@ SEEDED = settings(max_examples=15, deadline=None, derandomize=True)
 
 @SEEDED
 @given(SEEDS)
-def test_without_an_engine(seed: int) -> None:
+def test_disk_dict_matches_a_dict_model_without_a_storage_engine(seed: int) -> None:
     check_history(seed, lambda: None)
 
 
 @SEEDED
 @given(SEEDS)
-def test_with_a_busy_engine(seed: int) -> None:
+def test_disk_dict_matches_a_dict_model_with_a_busy_storage_engine(seed: int) -> None:
     check_history(seed, lambda: FlakyEngine(seed + 1))
 
 
-def test_with_rocksdb(tmp_path: Path) -> None:
+def test_disk_dict_matches_a_dict_model_on_rocksdb(tmp_path: Path) -> None:
     database = StateDatabase(tmp_path)
     try:
         for seed in range(8):
@@ -260,7 +260,7 @@ def test_with_rocksdb(tmp_path: Path) -> None:
 
 @SEEDED
 @given(SEEDS)
-def test_outside_a_group(seed: int) -> None:
+def test_standalone_disk_dict_matches_a_dict_model(seed: int) -> None:
     dice, model, standalone = random.Random(seed), Interpreter(SortedModel), Interpreter()
     for _ in range(30):
         program = pickle.dumps(random_program(dice))
@@ -285,12 +285,12 @@ def check_faults(seed: int) -> None:
             later()
 
 
-def test_a_fault_never_becomes_a_result() -> None:
+def test_disk_fault_is_never_returned_as_a_call_result() -> None:
     for seed in range(40):
         check_faults(seed)
 
 
-def test_a_batch_over_a_damaged_file_is_a_fault(tmp_path: Path) -> None:
+def test_batched_lookup_in_a_corrupt_file_raises_a_storage_error(tmp_path: Path) -> None:
     """A batched lookup must not mistake an unreadable row for a missing one."""
     database, dice = StateDatabase(tmp_path), random.Random(0)
     try:
@@ -309,14 +309,14 @@ def test_a_batch_over_a_damaged_file_is_a_fault(tmp_path: Path) -> None:
         database.close()
 
 
-def test_a_swallowed_fault_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_fault_check_detects_a_planted_swallowed_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RowStore, "_failed", lambda self, error: rows.RowFault())
     with pytest.raises((AssertionError, rows.RowFault)):
-        test_a_fault_never_becomes_a_result()
+        test_disk_fault_is_never_returned_as_a_call_result()
 
 
 @pytest.mark.parametrize("name", ["set", "update", "del", "pop first", "clear", "move"])
-def test_a_query_cannot_write(name: str) -> None:
+def test_query_cannot_write_to_a_disk_dict(name: str) -> None:
     class Careless(Interpreter):
         @rayraft.query
         def write(self) -> None:
@@ -354,7 +354,7 @@ BUGS: dict[str, Plant] = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_dict_model_detects_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def check() -> None:
         for seed in range(100):
             check_history(seed, FlakyEngine)

@@ -102,7 +102,7 @@ def with_ttls(cls: type, count: int) -> ObjectMachine:
     return machine
 
 
-def test_snapshots_digests_and_atomic_commands_do_not_depend_on_the_number_of_timers() -> None:
+def test_snapshot_digest_and_rollback_costs_do_not_grow_with_the_timer_count() -> None:
     machine = with_ttls(OnDisk, 300)
     engine = machine.rows.engine
     assert isinstance(engine, FlakyEngine)
@@ -117,21 +117,21 @@ def test_snapshots_digests_and_atomic_commands_do_not_depend_on_the_number_of_ti
     assert engine.operations_left >= 0
 
 
-def test_the_digest_covers_due_times() -> None:
+def test_state_digest_differs_if_timers_have_different_due_times() -> None:
     one, other = on_engine(DiskKeyValue), on_engine(DiskKeyValue)
     run(one, "put", "key", 1, ttl=1)
     run(other, "put", "key", 1, ttl=2)
     assert one.digest() != other.digest()
 
 
-def test_calls_with_pickles_are_found() -> None:
+def test_disk_timer_store_can_list_just_the_timers_that_have_pickled_arguments() -> None:
     timers = with_ttls(DiskKeyValue, 3).services.timers
     timers.add(later := Timer(1, "method", encode_call("method", (Failing(),), {})))
     assert timers.calls_with_pickles() == [later]
 
 
 @pytest.mark.parametrize("by_upgrade", [True, False], ids=["upgrade", "restore"])
-def test_the_first_write_after_a_conversion_moves_the_timers_to_disk(by_upgrade: bool) -> None:
+def test_timers_move_to_disk_on_the_first_write_after_a_key_value_store_converts_to_disk(by_upgrade: bool) -> None:
     machine = with_ttls(KeyValue, 20)
     pending = dict(machine.services.timers.pending_calls)
     if by_upgrade:

@@ -70,7 +70,7 @@ def upgrade(machine: ObjectMachine, cls: type) -> None:
 
 
 @pytest.mark.parametrize(("item", "decorator"), [("Item", ""), ("Article", "@rayraft.renamed_from('__main__.Item')")])
-def test_stored_values_get_the_new_version_of_their_class(item: str, decorator: str) -> None:
+def test_values_on_disk_use_the_new_version_of_their_class_after_an_upgrade(item: str, decorator: str) -> None:
     first = from_script(SCRIPT.format(item="Item", version=1, decorator=""), "Shop")
     machine = on_engine(first)
     for key in range(8):
@@ -133,7 +133,7 @@ class WithClassAttribute(Lists):
     index: DiskDict[str, int] = DiskDict()
 
 
-def test_a_new_disk_dict_attribute_needs_no_hook() -> None:
+def test_upgrade_adds_a_new_disk_dict_attribute_without_a_migration_hook() -> None:
     machine = on_engine(Lists)
     packed = unpack_class(pack_class(WithIndex))
     found = new_attributes(machine._object, load_class(packed.encode(), Lists), cloudpickle.dumps((Lists, (), {})))
@@ -143,7 +143,7 @@ def test_a_new_disk_dict_attribute_needs_no_hook() -> None:
     assert len(machine.rows.saved().tables) == 2
 
 
-def test_a_hook_converts_a_dict_and_rewrites_values() -> None:
+def test_migration_hook_can_convert_a_dict_to_a_disk_dict_and_rewrite_values() -> None:
     machine = on_engine(Lists)
     before = run(machine, "content")
     machine.dry_run_upgrade(machine.pickled_state(), pack_class(Rewritten), machine.rows.scratch_copy())
@@ -156,7 +156,7 @@ def test_a_hook_converts_a_dict_and_rewrites_values() -> None:
 
 
 @pytest.mark.parametrize("cls", [Raises, StoresALock, WithClassAttribute])
-def test_a_failed_migration_leaves_the_rows(cls: type) -> None:
+def test_failed_migration_leaves_the_rows_unchanged(cls: type) -> None:
     machine = on_engine(Lists)
     before = run(machine, "content"), machine.digest()
     with pytest.raises(UpgradeFailed):
@@ -167,7 +167,7 @@ def test_a_failed_migration_leaves_the_rows(cls: type) -> None:
         assert (run(each, "content"), each.digest()) == before
 
 
-def test_a_fault_in_a_migration_is_not_a_failed_upgrade() -> None:
+def test_disk_fault_during_migration_raises_disk_failed_not_upgrade_failed() -> None:
     machine = on_engine(Lists, engine=(engine := FlakyEngine()))
     engine.operations_left = 3
     with pytest.raises(DiskFailed):
@@ -184,7 +184,7 @@ def filled(cls: type, *, with_versions: bool) -> ObjectMachine:
 
 @pytest.mark.parametrize("with_versions", [False, True])
 @pytest.mark.parametrize("by_upgrade", [False, True])
-def test_a_key_value_converts_to_disk(by_upgrade: bool, with_versions: bool) -> None:
+def test_key_value_store_converts_to_disk_by_upgrade_or_restore(by_upgrade: bool, with_versions: bool) -> None:
     original = filled(KeyValue, with_versions=with_versions)
     if by_upgrade:
         upgrade(converted := filled(KeyValue, with_versions=with_versions), DiskKeyValue)
@@ -200,7 +200,7 @@ def test_a_key_value_converts_to_disk(by_upgrade: bool, with_versions: bool) -> 
     assert ask(converted, "count") == 100
 
 
-def test_the_way_back_is_refused() -> None:
+def test_converting_a_disk_store_back_to_memory_is_rejected() -> None:
     machine = filled(DiskKeyValue, with_versions=False)
     with pytest.raises(UpgradeFailed, match="the state is that of a DiskKeyValue"):
         upgrade(machine, KeyValue)
@@ -230,13 +230,13 @@ class Appending(DiskKeyValue):
         self.get(key).append(item)
 
 
-def test_a_subclass_can_change_values_in_place() -> None:
+def test_in_place_change_by_a_disk_key_value_subclass_survives_a_restart() -> None:
     machine = filled(Appending, with_versions=False)
     run(machine, "append", "key 1", 2)
     assert ask(restarted(machine, Appending), "get", "key 1") == [1, 2]
 
 
-def test_the_source_is_stored_with_the_group() -> None:
+def test_packed_class_includes_the_source_of_the_key_value_modules() -> None:
     in_script = from_script("import rayraft\nclass Mine(rayraft.DiskKeyValue): pass", "Mine")
     for cls in (DiskKeyValue, Appending, in_script):
         assert {KEYVALUE_MODULE, DISK_KEYVALUE_MODULE} <= unpack_sources(unpack_class(pack_class(cls)).sources).keys()

@@ -15,7 +15,7 @@ import ray
 
 import rayraft
 
-SHORT, PATIENCE = 0.2, 60.0
+SHORT, WAIT_TIMEOUT = 0.2, 60.0
 
 
 class Network:
@@ -55,11 +55,11 @@ def outage(port: str) -> None:
     """The network stays down until every call has returned, so a call that blocks hangs the program."""
     network = Network(port)
     ray.init(network.address, log_to_driver=False)
-    kv, spare, dropped = (rayraft.connect("remote-kv", timeout_s=PATIENCE) for _ in range(3))
-    coord = rayraft.connect("remote-coord", timeout_s=PATIENCE)
+    kv, spare, dropped = (rayraft.connect("remote-kv", timeout_s=WAIT_TIMEOUT) for _ in range(3))
+    coord = rayraft.connect("remote-coord", timeout_s=WAIT_TIMEOUT)
     quick = kv.options(timeout_s=SHORT)
-    held = rayraft.Lock(coord, "held").acquire(timeout=PATIENCE)
-    expiring = rayraft.Lock(coord, "expiring", ttl=2.0).acquire(timeout=PATIENCE)
+    held = rayraft.Lock(coord, "held").acquire(timeout=WAIT_TIMEOUT)
+    expiring = rayraft.Lock(coord, "expiring", ttl=2.0).acquire(timeout=WAIT_TIMEOUT)
     assert held is not None
     assert expiring is not None
     for handle in (kv, spare, dropped):
@@ -91,7 +91,7 @@ def outage(port: str) -> None:
         rayraft.connect("remote-kv", timeout_s=SHORT)
     with pytest.raises(rayraft.NoQuorum, match="rayraft gateway"):
         kv.cluster.status(timeout_s=SHORT)
-    assert expiring.lost.wait(PATIENCE)
+    assert expiring.lost.wait(WAIT_TIMEOUT)
     spare.close()
     del dropped
     gc.collect()
@@ -111,7 +111,7 @@ def outage(port: str) -> None:
 def lost(port: str, data_dir: str) -> None:
     network = Network(port)
     ray.init(network.address, log_to_driver=False)
-    kv = rayraft.connect("remote-kv", timeout_s=PATIENCE)
+    kv = rayraft.connect("remote-kv", timeout_s=WAIT_TIMEOUT)
     kv.put("a", 1)
     network.cut()
     for _ in ("lost", "closed"):
@@ -129,7 +129,7 @@ def lost(port: str, data_dir: str) -> None:
         ray.shutdown()
     assert not ray.is_initialized()
     ray.init(f"ray://127.0.0.1:{port}", log_to_driver=False)
-    assert rayraft.connect("remote-kv", timeout_s=PATIENCE).get("a") == 1
+    assert rayraft.connect("remote-kv", timeout_s=WAIT_TIMEOUT).get("a") == 1
 
 
 def multiple(first_port: str, second_port: str, data_dir: str = "") -> None:
@@ -139,26 +139,26 @@ def multiple(first_port: str, second_port: str, data_dir: str = "") -> None:
         for port in (first_port, second_port)
     )
     with first:
-        one, one_coord = (rayraft.connect(name, timeout_s=PATIENCE) for name in ("remote-kv", "remote-coord"))
+        one, one_coord = (rayraft.connect(name, timeout_s=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
     with second:
         if data_dir:
             for cls, name, shards in ((rayraft.KeyValue, "remote-kv", 2), (rayraft.Coordinator, "remote-coord", None)):
                 rayraft.start(cls, name=name, nodes=1, shards=shards, data_dir=f"{data_dir}/{name}", supervise=False)
-        two, two_coord = (rayraft.connect(name, timeout_s=PATIENCE) for name in ("remote-kv", "remote-coord"))
+        two, two_coord = (rayraft.connect(name, timeout_s=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
         one.put("owner", 1)
         two.put("owner", 2)
         with pytest.raises(rayraft.ClientClosed, match="allow_multiple"):
             one_coord.cluster.supervision()
         if data_dir:
-            assert rayraft.Flow(one_coord, "run", abs, -1).start().result(timeout=PATIENCE) == 1
+            assert rayraft.Flow(one_coord, "run", abs, -1).start().result(timeout=WAIT_TIMEOUT) == 1
             assert not [actor for actor in ray.util.list_named_actors(True) if "worker" in actor["name"]]
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(one.get, "owner").result() == (1 if data_dir else 2)
     with pytest.raises(rayraft.ClientClosed, match="allow_multiple"):
         rayraft.connect("remote-kv")
 
-    released = rayraft.Lock(one_coord, "first").acquire(timeout=PATIENCE)
-    kept = rayraft.Lock(two_coord, "second").acquire(timeout=PATIENCE)
+    released = rayraft.Lock(one_coord, "first").acquire(timeout=WAIT_TIMEOUT)
+    kept = rayraft.Lock(two_coord, "second").acquire(timeout=WAIT_TIMEOUT)
     assert released is not None
     assert kept is not None
     first.disconnect()

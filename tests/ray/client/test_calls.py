@@ -23,7 +23,7 @@ from tests.ray.support import assert_equal_states, wait_until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 
 
 class Refused(Exception):
@@ -122,7 +122,7 @@ def unshared_box(start_group: Start) -> rayraft.Handle:
     return handle
 
 
-def test_a_command_that_raises_gives_its_exception_and_the_node_goes_on(box: rayraft.Handle) -> None:
+def test_command_that_raises_propagates_its_exception_without_rolling_back_its_changes(box: rayraft.Handle) -> None:
     before = box.size()
     with pytest.raises(Refused) as caught:
         box.add_then_raise(1)
@@ -137,7 +137,7 @@ def test_an_atomic_command_that_raises_changes_nothing(box: rayraft.Handle) -> N
     assert box.all() == before
 
 
-def test_strange_errors_and_results_are_the_callers_alone(box: rayraft.Handle) -> None:
+def test_unusual_exceptions_and_bad_results_fail_only_their_own_call(box: rayraft.Handle) -> None:
     with pytest.raises(rayraft.CommandFailed, match="strange"):
         box.raise_strange()
     with pytest.raises(SystemExit):
@@ -151,13 +151,13 @@ def test_strange_errors_and_results_are_the_callers_alone(box: rayraft.Handle) -
     assert box.add("fine") == box.size()
 
 
-def test_a_node_collects_what_its_object_leaves_behind_and_never_looks_at_ray(box: rayraft.Handle) -> None:
+def test_garbage_collector_of_a_node_frees_cycles_while_startup_objects_stay_frozen(box: rayraft.Handle) -> None:
     left, frozen = box.rings_left(50_000)
     assert left < 25_000
     assert frozen > 10_000  # objects of Python and Ray
 
 
-def test_bad_calls_are_refused_on_this_side(box: rayraft.Handle) -> None:
+def test_invalid_calls_are_rejected_on_the_client(box: rayraft.Handle) -> None:
     with pytest.raises(rayraft.BadCall, match="serialized"):
         box.add(threading.Lock())
     with pytest.raises(AttributeError, match="no command or query 'remove'"):
@@ -166,7 +166,7 @@ def test_bad_calls_are_refused_on_this_side(box: rayraft.Handle) -> None:
         box.options(timeout_s=0)
 
 
-def test_functions_and_classes_that_only_the_caller_has_travel_by_value(box: rayraft.Handle) -> None:
+def test_local_functions_and_classes_are_pickled_by_value(box: rayraft.Handle) -> None:
     class Local:
         value = 7
 
@@ -176,7 +176,7 @@ def test_functions_and_classes_that_only_the_caller_has_travel_by_value(box: ray
     assert box.all()[-1].value == 7
 
 
-def test_an_argument_that_no_node_can_open_changes_nothing(box: rayraft.Handle) -> None:
+def test_argument_that_fails_to_unpickle_is_rejected_without_effect(box: rayraft.Handle) -> None:
     class Broken:
         def __reduce__(self) -> Any:
             return int, ("no number",)
@@ -188,7 +188,7 @@ def test_an_argument_that_no_node_can_open_changes_nothing(box: rayraft.Handle) 
     box.cluster.wait_until_equal()
 
 
-def test_a_batch_is_one_record_with_results_in_order(unshared_box: rayraft.Handle) -> None:
+def test_batch_is_one_log_entry_with_results_in_order(unshared_box: rayraft.Handle) -> None:
     box = unshared_box
     entries = {node: found.replica.last_index for node, found in box.cluster.reports().items()}
     start = box.size()
@@ -200,7 +200,7 @@ def test_a_batch_is_one_record_with_results_in_order(unshared_box: rayraft.Handl
     assert box.cluster.reports()[leader].replica.last_index == entries[leader] + 1
 
 
-def test_a_batch_that_raises_inside_sends_nothing(box: rayraft.Handle) -> None:
+def test_exception_inside_a_batch_block_sends_no_commands(box: rayraft.Handle) -> None:
     before = box.size()
     with pytest.raises(ValueError, match="nonsense"), box.batch() as batch:
         batch.add(int("nonsense"))
@@ -209,7 +209,7 @@ def test_a_batch_that_raises_inside_sends_nothing(box: rayraft.Handle) -> None:
         batch.size()
 
 
-def test_an_error_in_a_batch_is_one_commands_own(box: rayraft.Handle) -> None:
+def test_failed_command_in_a_batch_does_not_affect_the_others(box: rayraft.Handle) -> None:
     with box.batch() as batch:
         good, bad, after = batch.add(1), batch.raise_strange(), batch.add(2)
     assert after.result() == good.result() + 1
@@ -255,7 +255,7 @@ def test_blocking_calls_work_inside_a_running_event_loop(box: rayraft.Handle) ->
     assert asyncio.run(cell()) == box.size()
 
 
-def test_a_handle_travels_into_tasks_and_actors(box: rayraft.Handle) -> None:
+def test_handle_can_be_passed_to_ray_tasks(box: rayraft.Handle) -> None:
     @ray.remote(num_cpus=0)
     def from_a_task(handle: rayraft.Handle, item: str) -> int:
         return handle.add(item)  # type: ignore[no-any-return]
@@ -269,7 +269,7 @@ def sessions_of(handle: rayraft.Handle) -> int:
     return max(report.replica.sessions for report in reports if report.replica)
 
 
-def test_a_process_that_runs_many_tasks_is_one_client(box: rayraft.Handle) -> None:
+def test_tasks_in_one_worker_process_share_one_session(box: rayraft.Handle) -> None:
     """It has one session, however often its handles are made and dropped."""
 
     @ray.remote(num_cpus=0.5)
@@ -282,7 +282,7 @@ def test_a_process_that_runs_many_tasks_is_one_client(box: rayraft.Handle) -> No
     assert sessions_of(box) - before <= len({pid for pid, _ in came})
 
 
-def test_a_handle_that_is_dropped_ends_its_session(unshared_box: rayraft.Handle) -> None:
+def test_garbage_collected_handle_closes_its_session(unshared_box: rayraft.Handle) -> None:
     box = unshared_box
     before = sessions_of(box)
     handle = rayraft.connect("unshared")
@@ -317,32 +317,34 @@ def check_to_unpickle_a_handle_asks_nobody(box: rayraft.Handle, monkeypatch: pyt
     assert set(handle.cluster.status()) == set(box.cluster.status())
 
 
-def test_to_unpickle_a_handle_asks_nobody(box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unpickling_a_handle_makes_no_ray_calls(box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     check_to_unpickle_a_handle_asks_nobody(box, monkeypatch)
 
 
-def test_to_connect_where_a_handle_is_unpickled_is_caught(box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_that_connects_on_unpickling_is_caught(
+    box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(rayraft.Handle, "__reduce__", lambda handle: (rayraft.connect, (handle.name,)))
     with pytest.raises(AssertionError, match="Ray was asked"):
         check_to_unpickle_a_handle_asks_nobody(box, monkeypatch)
 
 
-def test_handles_that_were_passed_here_are_closed_one_by_one(box: rayraft.Handle) -> None:
+def test_unpickled_handles_share_a_client_but_close_independently(box: rayraft.Handle) -> None:
     one, other = (pickle.loads(pickle.dumps(box)) for _ in range(2))
     assert one.size() == other.size() == box.size()
     assert one._access.client(1.0)[0] is other._access.client(1.0)[0]
-    patient, add = one.options(timeout_s=60), one.add
-    assert patient.size() == box.size()
+    longer_timeout, add = one.options(timeout_s=60), one.add
+    assert longer_timeout.size() == box.size()
     under_way, batch = one.add.remote("under way"), one.batch()
     batch.add("too late")
     one.close()
-    for call in (one.size, patient.size, lambda: add(1), one.batch, lambda: batch.__exit__(None, None, None)):
+    for call in (one.size, longer_timeout.size, lambda: add(1), one.batch, lambda: batch.__exit__(None, None, None)):
         with pytest.raises(rayraft.ClientClosed):
             call()
     assert under_way.result() == other.size()
 
 
-def test_clients_of_groups_that_are_gone_are_forgotten(start_group: Start) -> None:
+def test_shared_client_of_a_shut_down_group_is_evicted(start_group: Start) -> None:
     for name in ("one", "two"):
         group = start_group(Box, name, nodes=1)
         assert pickle.loads(pickle.dumps(group)).add(1) > 0
@@ -350,7 +352,7 @@ def test_clients_of_groups_that_are_gone_are_forgotten(start_group: Start) -> No
     assert "one" not in {name for name, _ in sharing._shared_clients}
 
 
-def test_a_handle_that_was_passed_on_outlives_its_group(start_group: Start) -> None:
+def test_unpickled_handle_works_again_after_its_group_restarts(start_group: Start) -> None:
     """It reports that the group is gone. When the group was started again, the handle and its cluster work again."""
     group = start_group(Box, "brief", nodes=1)
     passed, used = (pickle.loads(pickle.dumps(group)) for _ in range(2))
@@ -381,7 +383,7 @@ def check_a_forked_child_is_told_at_once(box: rayraft.Handle) -> None:
             os.write(tells, b"told ")
         os._exit(0)
     os.close(tells)
-    timer = threading.Timer(PATIENCE, os.kill, (pid, signal.SIGKILL))
+    timer = threading.Timer(WAIT_TIMEOUT, os.kill, (pid, signal.SIGKILL))
     timer.start()
     os.waitpid(pid, 0)
     timer.cancel()
@@ -390,25 +392,25 @@ def check_a_forked_child_is_told_at_once(box: rayraft.Handle) -> None:
     assert unused.add("in the parent") == used.size()
 
 
-def test_a_forked_child_is_told_at_once(box: rayraft.Handle) -> None:
+def test_calls_in_a_forked_child_raise_instead_of_hanging(box: rayraft.Handle) -> None:
     check_a_forked_child_is_told_at_once(box)
 
 
 @pytest.mark.parametrize("size", [100 << 10, 1 << 20, 8 << 20])
-def test_large_values_go_both_ways(box: rayraft.Handle, size: int) -> None:
+def test_large_values_round_trip(box: rayraft.Handle, size: int) -> None:
     value = bytes(range(256)) * (size // 256)
     box.add(value)
     assert box.all()[-1] == value
 
 
-def test_a_call_above_the_limit_is_refused(start_group: Start) -> None:
+def test_call_larger_than_max_call_bytes_is_rejected(start_group: Start) -> None:
     settings = rayraft.Settings(client=rayraft.ClientConfig(max_call_bytes=1000))
     small = start_group(Box, "small", nodes=1, settings=settings)
     with pytest.raises(rayraft.BadCall, match="limit of 1000"):
         small.add(b"x" * 2000)
 
 
-def test_a_closed_handle_says_so(box: rayraft.Handle) -> None:
+def test_closed_handle_raises_client_closed(box: rayraft.Handle) -> None:
     again = rayraft.connect("box")
     assert again.size() == box.size()
     again.close()

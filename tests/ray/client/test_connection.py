@@ -16,12 +16,13 @@ from ray._private import auto_init_hook
 from ray.util import client as ray_client
 
 import rayraft
+from rayraft.parameters import normalize_arguments
 from rayraft.ray import context, names, session
 from rayraft.ray.client import connection, exit_hooks
 from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
 from rayraft.ray.operate.deadlines import deadline
 
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 
 
 class FakeWorker:
@@ -42,11 +43,11 @@ class FakeWorker:
 
     def close(self) -> None:
         self.connected = False
-        assert self.online.wait(PATIENCE)
+        assert self.online.wait(WAIT_TIMEOUT)
 
     def reference(self, reply: Any) -> Any:
         def future() -> Future[Any]:
-            assert self.online.wait(PATIENCE)
+            assert self.online.wait(WAIT_TIMEOUT)
             done = Future[Any]()
             done.set_exception(reply) if isinstance(reply, Exception) else done.set_result(reply)
             return done
@@ -92,25 +93,27 @@ def test_calls_are_pipelined_during_an_outage_and_complete_in_order(connect: Any
     sent, replies, error = SimpleQueue[Any](), SimpleQueue[Any](), ConnectionError()
     for reply in (b"a", error, b"c"):
         opened.call(lambda reply=reply: sent.put(reply) or worker.reference(reply), replies.put)
-    assert [sent.get(timeout=PATIENCE) for _ in range(3)] == [b"a", error, b"c"]
+    assert [sent.get(timeout=WAIT_TIMEOUT) for _ in range(3)] == [b"a", error, b"c"]
     assert replies.empty()
     worker.online.set()
-    assert [replies.get(timeout=PATIENCE) for _ in range(3)] == [b"a", error, b"c"]
+    assert [replies.get(timeout=WAIT_TIMEOUT) for _ in range(3)] == [b"a", error, b"c"]
 
 
-def test_a_blocked_callback_does_not_stall_rays_thread(connect: Any) -> None:
+def test_reply_callbacks_run_outside_the_ray_client_thread_that_delivers_the_reply(connect: Any) -> None:
     _, opened = connect()
     future, subscribed, threads = Future[bytes](), SimpleQueue[Any](), SimpleQueue[threading.Thread]()
     opened.call(lambda: SimpleNamespace(future=lambda: future), lambda _: threads.put(threading.current_thread()))
     opened.call(lambda: SimpleNamespace(future=lambda: 1 / 0), subscribed.put)
-    assert isinstance(subscribed.get(timeout=PATIENCE), ZeroDivisionError)
+    assert isinstance(subscribed.get(timeout=WAIT_TIMEOUT), ZeroDivisionError)
     future.set_result(b"")
-    assert threads.get(timeout=PATIENCE) is not threading.current_thread()
+    assert threads.get(timeout=WAIT_TIMEOUT) is not threading.current_thread()
 
 
-def test_a_lookup_ends_at_its_deadline_during_an_outage(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_actor_lookup_times_out_at_its_deadline_during_a_ray_client_outage(
+    connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     worker, _ = connect()
-    monkeypatch.setattr(ray.util, "list_named_actors", lambda **_: worker.online.wait(PATIENCE) and [])
+    monkeypatch.setattr(ray.util, "list_named_actors", lambda **_: worker.online.wait(WAIT_TIMEOUT) and [])
     worker.online.clear()
     with deadline(0.01), pytest.raises(rayraft.NoQuorum, match=r"ray://.*did not respond.*rayraft gateway"):
         names.actor_names()
@@ -120,11 +123,11 @@ def test_a_lookup_ends_at_its_deadline_during_an_outage(connect: Any, monkeypatc
     assert names.actor_names() == []
 
 
-def test_slow_work_reports_its_own_outcome_while_the_server_responds(connect: Any) -> None:
+def test_slow_ray_client_call_does_not_time_out_while_the_server_answers_pings(connect: Any) -> None:
     worker, opened = connect()
     pinged = threading.Event()
     worker.ping_server = lambda timeout: pinged.set() or True
-    assert opened.run(lambda: pinged.wait(PATIENCE), 0.0) is True
+    assert opened.run(lambda: pinged.wait(WAIT_TIMEOUT), 0.0) is True
 
 
 def test_closing_does_not_wait_for_the_network(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +139,7 @@ def test_closing_does_not_wait_for_the_network(connect: Any, monkeypatch: pytest
         opened.call(pytest.fail, pytest.fail)
 
 
-def test_bound_work_keeps_its_connection_when_another_replaces_it(connect: Any) -> None:
+def test_function_bound_to_a_ray_client_connection_keeps_it_after_another_one_opens(connect: Any) -> None:
     first, opened = connect()
     look = inherit_connection(lambda: (current_connection(), ray_client.ray.get_context().client_worker))
     _, second = connect()
@@ -146,7 +149,9 @@ def test_bound_work_keeps_its_connection_when_another_replaces_it(connect: Any) 
     assert current_connection() is second
 
 
-def test_a_disconnect_runs_only_the_hooks_of_its_connection(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_one_ray_client_connection_runs_only_its_own_disconnect_hooks(
+    connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(exit_hooks, "_disconnect_hooks", {})
     monkeypatch.setattr(exit_hooks, "_replace_sigterm_handler", lambda: None)
     ran, connections = [], []
@@ -159,7 +164,7 @@ def test_a_disconnect_runs_only_the_hooks_of_its_connection(connect: Any, monkey
     assert ran == connections
 
 
-def test_remote_steps_refuse_a_connection_that_their_thread_lacks(connect: Any) -> None:
+def test_remote_steps_reject_a_non_default_ray_client_connection(connect: Any) -> None:
     connect()
     with pytest.raises(rayraft.BadCall, match="allow_multiple"):
         context.can_launch_steps()
@@ -190,7 +195,9 @@ def _disconnect(worker: FakeWorker) -> None:
     ],
     ids=["connect", "start", "session", "require", "lookup", "unchecked"],
 )
-def test_no_local_cluster_replaces_a_connection(connect: Any, inits: list[Any], end: Any, use: Any) -> None:
+def test_lost_ray_client_connection_raises_instead_of_starting_local_ray(
+    connect: Any, inits: list[Any], end: Any, use: Any
+) -> None:
     end(connect()[0])
     with pytest.raises(rayraft.ClientClosed, match=r"ray://.*local cluster.*ray\.init.*rayraft gateway"):
         use()
@@ -198,19 +205,19 @@ def test_no_local_cluster_replaces_a_connection(connect: Any, inits: list[Any], 
     assert not context.ray_is_up()
 
 
-def test_a_connection_that_closed_before_rayraft_was_used_counts(inits: list[Any]) -> None:
+def test_local_ray_is_not_started_after_an_unused_ray_client_connection_was_closed(inits: list[Any]) -> None:
     with pytest.raises(rayraft.ClientClosed, match="local cluster"):
         session.ensure_ray()
     assert not inits
 
 
-def test_the_application_can_still_auto_init(connect: Any, inits: list[Any]) -> None:
+def test_application_can_still_auto_init_ray_after_a_disconnect(connect: Any, inits: list[Any]) -> None:
     _disconnect(connect()[0])
     auto_init_hook.auto_init_ray()
     assert inits == [None]
 
 
-def test_a_ray_client_address_in_the_environment_is_reconnected_to(
+def test_client_reconnects_to_the_ray_client_url_in_the_ray_address_variable(
     inits: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "ray://127.0.0.1:10001")
@@ -218,9 +225,32 @@ def test_a_ray_client_address_in_the_environment_is_reconnected_to(
     assert inits == ["ray://127.0.0.1:10001"]
 
 
-def test_an_explicit_direct_connection_lifts_the_refusal(inits: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ray_auto_init_is_allowed_again_after_a_direct_connection_replaces_ray_client(
+    inits: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as direct:
         direct.setattr(ray, "is_initialized", lambda: True)
         session.ensure_ray()
     session.ensure_ray()
+    assert inits == [None]
+
+
+@pytest.fixture
+def shut_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """End a direct connection."""
+    monkeypatch.delitem(sys.modules, connection.CLIENT_WORKER_MODULE)
+    monkeypatch.setattr(context, "_was_connected", False)
+    context.record_ray_shutdown(finished=True)
+
+
+@pytest.mark.usefixtures("shut_down")
+def test_thread_that_outlives_ray_shutdown_raises_instead_of_joining_another_cluster(inits: list[Any]) -> None:
+    with ThreadPoolExecutor(1) as pool, pytest.raises(rayraft.ClientClosed, match="Ray was shut down"):
+        pool.submit(names.node_handle.__wrapped__, "kv", 1).result()  # type: ignore[attr-defined]
+    assert not inits
+
+
+@pytest.mark.usefixtures("shut_down")
+def test_user_code_that_rayraft_runs_can_still_auto_init_ray_after_a_shutdown(inits: list[Any]) -> None:
+    normalize_arguments(lambda: auto_init_hook.auto_init_ray())()
     assert inits == [None]

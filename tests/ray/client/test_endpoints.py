@@ -6,8 +6,6 @@ import subprocess
 import sys
 import textwrap
 import threading
-import time
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +18,7 @@ from rayraft.ray import pending
 from rayraft.ray.client import endpoints
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.pending import PendingCall
+from tests.support import until
 
 
 class Node:
@@ -50,7 +49,7 @@ def submit(node: Node, outcomes: list[Any]) -> PendingCall | None:
     return RayEndpoints("bank", {1: node}).submit(1, b"request", outcomes.append)
 
 
-def test_the_main_thread_may_wait_for_its_answer() -> None:
+def test_main_thread_receives_its_reply_without_creating_a_ray_future() -> None:
     node, outcomes = Node(), list[Any]()
     call = submit(node, outcomes)
     assert call is not None
@@ -59,7 +58,7 @@ def test_the_main_thread_may_wait_for_its_answer() -> None:
     assert outcomes == [b"yes"]
 
 
-def test_other_threads_leave_it_to_ray() -> None:
+def test_other_threads_receive_replies_through_ray_futures() -> None:
     """Ray ends the process when it is shut down while other threads wait in it."""
     node, outcomes = Node(), list[Any]()
     with ThreadPoolExecutor(1) as pool:
@@ -69,7 +68,7 @@ def test_other_threads_leave_it_to_ray() -> None:
     assert outcomes == [b"yes"]
 
 
-def test_an_answer_that_is_none_is_named() -> None:
+def test_reply_of_an_unexpected_type_is_reported_as_command_failed() -> None:
     outcomes = list[Any]()
     call = submit(Node({"no": "bytes"}), outcomes)
     assert call is not None
@@ -77,7 +76,7 @@ def test_an_answer_that_is_none_is_named() -> None:
     assert [str(outcome) for outcome in outcomes] == [str(CommandFailed("a node replied with an unexpected dict"))]
 
 
-def test_without_ray_nothing_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submit_fails_with_client_closed_if_ray_is_not_initialized(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     outcomes = list[Any]()
     node = Node()
@@ -99,17 +98,10 @@ class Head:
         return dict(self.nodes)
 
 
-PATIENCE = 20.0
+WAIT_TIMEOUT = 20.0
 
 
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < deadline
-        threading.Event().wait(0.001)
-
-
-def test_a_lookup_connects_to_the_processes_of_known_nodes_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refresh_connects_to_both_known_and_new_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The processes may be new. Connecting only when one leads would delay the calls that wait for it."""
     known, new = Node(), Node()
     found = RayEndpoints("bank", {1: known})
@@ -120,7 +112,7 @@ def test_a_lookup_connects_to_the_processes_of_known_nodes_too(monkeypatch: pyte
     assert (known.greeted, new.greeted) == (2, 1)
 
 
-def test_a_failed_call_leads_to_the_new_actor_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_call_triggers_a_lookup_of_the_replacement_actor(monkeypatch: pytest.MonkeyPatch) -> None:
     """No watch notices it: a client watches only three nodes."""
     monkeypatch.setattr(endpoints, "REFRESH_DELAY_SECONDS", 0.0)
     found, outcomes = RayEndpoints("bank", {1: Node(ConnectionError("the actor is dead"))}), list[Any]()
@@ -135,17 +127,17 @@ def test_a_failed_call_leads_to_the_new_actor_of_its_node(monkeypatch: pytest.Mo
     until(is_served)
 
 
-def test_a_lookup_that_has_time_is_hurried_by_one_that_has_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_immediate_refresh_preempts_a_delayed_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
     found = RayEndpoints("bank", {1: Node()})
     head = Head(monkeypatch, n1=Node(), n2=Node())
-    found.refresh(10 * PATIENCE)
+    found.refresh(10 * WAIT_TIMEOUT)
     assert not head.asked.wait(0.01)
     found.refresh()
-    assert head.asked.wait(PATIENCE)
+    assert head.asked.wait(WAIT_TIMEOUT)
     until(lambda: tuple(found.nodes) == (1, 2))
 
 
-def test_a_group_is_gone_when_neither_a_node_nor_a_supervisor_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_counts_as_shut_down_only_without_nodes_and_supervisor(monkeypatch: pytest.MonkeyPatch) -> None:
     """A supervisor brings its nodes back, and a group that was shut down may be started again."""
     found, node = RayEndpoints("bank", {1: Node()}), Node()
     head, supervisors = Head(monkeypatch), ["a supervisor"]
@@ -171,11 +163,11 @@ def test_a_group_is_gone_when_neither_a_node_nor_a_supervisor_is_there(monkeypat
     assert look() is None
 
 
-def test_a_lookup_that_finds_ray_shut_down_asks_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refresh_after_ray_shutdown_makes_no_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     """Asking would start a new Ray cluster."""
     found = RayEndpoints("bank", {1: Node()})
     head = Head(monkeypatch, n1=Node(), n2=Node())
-    found.refresh(10 * PATIENCE)
+    found.refresh(10 * WAIT_TIMEOUT)
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     found.refresh()
     until(lambda: not found._refreshing.locked())
@@ -214,14 +206,14 @@ SHUTS_RAY_DOWN = """
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_ray_is_shut_down_under_threads_that_make_calls(tmp_path: Any) -> None:
+def test_ray_shutdown_with_calling_threads_exits_cleanly(tmp_path: Any) -> None:
     command = [sys.executable, "-c", textwrap.dedent(SHUTS_RAY_DOWN), str(tmp_path)]
     for _ in range(3):
         done = subprocess.run(command, capture_output=True, text=True, timeout=120)
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_handles_of_another_ray_session_are_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_actor_handles_from_a_previous_ray_session_are_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens after `ray.shutdown()` and `ray.init()`, as when a cell of a notebook is run again."""
 
     def fail(*_: Any) -> None:
@@ -236,5 +228,5 @@ def test_handles_of_another_ray_session_are_looked_up_again(monkeypatch: pytest.
     outcomes: list[Any] = []
     assert found.submit(1, b"request", outcomes.append) is None
     assert [type(error) for error in (*outcomes, *watched)] == [ValueError, ValueError]
-    assert head.asked.wait(PATIENCE)
+    assert head.asked.wait(WAIT_TIMEOUT)
     until(lambda: tuple(found.nodes) == (1, 2))

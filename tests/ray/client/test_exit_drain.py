@@ -70,7 +70,7 @@ def run_scripts(counter: rayraft.Handle, address: str, ends: dict[str, int]) -> 
 
 
 @pytest.mark.cluster
-def test_a_script_ends_when_its_commands_were_answered(counter: rayraft.Handle) -> None:
+def test_script_drains_pending_commands_before_exiting(counter: rayraft.Handle) -> None:
     ends = {"pass": 0, "sys.exit(3)": 3, "raise ValueError": 1, "ray.shutdown()": 0}
     run_scripts(counter, ray.get_runtime_context().gcs_address, ends)
 
@@ -91,7 +91,7 @@ def ray_client(ray_cluster: None) -> Iterator[str]:
 
 @pytest.mark.cluster
 @pytest.mark.long  # Ray Client starts a server process for each connection
-def test_a_script_over_ray_client_loses_nothing_either(counter: rayraft.Handle, ray_client: str) -> None:
+def test_script_on_ray_client_drains_pending_commands_before_exiting(counter: rayraft.Handle, ray_client: str) -> None:
     again = "ray.shutdown(); ray.init(sys.argv[1], log_to_driver=False)"
     run_scripts(counter, ray_client, dict.fromkeys(["pass", "with context: pass", again], 0))
 
@@ -137,7 +137,9 @@ def in_an_actor_that_exits(handle: rayraft.Handle, key: str) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("way", [in_a_task, with_a_connection_of_its_own, in_an_actor, in_an_actor_that_exits])
-def test_who_has_the_result_of_a_task_finds_what_it_sent(counter: rayraft.Handle, way: Callable[..., Any]) -> None:
+def test_commands_sent_by_a_task_are_applied_before_its_result_returns(
+    counter: rayraft.Handle, way: Callable[..., Any]
+) -> None:
     """The task's process may be killed at any time after that, and is killed when the job ends."""
     way(counter, way.__name__)
     assert counter.get(way.__name__) == SENT
@@ -147,34 +149,34 @@ def test_who_has_the_result_of_a_task_finds_what_it_sent(counter: rayraft.Handle
 
 
 @pytest.fixture
-def story(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def events(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return the list to which each wait is added. It takes no time."""
     happened: list[str] = []
     monkeypatch.setattr(exit_hooks, "wait_for_pending_commands", lambda end: happened.append(f"waited at {end}"))
     return happened
 
 
-def test_a_shutdown_of_ray_begins_with_it(story: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ray, "shutdown", lambda **options: story.append(f"shut down {options}"))
+def test_ray_shutdown_drains_pending_commands_first(events: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ray, "shutdown", lambda **options: events.append(f"shut down {options}"))
     for _ in range(2):
         exit_hooks.install_drain_hooks()
     ray.shutdown(wait_for_processes=True)
-    assert story == ["waited at the shutdown of Ray in this process", "shut down {'wait_for_processes': True}"]
+    assert events == ["waited at the shutdown of Ray in this process", "shut down {'wait_for_processes': True}"]
     assert not process._shutting_down
 
 
 @pytest.mark.parametrize(("asyncio", "exits", "waits"), [(0, 0, True), (0, 1, True), (1, 0, False), (1, 1, True)])
-def test_a_task_waits_before_its_end_is_noted(
-    asyncio: bool, exits: bool, waits: bool, story: list[str], monkeypatch: pytest.MonkeyPatch
+def test_ray_task_waits_for_its_pending_commands_before_ray_marks_it_finished(
+    asyncio: bool, exits: bool, waits: bool, events: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The methods of an asyncio actor run at the same time, so none of them may stop the others."""
     core = SimpleNamespace(current_actor_is_asyncio=lambda: asyncio, get_current_actor_should_exit=lambda: exits)
     worker = SimpleNamespace(
-        mode=ray.WORKER_MODE, core_worker=core, record_task_log_end=lambda *_: story.append("noted")
+        mode=ray.WORKER_MODE, core_worker=core, record_task_log_end=lambda *_: events.append("noted")
     )
     monkeypatch.setattr(ray._private.worker, "global_worker", worker)
     monkeypatch.setattr(exit_hooks, "install_cancellation_check", lambda: None)
     for _ in range(2):
         exit_hooks.install_drain_hooks()
     worker.record_task_log_end("task", 0)
-    assert story == ["waited at the end of this task"] * waits + ["noted"]
+    assert events == ["waited at the end of this task"] * waits + ["noted"]

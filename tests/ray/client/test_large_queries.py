@@ -72,7 +72,7 @@ class Spinner:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("nodes", "on_disk"), [(1, False), (3, True)])
-def test_an_endless_query_costs_one_process(
+def test_endless_query_blocks_no_writes_and_its_process_is_killed(
     start_group: Callable[..., rayraft.Handle], nodes: int, on_disk: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     spinner = start_group(Spinner, "spinner", args=(on_disk,), nodes=nodes, timeout_s=120)

@@ -14,7 +14,7 @@ from rayraft.ray.client import lifelines
 from rayraft.ray.client.lifelines import Lifeline
 
 
-def test_a_process_without_links_shows_itself_by_remote_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_without_a_direct_link_sends_keepalives_by_ray_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example over Ray Client: nobody can ask its machine, and it would be taken for dead."""
     clock, asked = [1000.0], list[Poll]()
     monkeypatch.setattr(lifelines, "time", SimpleNamespace(monotonic=lambda: clock[0]))

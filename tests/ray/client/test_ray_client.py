@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,7 +13,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.ray.operate.deadlines import poll
+from tests.ray.client.support import client_server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 SECOND_CLUSTER = """
@@ -24,23 +22,6 @@ ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=Fal
 print(ray.get_runtime_context().gcs_address, flush=True)
 sys.stdin.read()
 """
-
-
-@contextlib.contextmanager
-def client_server(address: str) -> Iterator[str]:
-    """Run a Ray Client server for the cluster at ``address``, and yield its port."""
-    pytest.importorskip("grpc")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    command = [sys.executable, "-m", "ray.util.client.server", "--address", address, "--host", "127.0.0.1"]
-    with subprocess.Popen([*command, "--port", str(port), "--mode", "legacy"], stderr=subprocess.DEVNULL) as server:
-        try:
-            for _ in poll(120):
-                with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-                    break
-            yield str(port)
-        finally:
-            server.kill()
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +42,7 @@ def run_laptop(*arguments: object, **environment: str) -> subprocess.CompletedPr
     return subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, text=True, timeout=200)
 
 
-def test_no_call_blocks_during_an_outage_and_commands_run_once(port: str) -> None:
+def test_calls_time_out_instead_of_hanging_during_a_ray_client_outage(port: str) -> None:
     laptop = run_laptop("outage", port)
     assert laptop.returncode == 0, laptop.stderr
 
@@ -72,7 +53,7 @@ def test_a_lost_connection_is_not_replaced_by_a_local_cluster(port: str, tmp_pat
     assert laptop.returncode == 0, laptop.stderr
 
 
-def test_handles_keep_their_own_connections(port: str) -> None:
+def test_each_handle_keeps_using_the_ray_client_connection_that_created_it(port: str) -> None:
     laptop = run_laptop("multiple", port, port)
     assert laptop.returncode == 0, laptop.stderr
 

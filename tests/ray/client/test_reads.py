@@ -28,7 +28,7 @@ def reads_of(handle: rayraft.Handle) -> dict[int, int]:
     }
 
 
-def test_every_kind_of_read_sees_what_was_acknowledged_before_it(
+def test_consistent_read_modes_see_all_acknowledged_writes(
     ledger: rayraft.Handle,
 ) -> None:
     bank = Recorded(ledger)
@@ -59,7 +59,7 @@ def followers_answer_and_the_leader_is_spared(ledger: rayraft.Handle) -> None:
     assert sum(count for node, count in gained.items() if node != leader) >= 10  # one that has just failed is left out
 
 
-def test_a_read_goes_on_while_a_leader_is_paused(ledger: rayraft.Handle) -> None:
+def test_reads_succeed_while_the_leader_is_paused(ledger: rayraft.Handle) -> None:
     bank = Recorded(ledger)
     bank.deposit("bob", 5)
     leader = ledger.cluster.leader()
@@ -75,7 +75,7 @@ def test_a_read_goes_on_while_a_leader_is_paused(ledger: rayraft.Handle) -> None
 
 
 @pytest.mark.slow
-def test_without_a_majority_only_an_old_enough_state_is_served(ledger: rayraft.Handle) -> None:
+def test_without_a_quorum_only_reads_that_allow_staleness_succeed(ledger: rayraft.Handle) -> None:
     bank = Recorded(ledger)
     bank.deposit("eve", 5)
     leader = ledger.cluster.leader()

@@ -50,7 +50,7 @@ def knows_leader(group: str, node: NodeId) -> bool:
 
 @pytest.mark.parametrize("links", [True, False], ids=["links", "ray-calls"])
 @pytest.mark.parametrize("hosted", [False, True], ids=["plain", "hosted"])
-def test_all_actors_are_replaced_in_turn(
+def test_group_keeps_serving_while_every_actor_is_replaced_in_turn(
     ray_cluster: None, tmp_path: Path, taken_port: int, hosted: bool, links: bool
 ) -> None:
     name = f"moved-{hosted}-{links}"
@@ -69,7 +69,9 @@ def test_all_actors_are_replaced_in_turn(
         rayraft.connect(name).cluster.shutdown()
 
 
-def test_hosted_nodes_without_links_fail_over(ray_cluster: None, tmp_path: Path, taken_port: int) -> None:
+def test_shard_fails_over_before_the_election_timeout_even_without_direct_tcp_links(
+    ray_cluster: None, tmp_path: Path, taken_port: int
+) -> None:
     """The election timeout exceeds the calls' timeout, so the followers must notice the death itself."""
     settings = rayraft.Settings(link_ports=(taken_port, taken_port), election_timeout=60.0)
     kv: Any = rayraft.start(
@@ -86,7 +88,7 @@ def test_hosted_nodes_without_links_fail_over(ray_cluster: None, tmp_path: Path,
 
 
 @pytest.mark.usefixtures("with_links")
-def test_a_lifeline_follows_its_node_without_a_client(start_group: Any) -> None:
+def test_keepalive_connection_reconnects_to_a_replaced_actor(start_group: Any) -> None:
     rayraft.this_process()
     kv = start_group(rayraft.KeyValue, "moved-lifeline", nodes=1)
     line = lifelines.lifelines._lifeline_by_node[("moved-lifeline", 1), None]

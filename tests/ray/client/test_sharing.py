@@ -15,7 +15,7 @@ from rayraft.ray import context as process
 from rayraft.ray.client import sharing
 from tests.client.support import Scripted
 
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 CONFIG = ClientConfig()
 
 
@@ -37,59 +37,59 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Callable[[], An
         sharing.close_shared_clients(name)
 
 
-def test_all_threads_get_the_same_client() -> None:
+def test_threads_using_the_same_group_and_settings_share_one_client() -> None:
     with ThreadPoolExecutor(8) as threads:
-        held = list(threads.map(lambda _: sharing._acquire_client("here", CONFIG, PATIENCE), range(32)))
+        held = list(threads.map(lambda _: sharing._acquire_client("here", CONFIG, WAIT_TIMEOUT), range(32)))
     assert len({id(client) for client, _ in held}) == 1
     # Other settings take another client.
-    assert sharing._acquire_client("here", ClientConfig(window=2), PATIENCE)[0] is not held[0][0], (
+    assert sharing._acquire_client("here", ClientConfig(window=2), WAIT_TIMEOUT)[0] is not held[0][0], (
         "other settings, another client"
     )
 
 
-def test_a_head_that_is_silent_keeps_nobody_from_another_group_and_is_not_waited_for_beyond_the_deadline(
+def test_hung_lookup_times_out_and_does_not_block_other_groups(
     asked: dict[str, Callable[[], Any]],
 ) -> None:
     silent = threading.Event()
-    asked["there"] = lambda: silent.wait(PATIENCE) and {}
+    asked["there"] = lambda: silent.wait(WAIT_TIMEOUT) and {}
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(sharing._acquire_client, "there", CONFIG, 0.05)
         second = threads.submit(sharing._acquire_client, "there", CONFIG, 0.01)
-        assert sharing._acquire_client("here", CONFIG, PATIENCE)
+        assert sharing._acquire_client("here", CONFIG, WAIT_TIMEOUT)
         for waiting in (first, second):
             with pytest.raises(NoQuorum, match=r"Ray head did not locate the nodes of .* within"):
-                waiting.result(PATIENCE)
+                waiting.result(WAIT_TIMEOUT)
         silent.set()
-    assert sharing._acquire_client("there", CONFIG, PATIENCE)
+    assert sharing._acquire_client("there", CONFIG, WAIT_TIMEOUT)
 
 
-def test_a_group_that_is_not_there_is_looked_for_again(asked: dict[str, Callable[[], Any]]) -> None:
+def test_failed_group_lookup_is_not_cached(asked: dict[str, Callable[[], Any]]) -> None:
     def nowhere() -> Any:
         raise NoSuchGroup("no group")
 
     asked["there"] = nowhere
     with pytest.raises(NoSuchGroup):
-        sharing._acquire_client("there", CONFIG, PATIENCE)
+        sharing._acquire_client("there", CONFIG, WAIT_TIMEOUT)
     asked["there"] = dict
-    assert sharing._acquire_client("there", CONFIG, PATIENCE)
+    assert sharing._acquire_client("there", CONFIG, WAIT_TIMEOUT)
 
 
-def test_a_closed_client_is_replaced_and_those_of_other_groups_are_forgotten(
+def test_closed_client_in_the_shared_client_cache_is_replaced_with_a_new_one(
     asked: dict[str, Callable[[], Any]],
 ) -> None:
     asked["there"] = dict
-    old, _ = sharing._acquire_client("here", CONFIG, PATIENCE)
-    sharing._acquire_client("there", CONFIG, PATIENCE)
+    old, _ = sharing._acquire_client("here", CONFIG, WAIT_TIMEOUT)
+    sharing._acquire_client("there", CONFIG, WAIT_TIMEOUT)
     sharing.close_shared_clients("there")
     old.close()
-    new, _ = sharing._acquire_client("here", CONFIG, PATIENCE)
+    new, _ = sharing._acquire_client("here", CONFIG, WAIT_TIMEOUT)
     assert new is not old
     assert not new.closed
     assert list(sharing._shared_clients) == [("here", ("", CONFIG))]
 
 
 @pytest.mark.parametrize(("forked", "initialized", "says"), [(True, True, "forked"), (False, False, "ray.init")])
-def test_without_ray_nothing_is_asked(
+def test_require_ray_raises_after_a_fork_or_without_ray_init(
     monkeypatch: pytest.MonkeyPatch, forked: bool, initialized: bool, says: str
 ) -> None:
     """Asking would wait for ever in a forked child, and start another Ray cluster where there is none."""

@@ -13,7 +13,9 @@ from rayraft import KeyValue, Settings, Trace
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("links", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_the_steps_of_a_put(start_group: Callable[..., Any], links: bool, request: pytest.FixtureRequest) -> None:
+def test_put_trace_includes_server_side_timings_only_over_direct_tcp_links(
+    start_group: Callable[..., Any], links: bool, request: pytest.FixtureRequest
+) -> None:
     links = links and not request.config.getoption("--no-links")
     handle = start_group(KeyValue, f"traced-{links}", settings=Settings(links=links))
     traces: SimpleQueue[Trace] = SimpleQueue()

@@ -180,7 +180,7 @@ def begun(group: ScriptedGroup, *nodes: NodeId) -> None:
     group.actors |= {node: Actor(group, node, replaces=3) for node in nodes}
 
 
-def test_of_two_that_replace_a_node_one_succeeds_and_the_other_leaves_nothing(group: ScriptedGroup) -> None:
+def test_loser_of_concurrent_node_replacements_removes_its_learner(group: ScriptedGroup) -> None:
     """The new node of the other operator must not stay as a learner for ever."""
     begun(group, 4, 5)
     group.meanwhile = [lambda: group.become(voters=(1, 2, 5), learners=(4,))]
@@ -190,7 +190,7 @@ def test_of_two_that_replace_a_node_one_succeeds_and_the_other_leaves_nothing(gr
     assert group.ended == [4]
 
 
-def test_a_replacement_that_somebody_else_has_finished_is_a_success(group: ScriptedGroup) -> None:
+def test_replace_succeeds_if_another_client_finished_the_replacement(group: ScriptedGroup) -> None:
     begun(group, 4)
     group.meanwhile = [lambda: group.become(voters=(1, 2, 4), learners=())]
     assert members.replace(group, NewNode(replaces=3, operator_requested=True)) == 4
@@ -201,7 +201,7 @@ def test_a_replacement_that_somebody_else_has_finished_is_a_success(group: Scrip
 # --- two that add nodes -----------------------------------------------------------------------------------------------
 
 
-def test_who_loses_the_race_for_an_id_takes_the_next(group: ScriptedGroup, joins: list[NodeId]) -> None:
+def test_add_member_retries_with_a_new_id_after_an_id_conflict(group: ScriptedGroup, joins: list[NodeId]) -> None:
     """The operator cannot choose the id, so an error about it would not help."""
     group.meanwhile = [lambda: group.become(voters=(1, 2, 3, 5), highest_id=5)]
     assert members.add_member(group, NewNode()) == 6
@@ -210,16 +210,14 @@ def test_who_loses_the_race_for_an_id_takes_the_next(group: ScriptedGroup, joins
     assert group.now.voters == (1, 2, 3, 5, 6)
 
 
-def test_with_a_directory_that_was_named_the_loser_is_told_what_to_do(
-    group: ScriptedGroup, joins: list[NodeId]
-) -> None:
+def test_id_conflict_with_an_explicit_directory_raises_with_advice(group: ScriptedGroup, joins: list[NodeId]) -> None:
     group.meanwhile = [lambda: group.become(voters=(1, 2, 3, 5), highest_id=5)]
     with pytest.raises(MembershipRefused, match=r"node 4 was not added because another client.*different directory"):
         members.add_member(group, NewNode(directory="/disk"))
     assert group.ended == joins == [4]
 
 
-def test_what_is_refused_for_another_reason_is_not_tried_again(group: ScriptedGroup, joins: list[NodeId]) -> None:
+def test_add_member_does_not_retry_other_rejections(group: ScriptedGroup, joins: list[NodeId]) -> None:
     group.refusals = ["no quorum of the new voters answers"]
     with pytest.raises(MembershipRefused, match="no quorum of the new voters"):
         members.add_member(group, NewNode())
@@ -230,11 +228,11 @@ def scale(group: ScriptedGroup, nodes: int) -> Configuration:
     return rolling.scale(cast("Any", group), nodes, rolling.ignore_progress)
 
 
-def test_a_group_grows_by_new_nodes(group: ScriptedGroup, joins: list[NodeId]) -> None:
+def test_scale_up_adds_new_voters(group: ScriptedGroup, joins: list[NodeId]) -> None:
     assert scale(group, 5).voters == (1, 2, 3, 4, 5)
 
 
-def test_a_scale_that_fails_takes_its_learners_back_and_no_others(group: ScriptedGroup, joins: list[NodeId]) -> None:
+def test_failed_scale_up_removes_only_its_own_learners(group: ScriptedGroup, joins: list[NodeId]) -> None:
     group.become(learners=(4,), highest_id=4)
     group.actors[4] = Actor(group, 4)
     group.refusals = ["", "", "no quorum of the new voters answers"]
@@ -244,7 +242,7 @@ def test_a_scale_that_fails_takes_its_learners_back_and_no_others(group: Scripte
     assert sorted(group.ended) == [5, 6, 7]
 
 
-def test_learners_are_not_taken_back_from_a_group_that_is_gone(
+def test_learner_cleanup_times_out_quickly_without_a_leader(
     group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An operator who scales a group that is shut down meanwhile must not wait long for its leader again."""
@@ -258,7 +256,7 @@ def test_learners_are_not_taken_back_from_a_group_that_is_gone(
         members.remove_learners(group, [4])
 
 
-def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joins: list[NodeId]) -> None:
+def test_scale_does_not_overwrite_a_concurrent_membership_change(group: ScriptedGroup, joins: list[NodeId]) -> None:
     """It must neither remove the voters that another operator added, nor bring back those that were removed."""
     group.meanwhile = [list, lambda: group.become(voters=(1, 2, 3, 8, 9), highest_id=9)]
     with pytest.raises(MembershipRefused, match="another client changed the voters to 1, 2, 3, 8, 9"):
@@ -269,14 +267,14 @@ def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joi
 # --- what can not be --------------------------------------------------------------------------------------------------
 
 
-def test_a_voter_can_not_be_a_learner_too(group: ScriptedGroup) -> None:
+def test_set_members_rejects_a_node_as_both_voter_and_learner(group: ScriptedGroup) -> None:
     """Otherwise node 3 would silently be demoted."""
     with pytest.raises(MembershipRefused, match=r"\[3\] cannot be both voters and learners"):
         members.set_members(group, [1, 2, 3], [3])
     assert group.now == THREE
 
 
-def test_a_machine_that_nobody_knows_is_named_with_those_there_are(
+def test_unknown_machine_error_lists_the_available_machines(
     group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machines = [Machine(Place("", f"10.0.0.{i}"), f"10.0.0.{i}", f"host-{i}", {}, ()) for i in (1, 2)]
@@ -291,9 +289,7 @@ def pattern() -> NodeSpec:
     return NodeSpec("scripted", 1, "data/node-1", b"", ReplicaConfig(raft=RaftConfig(node_id=1)))
 
 
-def test_a_node_that_does_not_come_up_in_time_is_refused_in_our_words(
-    group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_start_timeout_raises_membership_refused(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     class Late(Actor):
         def on_join(self, cluster_id: str) -> NodeReport:
             raise TimeoutError("no answer within 1.0 s")
@@ -313,7 +309,7 @@ def test_a_node_that_does_not_come_up_in_time_is_refused_in_our_words(
     assert group.ended == [4]
 
 
-def test_a_directory_that_can_not_be_read_is_not_called_used(tmp_path: Path) -> None:
+def test_join_reports_the_os_error_for_an_unreadable_directory(tmp_path: Path) -> None:
     """The operator must see the error, and not be sent to look for another node."""
     (tmp_path / "file").touch()
     with disks.node_on(disks.Order(directory=str(tmp_path / "file" / "node-4"))) as node:
@@ -322,7 +318,7 @@ def test_a_directory_that_can_not_be_read_is_not_called_used(tmp_path: Path) -> 
     assert "Not a directory" in str(report.error)
 
 
-def test_a_node_that_is_stopped_while_it_waits_for_its_disk_stays_so(
+def test_node_stopped_while_waiting_to_reopen_a_failed_disk_stays_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with disks.node_on(disks.Order(directory=str(tmp_path / "node-4"))) as node:
@@ -334,7 +330,7 @@ def test_a_node_that_is_stopped_while_it_waits_for_its_disk_stays_so(
         assert node.report().state is NodeState.STOPPED
 
 
-def test_a_backup_to_a_directory_is_refused_before_anybody_is_asked(tmp_path: Path) -> None:
+def test_backup_rejects_an_invalid_path_before_contacting_nodes(tmp_path: Path) -> None:
     for path in (tmp_path, ""):
         with pytest.raises(BadConfiguration, match="is a directory: pass the path"):
             take_backup(cast("Any", None), path, timeout_s=9.0)
@@ -345,7 +341,7 @@ def test_a_backup_to_a_directory_is_refused_before_anybody_is_asked(tmp_path: Pa
 # --- a leader that hangs ----------------------------------------------------------------------------------------------
 
 
-def test_an_order_at_a_leader_that_hangs_goes_to_the_next_leader(
+def test_admin_request_to_a_hung_leader_is_resent_to_the_new_leader(
     group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It must not wait for the old leader until the caller's time is over."""
@@ -363,7 +359,7 @@ def test_an_order_at_a_leader_that_hangs_goes_to_the_next_leader(
     assert max(waits) <= members.LEADER_RECHECK_SECONDS
 
 
-def test_an_order_that_takes_long_is_not_given_twice_to_one_leader(
+def test_slow_admin_request_is_not_resent_to_the_same_leader(
     group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second order would be refused because of what the first one has done."""
@@ -375,13 +371,13 @@ def test_an_order_that_takes_long_is_not_given_twice_to_one_leader(
     assert len(given) == 1
 
 
-def test_an_order_that_is_not_done_in_time_says_why(group: ScriptedGroup) -> None:
+def test_admin_request_timeout_names_the_leader_and_the_cause(group: ScriptedGroup) -> None:
     group.hanging = {1}
     with pytest.raises(MembershipRefused, match="not complete in time; the leader, node 1, replied: no answer"):
         Cluster.prefer_leader(group, 3, timeout_s=-1.0)
 
 
-def test_a_backup_does_not_wait_an_hour_for_a_leader(tmp_path: Path) -> None:
+def test_backup_without_a_leader_fails_before_the_full_timeout(tmp_path: Path) -> None:
     """Without a majority it must fail soon, not after the time that the backup itself may take."""
 
     def leader(timeout_s: float) -> NodeId:
@@ -395,7 +391,7 @@ def test_a_backup_does_not_wait_an_hour_for_a_leader(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("error", [None, NoQuorum])
-def test_who_is_preferred_and_a_member_still_is_preferred_again(
+def test_rolling_restart_restores_preferred_leaders_except_those_removed_meanwhile(
     group: ScriptedGroup, error: type[Exception] | None
 ) -> None:
     """This must not fail because another preferred node was removed meanwhile."""
@@ -423,19 +419,21 @@ def restart(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch, found: Mappin
     rolling._restart(cast("Any", group), 3, None)
 
 
-def test_a_node_that_is_removed_while_it_restarts_is_not_waited_for(
+def test_restart_does_not_wait_for_a_node_removed_meanwhile(
     group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group.become(voters=(1, 2))
     restart(group, monkeypatch, {1: group.actors[1]})
 
 
-def test_a_node_whose_actor_is_gone_is_not_waited_for(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_raises_if_the_actor_was_terminated(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(NoQuorum, match="the actor of node 3 of 'scripted' was terminated during its restart"):
         restart(group, monkeypatch, {1: group.actors[1]})
 
 
-def test_a_node_that_was_brought_up_again_is_waited_for(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_restart_uses_the_new_actor_handle_if_the_actor_was_recreated(
+    group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     again = Actor(group, 3)
     restart(group, monkeypatch, {3: again})
     assert group.actors[3] is again

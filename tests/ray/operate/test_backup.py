@@ -18,7 +18,7 @@ from rayraft.cli import app
 from rayraft.lab.history import Kind, Recording
 from rayraft.storage.backup import BackupWriter, verify_backup
 from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node, wait_until
-from tests.storage.helpers import cut, flip
+from tests.storage.support import cut, flip
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -33,7 +33,7 @@ def restored(start_group: Start, path: Path, name: str, tmp_path: Path, **option
     return rayraft.restore(path, name=name, **options)  # type: ignore[arg-type]
 
 
-def test_a_backup_becomes_a_new_group(start_group: Start, tmp_path: Path) -> None:
+def test_backup_restores_into_a_new_group_with_its_own_cluster_id(start_group: Start, tmp_path: Path) -> None:
     old = start_group(Ledger, "old", nodes=1)
     for amount in range(20):
         old.deposit("ann", amount)
@@ -60,7 +60,7 @@ def test_a_backup_becomes_a_new_group(start_group: Start, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_a_backup_under_load_has_all_that_was_acknowledged_before_it(start_group: Start, tmp_path: Path) -> None:
+def test_backup_under_load_contains_all_previously_acknowledged_writes(start_group: Start, tmp_path: Path) -> None:
     old = start_group(Ledger, "busy", timeout_s=60)
     path = tmp_path / "ledger.backup"
     with Marker(old, "m") as marker:
@@ -96,7 +96,9 @@ def test_a_backup_under_load_has_all_that_was_acknowledged_before_it(start_group
 
 
 @pytest.mark.slow
-def test_a_large_state_is_streamed(start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_backup_is_streamed_in_chunks_and_restores(
+    start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     old = start_group(rayraft.KeyValue, "large", timeout_s=60)
     reference = {f"key-{number}": bytes([number]) * 1_000_000 for number in range(24)}
     for key, value in reference.items():
@@ -114,7 +116,7 @@ def test_a_large_state_is_streamed(start_group: Start, tmp_path: Path, monkeypat
 
 
 @pytest.mark.slow
-def test_a_restored_group_with_a_witness(start_group: Start, tmp_path: Path) -> None:
+def test_group_restored_with_a_witness_survives_a_node_crash(start_group: Start, tmp_path: Path) -> None:
     old = start_group(Ledger, "plain", nodes=1)
     old.deposit("ann", 7)
     path = tmp_path / "backup"
@@ -127,7 +129,7 @@ def test_a_restored_group_with_a_witness(start_group: Start, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_a_restore_that_was_interrupted_is_not_taken_for_an_empty_group(
+def test_start_rejects_the_directory_of_an_interrupted_restore(
     start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = start_group(Ledger, "source", nodes=1)
@@ -147,7 +149,7 @@ def test_a_restore_that_was_interrupted_is_not_taken_for_an_empty_group(
 
 
 @pytest.mark.slow
-def test_the_command_line(start_group: Start, tmp_path: Path) -> None:
+def test_cli_backs_up_restores_and_rejects_a_truncated_backup(start_group: Start, tmp_path: Path) -> None:
     old = start_group(Ledger, "shell", nodes=1)
     old.deposit("ann", 7)
     file = tmp_path / "shell.backup"

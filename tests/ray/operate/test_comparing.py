@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from rayraft.ray.operate import group
 from rayraft.ray.spec import NodeState
-from tests.test_cli import replica, report
+from rayraft.replica.divergence import Divergence
+from tests.cli.support import replica, report
 
 
 class ScriptedGroup(group.GroupActors):
@@ -47,22 +49,38 @@ def test_no_digest_is_computed_while_followers_catch_up(monkeypatch: pytest.Monk
     assert nodes.asked == [[1, 2, 3]]
 
 
-def test_only_a_node_that_has_moved_computes_another_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digest_is_recomputed_only_on_a_node_that_advanced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group, "CATCH_UP_STALL_SECONDS", 0.0)
     nodes = ScriptedGroup(monkeypatch, (9, 9, 8), (9, 9, 8), (9, 9, 9))
     assert nodes.wait_until_equal() == EQUAL
     assert nodes.asked == [[1, 2, 3], [], [3]]
 
 
-def test_only_the_node_that_failed_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digest_request_is_retried_only_on_the_node_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = ScriptedGroup(monkeypatch, (9, 9, 9))
     nodes.wrong_answers.append(TimeoutError())
     assert nodes.wait_until_equal() == EQUAL
     assert nodes.asked == [[1, 2, 3], [3]]
 
 
-def test_a_replica_that_is_rebuilt_at_the_same_index_is_compared_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_digests_are_requested_again_after_a_mismatch_at_the_same_log_index(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     nodes = ScriptedGroup(monkeypatch, (9, 9, 9))
     nodes.wrong_answers.append((9, b"\x02"))
     assert nodes.wait_until_equal() == EQUAL
     assert nodes.asked == [[1, 2, 3], [1, 2, 3]]
+
+
+@pytest.mark.parametrize(("reported_index", "requests"), [(None, 3), (5, 3), (10, 1)], ids=["lost", "older", "done"])
+def test_state_comparison_is_requested_again_until_the_nodes_report_the_divergence(
+    monkeypatch: pytest.MonkeyPatch, reported_index: int | None, requests: int
+) -> None:
+    nodes = ScriptedGroup(monkeypatch, (9, 9, 9))
+    nodes.wrong_answers += [(9, b"\x02")] * 3
+    reported = [] if reported_index is None else [Divergence(reported_index, (3,), True)]
+    monkeypatch.setattr(group, "INITIAL_TRIGGER_BACKOFF", 0.0)
+    monkeypatch.setattr(nodes, "_divergences", lambda: reported)
+    monkeypatch.setattr(nodes, "_trigger_state_comparison", trigger := Mock())
+    assert nodes.wait_until_equal() == EQUAL
+    assert trigger.call_count == requests

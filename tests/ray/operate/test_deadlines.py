@@ -35,7 +35,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return now
 
 
-def test_nothing_waits_longer_than_the_whole(clock: list[float]) -> None:
+def test_nested_waits_are_capped_by_the_outer_deadline(clock: list[float]) -> None:
     @deadline_from_timeout_argument
     def ask(question: str, timeout_s: float = 10.0) -> tuple[str, float, bool]:
         clock[0] += 4
@@ -48,7 +48,7 @@ def test_nothing_waits_longer_than_the_whole(clock: list[float]) -> None:
     assert seconds_left(30.0) == 30.0
 
 
-def test_what_undoes_something_has_its_own_time(clock: list[float]) -> None:
+def test_independent_deadline_ignores_the_outer_deadline(clock: list[float]) -> None:
     @independent_deadline()
     def clear_up() -> float:
         return seconds_left(30.0)
@@ -58,12 +58,14 @@ def test_what_undoes_something_has_its_own_time(clock: list[float]) -> None:
         assert seconds_left(30.0) == 1.0
 
 
-def test_the_deadline_holds_for_what_is_done_side_by_side(clock: list[float]) -> None:
+def test_deadline_propagates_to_concurrent_calls(clock: list[float]) -> None:
     with deadline(3):
         assert map_concurrently(seconds_left, [2.0, 30.0]) == [2.0, 3.0]
 
 
-def test_a_host_has_its_time_to_end_one_node_when_the_operator_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopping_a_node_past_the_deadline_does_not_kill_the_actor_hosting_other_shards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise it is taken to hang, and is ended with the nodes of all other groups."""
 
     def answer_after_a_second(calls: list[Any], num_returns: int, timeout: float) -> tuple[list[Any], list[Any]]:
@@ -78,14 +80,16 @@ def test_a_host_has_its_time_to_end_one_node_when_the_operator_has_none(monkeypa
     assert killed == []
 
 
-def test_a_loop_ends_with_the_limit(clock: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_poll_loop_stops_at_the_deadline(clock: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "sleep", lambda pause: clock.__setitem__(0, clock[0] + pause))
     with deadline(3):
         assert len([*poll(LONG, pause=1)]) == 5  # once more after the limit
 
 
-def test_every_call_with_a_limit_keeps_it() -> None:
+def test_cluster_methods_with_a_timeout_use_the_deadline_decorator() -> None:
     methods = inspect.getmembers(Cluster, inspect.isfunction)
     timed = {name for name, method in methods if "timeout_s" in inspect.signature(method).parameters and name[0] != "_"}
-    careless = {name for name in timed if not hasattr(getattr(Cluster, name), "__wrapped__")}
+    inner = {name: getattr(getattr(Cluster, name), "__wrapped__", None) for name in timed}  # see `normalize_arguments`
+    careless = {name for name in timed - {"leader_report"} if not hasattr(inner[name], "__wrapped__")}
+    assert inner["leader_report"] is not None  # it is internal, so the deadline is its only decorator
     assert careless == BY_THEMSELVES

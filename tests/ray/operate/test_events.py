@@ -19,7 +19,7 @@ from tests.ray.support import wait_until
 from tests.replica.support import Group
 
 
-def test_what_all_have_noted_comes_once() -> None:
+def test_group_event_recorded_by_several_nodes_is_merged_into_one() -> None:
     leads, fewer = "node 1 became the leader in term 1", "membership changed from 1, 2, 3 to 1, 2"
     found = merge_events(
         {
@@ -51,7 +51,7 @@ def test_events_recorded_by_two_versions_are_merged(old: str, new: str) -> None:
     assert (event.what, event.nodes) == (new, [1, 2])
 
 
-def test_what_has_changed_is_said_in_words() -> None:
+def test_status_changes_are_described_as_readable_events() -> None:
     old = Group().elect().status()
     assert describe_changes(old, 0, old, 0) == []
     new = replace(old, configuration=Configuration(voters=(1, 2, 4)), snapshot=7, snapshot_error="no room")
@@ -66,7 +66,7 @@ def test_what_has_changed_is_said_in_words() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.usefixtures("with_links")
-def test_the_end_of_a_leader_is_told(start_group: Callable[..., rayraft.Handle]) -> None:
+def test_events_command_shows_leader_loss_and_the_new_election(start_group: Callable[..., rayraft.Handle]) -> None:
     kv = start_group(rayraft.KeyValue, "eventful")
     kv.put("a", 1)
     leader = kv.cluster.leader()

@@ -70,7 +70,7 @@ def members(handle: rayraft.Handle) -> set[int]:
     return set(handle.cluster.configuration().members())
 
 
-def test_scaling_up_is_interrupted_by_a_kill(start_group: Start) -> None:
+def test_scale_up_can_be_rerun_after_its_caller_is_killed(start_group: Start) -> None:
     handle = start_group(Ledger, "cut-up", supervise=True, timeout_s=60)
     with Marker(handle, "m") as marker:
         marker.wait_for_more(20)
@@ -82,7 +82,7 @@ def test_scaling_up_is_interrupted_by_a_kill(start_group: Start) -> None:
     assert_equal_states(rayraft.connect("cut-up"))
 
 
-def test_scaling_down_is_interrupted_by_a_kill(start_group: Start) -> None:
+def test_supervisor_finishes_a_scale_down_whose_caller_was_killed(start_group: Start) -> None:
     handle = start_group(Ledger, "cut-down", nodes=5, supervise=True, timeout_s=60)
     with Marker(handle, "m") as marker:
         marker.wait_for_more(20)
@@ -93,7 +93,7 @@ def test_scaling_down_is_interrupted_by_a_kill(start_group: Start) -> None:
     assert_equal_states(rayraft.connect("cut-down"))
 
 
-def test_a_replacement_that_was_interrupted_is_taken_up_by_the_next_operator(start_group: Start) -> None:
+def test_replace_node_resumes_an_interrupted_replacement(start_group: Start) -> None:
     handle = start_group(Ledger, "taken", timeout_s=60)
     with deadline(60):
         new = begin_replacement(handle.cluster, NewNode(replaces=3, operator_requested=True))

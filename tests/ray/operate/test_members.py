@@ -73,7 +73,7 @@ def test_the_leader_can_be_removed(ledger: rayraft.Handle, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_every_first_node_is_replaced_and_an_old_handle_finds_the_new_ones(ledger: rayraft.Handle) -> None:
+def test_old_handle_keeps_working_after_all_nodes_are_replaced(ledger: rayraft.Handle) -> None:
     cluster = ledger.cluster
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(20)
@@ -85,7 +85,7 @@ def test_every_first_node_is_replaced_and_an_old_handle_finds_the_new_ones(ledge
     marker.assert_exactly_once()
 
 
-def test_leadership_goes_where_it_is_sent_and_to_the_preferred_node(shared: rayraft.Handle) -> None:
+def test_leadership_moves_on_transfer_and_to_the_preferred_node(shared: rayraft.Handle) -> None:
     cluster = shared.cluster
     with Marker(shared, "m") as marker:
         for target in (1, 2, 3):
@@ -98,7 +98,7 @@ def test_leadership_goes_where_it_is_sent_and_to_the_preferred_node(shared: rayr
 
 
 @pytest.mark.slow
-def test_a_group_that_was_changed_resumes_with_its_members(start_group: Start, ledger: rayraft.Handle) -> None:
+def test_membership_changes_survive_a_cold_start(start_group: Start, ledger: rayraft.Handle) -> None:
     bank = Recorded(ledger)
     bank.deposit("ann", 1)
     ledger.cluster.remove_node(2)
@@ -113,7 +113,7 @@ def test_a_group_that_was_changed_resumes_with_its_members(start_group: Start, l
     again.close()
 
 
-def test_two_full_copies_and_a_witness(start_group: Start) -> None:
+def test_group_with_a_witness_fails_over_and_the_witness_never_leads(start_group: Start) -> None:
     handle = start_group(Ledger, "frugal", witnesses=1, timeout_s=60)
     cluster = handle.cluster
     with Marker(handle, "m") as marker:
@@ -130,7 +130,7 @@ def test_two_full_copies_and_a_witness(start_group: Start) -> None:
     handle.close()
 
 
-def test_what_can_not_be_done_is_refused_and_leaves_nothing_behind(ledger: rayraft.Handle, tmp_path: Path) -> None:
+def test_invalid_membership_changes_are_rejected_without_side_effects(ledger: rayraft.Handle, tmp_path: Path) -> None:
     cluster, bank = ledger.cluster, Recorded(ledger)
     bank.deposit("ann", 1)
     with pytest.raises(rayraft.MembershipRefused, match="not a member"):
@@ -151,7 +151,7 @@ def test_what_can_not_be_done_is_refused_and_leaves_nothing_behind(ledger: rayra
     bank.assert_linearizable(at_least=3)
 
 
-def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id(
+def test_interrupted_add_node_marks_the_new_disk_as_removed_and_its_node_id_is_not_reused(
     shared: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, change = shared.cluster, members._change_membership
@@ -172,7 +172,7 @@ def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id
 
 @pytest.mark.long
 @pytest.mark.parametrize("supervise", [True, False])
-def test_a_node_that_can_be_neither_added_nor_removed_is_no_dead_member(
+def test_learner_left_by_a_failed_add_node_is_removed_only_if_the_group_has_a_supervisor(
     start_group: Start, monkeypatch: pytest.MonkeyPatch, supervise: bool
 ) -> None:
     cluster, change = (
@@ -196,7 +196,9 @@ def test_a_node_that_can_be_neither_added_nor_removed_is_no_dead_member(
 
 
 @pytest.mark.long
-def test_what_interrupted_joinings_left_does_not_vote_after_a_cold_start(start_group: Start, tmp_path: Path) -> None:
+def test_partially_joined_nodes_do_not_become_members_after_a_full_group_restart(
+    start_group: Start, tmp_path: Path
+) -> None:
     start_group(Ledger, "left").cluster.shutdown()
     root = tmp_path / "left"
     founder = read_identity(root / "node-1")
@@ -215,7 +217,7 @@ def test_what_interrupted_joinings_left_does_not_vote_after_a_cold_start(start_g
 
 
 @pytest.mark.slow
-def test_nodes_with_a_directory_elsewhere_are_found_by_a_cold_start(start_group: Start, tmp_path: Path) -> None:
+def test_cold_start_finds_node_directories_outside_data_dir(start_group: Start, tmp_path: Path) -> None:
     handle = start_group(Ledger, "far", timeout_s=60)
     handle.deposit("ann", 7)
     for node, new in ((2, 4), (3, 5)):
@@ -247,7 +249,7 @@ def is_marked(directory: Path) -> bool:
 
 
 @pytest.mark.slow
-def test_a_group_goes_on_from_one_disk_after_the_loss_of_the_others(start_group: Start, tmp_path: Path) -> None:
+def test_recover_restarts_a_group_from_one_surviving_disk(start_group: Start, tmp_path: Path) -> None:
     handle = start_group(Ledger, "last", timeout_s=60)
     bank = Recorded(handle)
     bank.deposit("ann", 7)

@@ -25,7 +25,7 @@ class Restarting:
         self.held.set_exception(ActorUnavailableError("the actor is restarting", None))
 
 
-def test_who_does_not_answer_is_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_all_probes_an_unresponsive_node_and_detects_its_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     def wait_for(futures: list[Any], num_returns: int, timeout: float) -> tuple[list[Any], list[Any]]:
         done, silent = wait(futures, timeout)
         return list(done), list(silent)

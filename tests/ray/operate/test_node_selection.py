@@ -36,11 +36,11 @@ def stays(nodes: int, leader: int, hosts: str, **sick: NodeState | Exception) ->
     return rolling._voters_to_keep(FIVE, reports, nodes, leader)
 
 
-def test_a_group_that_grows_keeps_all() -> None:
+def test_scale_up_keeps_all_existing_voters() -> None:
     assert stays(7, 1, "abcde") == [1, 2, 3, 4, 5]
 
 
-def test_the_sick_go_first_and_then_the_newest() -> None:
+def test_scale_down_removes_unhealthy_nodes_first_then_the_newest() -> None:
     assert stays(3, 5, "abcde", n1=TimeoutError(), n2=NodeState.FAILED) == [3, 4, 5]
     assert stays(3, 5, "abcde", n1=NodeState.DIVERGED) == [2, 3, 5]
 
@@ -50,15 +50,15 @@ def check_the_leader_stays() -> None:
     assert stays(3, 2, "abbbb") == [1, 2, 3]
 
 
-def test_the_leader_stays() -> None:
+def test_scale_down_keeps_the_leader() -> None:
     check_the_leader_stays()
 
 
-def test_full_machines_are_emptied_one_by_one() -> None:
+def test_scale_down_removes_nodes_that_share_a_machine_first() -> None:
     assert stays(3, 1, "aabbc") == [1, 3, 5]
 
 
-def test_a_choice_without_the_leader_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_that_removes_the_leader_on_scale_down_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     right = rolling._voters_to_keep
     monkeypatch.setattr(rolling, "_voters_to_keep", lambda c, r, nodes, leader: right(c, r, nodes, 1))
     with pytest.raises(AssertionError):
@@ -68,7 +68,7 @@ def test_a_choice_without_the_leader_is_noticed(monkeypatch: pytest.MonkeyPatch)
 # --- who is restarted next --------------------------------------------------------------------------------------------
 
 
-def test_the_sick_are_restarted_first_and_the_leader_last() -> None:
+def test_rolling_restart_takes_unhealthy_nodes_first_and_the_leader_last() -> None:
     reports = {node: report(node, "a") for node in (1, 2, 4)}
     assert rolling._next_to_restart([1, 2, 3, 4], 1, reports) == 3
     assert rolling._next_to_restart([1, 2, 4], 1, reports) == 2
@@ -106,7 +106,7 @@ def hand_over(group: Group, node: int) -> list[int]:
     return group.transfers
 
 
-def test_the_leader_hands_over_to_the_healthy_one_that_has_the_most() -> None:
+def test_leadership_transfers_to_the_most_up_to_date_healthy_follower() -> None:
     assert hand_over(Group(), 1) == [4]
     assert hand_over(Group(n4=NodeState.DIVERGED), 1) == [3]
     assert hand_over(Group(), 3) == [], "it does not lead"
@@ -116,7 +116,7 @@ def wait_until_safe(group: Group, node: int) -> None:
     rolling._wait_until_safe_to_restart(cast("Any", group), group.configuration(), node)
 
 
-def test_a_node_goes_only_while_a_majority_without_it_is_up_and_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_restarts_only_if_a_caught_up_quorum_remains(monkeypatch: pytest.MonkeyPatch) -> None:
     """Node 5 of the five is too far behind to count."""
     monkeypatch.setattr(rolling, "PRE_RESTART_WAIT_SECONDS", 0.0)
     wait_until_safe(Group(), 4)
@@ -159,7 +159,7 @@ def ask(nodes: dict[int, Any], method: str, *_: Any) -> dict[int, Any]:
 
 
 def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
-    monkeypatch: pytest.MonkeyPatch, patience: float = 5.0
+    monkeypatch: pytest.MonkeyPatch, wait_timeout: float = 5.0
 ) -> None:
     node = AlwaysSaving()
     found = group.GroupActors("g", {})
@@ -171,16 +171,16 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(group, "time", SimpleNamespace(monotonic=float))  # or the comparison gets the time of the save
-    found.take_snapshot(timeout_s=patience)
+    found.take_snapshot(timeout_s=wait_timeout)
     assert node.looks == 5, "it looked until it had time no more, or did not wait for what was asked for"
 
 
-def test_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_snapshot_waits_only_for_the_requested_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the last step of an upgrade would not end for as long as the node is busy."""
     check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeypatch)
 
 
-def test_an_upgrade_waits_for_snapshots_no_longer_than_it_has_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_limits_its_snapshot_wait_to_part_of_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """The upgrade itself is done by then, so a snapshot that does not come must not delay its end."""
     waited: list[float] = []
     done = SimpleNamespace(result=lambda timeout_s: 1)
@@ -210,7 +210,7 @@ class Saves:
         self.report = SimpleNamespace(remote=lambda: report)
 
 
-def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_snapshot_reports_each_failed_node_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node may hang, have a full disk, or be unable to compare its state."""
     found = group.GroupActors("g", {})
     witness = Configuration(voters=(1, 2, 3), witnesses=(6,))
@@ -239,7 +239,7 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
     }
 
 
-def test_a_large_snapshot_has_as_long_to_be_verified_as_it_took_to_save(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_verification_timeout_scales_with_the_save_time(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
     monkeypatch.setattr("time.monotonic", lambda: now[0])
 
@@ -257,7 +257,9 @@ def test_a_large_snapshot_has_as_long_to_be_verified_as_it_took_to_save(monkeypa
 
 
 @pytest.mark.parametrize("rule", [lambda found, goal: found.replica.saving, lambda found, goal: False])
-def test_waiting_too_long_or_not_at_all_is_noticed(monkeypatch: pytest.MonkeyPatch, rule: Any) -> None:
+def test_planted_bugs_in_waiting_for_a_requested_snapshot_are_caught(
+    monkeypatch: pytest.MonkeyPatch, rule: Any
+) -> None:
     monkeypatch.setattr(group, "_is_writing_snapshot", rule)
     with pytest.raises(AssertionError):
         check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeypatch, 0.3)
@@ -275,7 +277,7 @@ def lost_of(configuration: Configuration, running: set[int]) -> dict[int, str]:
     return launch._check_disks("g", len(voters), reports, absent, {})
 
 
-def test_a_group_starts_without_the_disks_of_a_minority() -> None:
+def test_group_may_start_if_only_a_minority_of_its_disks_is_missing() -> None:
     assert lost_of(FIVE, {1, 2, 3}).keys() == {4, 5}
     with pytest.raises(NoQuorum, match="node 3: its machine is down"):
         lost_of(FIVE, {1, 2})
@@ -286,7 +288,7 @@ def launched(*, is_new: bool, plant: Any = None) -> launch.Launch:
     return launch.Launch(StartPlan(options, is_new, [], {}, {}, {}), cast("Any", SimpleNamespace(name="g")))
 
 
-def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again(
+def test_resume_raises_instead_of_bootstrapping_if_the_disks_vanished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An empty group would take its place, and say that it was resumed."""
@@ -296,7 +298,7 @@ def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again
         launch.finish_launch(launched(is_new=False))
 
 
-def test_a_backup_is_not_restored_over_disks_that_were_not_seen_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_rejects_directories_that_are_already_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     identity = Identity(group="g", cluster_id="c", node_id=1, disk_id="d", voters=(1,), sealed=True)
     found = replace(report(1, "a"), identity=identity, directory="/data/node-1")
     monkeypatch.setattr(launch, "_wait_for_first_reports", lambda *_: {1: found})
@@ -304,7 +306,7 @@ def test_a_backup_is_not_restored_over_disks_that_were_not_seen_before(monkeypat
         launch.finish_launch(launched(is_new=True, plant=print))
 
 
-def test_a_disk_that_may_have_been_renamed_is_named() -> None:
+def test_missing_disk_message_points_to_a_possibly_renamed_directory() -> None:
     """It may also be an old copy that has forgotten what its node has promised, so a person must decide."""
     status: Any = SimpleNamespace(term=1, last_index=1, configuration=Configuration(voters=(1, 2, 3)))
     reports = {node: replace(report(node, "a"), replica=status) for node in (1, 2)}
@@ -316,13 +318,15 @@ def test_a_disk_that_may_have_been_renamed_is_named() -> None:
     }
 
 
-def test_between_two_sets_of_voters_a_group_starts_exactly_when_both_can_elect() -> None:
+def test_start_in_joint_consensus_needs_a_quorum_of_both_voter_sets() -> None:
     with pytest.raises(NoQuorum):
         lost_of(Configuration(voters=(4, 5, 6), outgoing=(1, 2, 3)), {1, 2, 3, 4})
     assert lost_of(Configuration(voters=(1, 2, 4), outgoing=(1, 2, 3)), {1, 2}).keys() == {3, 4}
 
 
-def test_silence_is_not_told_by_the_rest_of_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_message_omits_the_duration_if_an_outer_deadline_shortened_the_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(actors.ray, "wait", lambda references, **_: ([], references))
     assert str(actors.result_of(object(), 5.0)) == "no response within 5 s"
     with deadlines.deadline(0.0):

@@ -97,7 +97,7 @@ def skipped(group: Any, **settings: Any) -> Stuck:
     return skip_command(group, timeout_s=0.0, **settings)
 
 
-def test_a_command_at_which_all_are_stuck_is_skipped() -> None:
+def test_skip_command_skips_a_command_that_all_nodes_are_stuck_on() -> None:
     group = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: BROKEN})
     assert stuck_command(group.reports()) == BROKEN
     assert skipped(group) == BROKEN
@@ -105,7 +105,7 @@ def test_a_command_at_which_all_are_stuck_is_skipped() -> None:
     assert group.saved
 
 
-def test_nothing_is_skipped_where_nothing_is_stuck_or_one_may_go_on() -> None:
+def test_skip_command_is_rejected_unless_all_nodes_are_stuck() -> None:
     with pytest.raises(RayraftError, match="'pictures' is not stuck on any command"):
         skipped(ScriptedGroup({1: None, 2: None}))
     group = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: None})
@@ -114,16 +114,16 @@ def test_nothing_is_skipped_where_nothing_is_stuck_or_one_may_go_on() -> None:
     assert not group.orders
 
 
-def test_a_hold_that_a_node_does_not_answer_is_released() -> None:
+def test_skipping_a_stuck_command_is_aborted_if_a_node_lacks_the_log_of_the_leader() -> None:
     group = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: BROKEN})
     group.behind = (3,)
-    with pytest.raises(RayraftError, match=r"node 3: it does not receive the leader's log.*without_absent"):
+    with pytest.raises(RayraftError, match=r"node 3: it does not receive the leader's log.*ignore_unreachable"):
         skipped(group)
     assert group.orders == [PlaceHold(7), ReleaseHold(9)]
     assert skipped(group, without_absent=True) == BROKEN
 
 
-def test_nodes_that_ignore_holds_can_be_retried_but_not_repaired() -> None:
+def test_stuck_command_can_be_retried_but_not_skipped_on_nodes_of_an_older_version() -> None:
     group: Any = ScriptedGroup({1: BROKEN, 2: BROKEN})
     group.protocol = 11
     with pytest.raises(WrongVersion, match=r"node 1, 2 .* older version.*`rayraft shutdown pictures`"):
@@ -132,31 +132,31 @@ def test_nodes_that_ignore_holds_can_be_retried_but_not_repaired() -> None:
     assert retry_command(group) == BROKEN
 
 
-def test_who_is_away_may_have_applied_it() -> None:
+def test_skip_command_with_an_unreachable_node_requires_an_override() -> None:
     group = ScriptedGroup({1: BROKEN, 2: BROKEN}, absent=(3,))
-    with pytest.raises(RayraftError, match=r"node 3: no answer.*without_absent"):
+    with pytest.raises(RayraftError, match=r"node 3: no answer.*ignore_unreachable"):
         skipped(group)
     assert not group.orders
     assert skipped(group, without_absent=True) == BROKEN
 
 
-def test_what_was_applied_once_is_skipped_only_on_purpose() -> None:
+def test_skipping_a_previously_applied_command_requires_an_override() -> None:
     survivor = Stuck(5, (0, 0), "a", 3, reached=8)
     group = ScriptedGroup({1: BROKEN, 2: survivor})
-    with pytest.raises(RayraftError, match=r"previously applied by node 2.*although_answered"):
+    with pytest.raises(RayraftError, match=r"previously applied by node 2.*allow_acknowledged"):
         skipped(group)
     assert not group.orders
     assert skipped(group, although_answered=True) == BROKEN
 
 
-def test_a_command_that_was_applied_meanwhile_is_not_reported_as_skipped() -> None:
+def test_skipping_a_stuck_command_raises_if_it_was_applied_in_the_meantime() -> None:
     group = ScriptedGroup({1: BROKEN})
     group.answers = [reply(Status.REFUSED)]
     with pytest.raises(RayraftError, match="was not skipped: it was applied in the meantime"):
         skipped(group)
 
 
-def test_after_a_lost_answer_the_nodes_say_whether_it_was_skipped() -> None:
+def test_skipping_a_stuck_command_checks_the_outcome_on_the_nodes_if_the_reply_is_lost() -> None:
     group: Any = ScriptedGroup({1: BROKEN})
     group.answers = [TimeoutError()]
     with pytest.raises(RayraftError, match="unknown whether"):
@@ -166,27 +166,27 @@ def test_after_a_lost_answer_the_nodes_say_whether_it_was_skipped() -> None:
     assert skip_command(group) == BROKEN
 
 
-def test_a_command_that_was_skipped_meanwhile_is_not_reported_as_retried() -> None:
+def test_retrying_a_stuck_command_raises_if_another_operator_skipped_it() -> None:
     group: Any = ScriptedGroup({1: BROKEN})
     group.honoured = [Repair(7, skipped=(0, 1))]
     with pytest.raises(RayraftError, match="was not applied because another operator skipped it"):
         retry_command(group, timeout_s=0.0)
 
 
-def test_each_node_tries_its_own_entry_again() -> None:
+def test_retry_command_works_when_nodes_are_stuck_on_different_entries() -> None:
     group: Any = ScriptedGroup({1: BROKEN, 2: Stuck(5, (0, 0), "a", 3)})
     assert retry_command(group, timeout_s=0.0) == BROKEN
     assert TryAgain(7) in group.orders
 
 
-def test_a_retry_releases_a_hold() -> None:
+def test_retrying_a_stuck_command_unblocks_a_log_that_was_paused_for_a_repair() -> None:
     group: Any = ScriptedGroup({1: BROKEN})
     group.hold = 9
     assert retry_command(group) == BROKEN
     assert group.orders == [TryAgain(7), ReleaseHold(9)]
 
 
-def test_a_witness_alone_is_not_stuck() -> None:
+def test_group_is_not_reported_stuck_if_only_a_witness_responds() -> None:
     """A witness applies nothing, so it is never stuck. The others are away, and nobody leads."""
     group: Any = ScriptedGroup({1: None}, absent=(2, 3))
     reports = group.reports()
@@ -194,7 +194,7 @@ def test_a_witness_alone_is_not_stuck() -> None:
     assert not is_stuck(reports)
 
 
-def test_a_group_that_waits_for_its_operator_is_up() -> None:
+def test_wait_for_leader_returns_the_stuck_command_if_all_nodes_are_stuck() -> None:
     group: Any = ScriptedGroup({1: BROKEN, 2: BROKEN})
     assert wait_for_leader(group, 0.0) == BROKEN
     group.stuck[2] = None

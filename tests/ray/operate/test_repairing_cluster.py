@@ -47,7 +47,7 @@ class Fragile:
 
 
 @pytest.mark.long
-def test_start_outlasts_the_crashes_of_a_command_that_became_poison(
+def test_start_reports_a_command_that_crashes_the_node_on_replay(
     start_group: Callable[..., rayraft.Handle], tmp_path: Path
 ) -> None:
     handle = start_group(Fragile, "fragile", nodes=1)
@@ -68,7 +68,7 @@ Mended.__name__ = Mended.__qualname__ = "Pictures"
 
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_a_group_says_which_command_ends_it_and_goes_on(
+def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
     nodes: int, start_group: Callable[..., rayraft.Handle], caplog: pytest.LogCaptureFixture
 ) -> None:
     handle = start_group(Pictures, "pictures", nodes=nodes, timeout_s=60)

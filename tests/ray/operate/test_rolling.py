@@ -77,7 +77,7 @@ def check_after(marker: Marker, handle: rayraft.Handle) -> None:
     assert_equal_states(handle)
 
 
-def test_the_class_changes_under_load(start_group: Start) -> None:
+def test_class_upgrade_under_load_applies_each_command_once(start_group: Start) -> None:
     handle = start_group(Ledger, "class", timeout_s=60)
     with Marker(handle, "m") as marker:
         marker.wait_for_more(20)
@@ -95,7 +95,7 @@ def test_the_class_changes_under_load(start_group: Start) -> None:
 
 
 @pytest.mark.slow
-def test_processes_are_replaced_under_load_the_leader_last(start_group: Start) -> None:
+def test_rolling_restart_under_load_replaces_every_process(start_group: Start) -> None:
     handle = start_group(Ledger, "processes", timeout_s=60)
     handle.cluster.upgrade(Register)
     leader = handle.cluster.leader()
@@ -135,7 +135,7 @@ def test_a_group_grows_and_shrinks_step_by_step_under_load(start_group: Start) -
 
 
 @pytest.mark.slow
-def test_an_actor_that_an_interrupted_operator_left_is_ended(start_group: Start) -> None:
+def test_scale_stops_an_orphan_actor_from_an_interrupted_join(start_group: Start) -> None:
     handle = start_group(Ledger, "left", nodes=1)
     with deadline(60):
         members._start_node(handle.cluster, members.NewNode())  # without telling the group
@@ -146,7 +146,7 @@ def test_an_actor_that_an_interrupted_operator_left_is_ended(start_group: Start)
 
 
 @pytest.mark.slow
-def test_what_would_lose_the_quorum_is_refused_and_an_interrupted_scale_goes_on(start_group: Start) -> None:
+def test_scale_restart_and_upgrade_are_rejected_when_they_would_be_unsafe(start_group: Start) -> None:
     handle = start_group(Ledger, "refused", timeout_s=60)
     cluster = handle.cluster
     with pytest.raises(rayraft.BadConfiguration, match="1, 3, 5, 7 or 9, not 4"):
@@ -176,7 +176,7 @@ def test_what_would_lose_the_quorum_is_refused_and_an_interrupted_scale_goes_on(
 
 
 @pytest.mark.slow
-def test_an_upgraded_group_resumes_with_the_class_in_its_log(
+def test_upgraded_group_keeps_its_new_class_when_restarted_with_the_old_class(
     start_group: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     handle = start_group(Ledger, "resumes", timeout_s=60)
@@ -268,14 +268,14 @@ class Shop:
 
 
 @pytest.mark.slow
-def test_a_module_that_is_edited_under_a_running_group(tmp_path: Path) -> None:
+def test_editing_a_module_does_not_change_how_old_entries_replay(tmp_path: Path) -> None:
     """Nodes that restart find the new file, but must run the entries before the upgrade with the old code."""
     (tmp_path / "modules").mkdir()
     (tmp_path / "modules" / "shop.py").write_text(SHOP)
     path = os.pathsep.join([str(tmp_path / "modules"), *filter(None, sys.path)])
-    (tmp_path / "story.py").write_text(EDITED)
+    (tmp_path / "scenario.py").write_text(EDITED)
     done = subprocess.run(
-        [sys.executable, "story.py"],
+        [sys.executable, "scenario.py"],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": path},
         capture_output=True,
@@ -286,7 +286,7 @@ def test_a_module_that_is_edited_under_a_running_group(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_commands_for_operators(start_group: Start) -> None:
+def test_scale_upgrade_and_restart_work_from_the_cli(start_group: Start) -> None:
     handle = start_group(Ledger, "commands", nodes=1, timeout_s=60)
     handle.mark("one")
     for arguments, said in (

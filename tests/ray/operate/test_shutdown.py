@@ -63,20 +63,20 @@ def use(monkeypatch: pytest.MonkeyPatch) -> Callable[[Ray], Ray]:
     return use
 
 
-def test_what_is_started_while_a_group_is_shut_down_is_ended_too(use: Callable[[Ray], Ray]) -> None:
+def test_shutdown_also_stops_actors_that_start_concurrently(use: Callable[[Ray], Ray]) -> None:
     """This includes nodes of a `scale` under way, and the supervisor of a `start`."""
     ray = use(Ray(0, 1, 2, 3, starts=(4, 5, 0)))
     Cluster("g", ray.find_nodes("g")).shutdown()
     assert ray.actors == {}
 
 
-def test_what_is_still_there_at_the_end_is_named(use: Callable[[Ray], Ray]) -> None:
+def test_shutdown_timeout_names_the_remaining_actors(use: Callable[[Ray], Ray]) -> None:
     ray = use(Ray(0, 1, immortal=True))
     with pytest.raises(GroupExists, match=r"'g' did not shut down. .*: its supervisor and node 1\."):
         Cluster("g", ray.find_nodes("g")).shutdown(timeout_s=0.0)
 
 
-def test_a_supervisor_without_nodes_is_ended(use: Callable[[Ray], Ray]) -> None:
+def test_shutdown_stops_a_supervisor_that_has_no_nodes(use: Callable[[Ray], Ray]) -> None:
     ray = use(Ray(0))
     shut_down("g")
     assert ray.actors == {}
@@ -90,7 +90,7 @@ class Mortal(supervisor.Supervisor):
         self._stopped.set()  # as its process ends
 
 
-def test_a_supervisor_ends_itself_when_there_was_no_group_for_long(
+def test_supervisor_exits_when_its_group_stays_missing(
     use: Callable[[Ray], Ray], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ray = use(Ray(0))

@@ -52,7 +52,7 @@ def saved(node: Node) -> str:
     return ticket
 
 
-def test_a_failed_backup_gives_its_cause_and_does_not_mention_the_log(
+def test_failed_backup_reports_the_real_cause_instead_of_blaming_log_compaction(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
@@ -64,14 +64,16 @@ def test_a_failed_backup_gives_its_cause_and_does_not_mention_the_log(
     assert "compacted" not in str(raised.value)
 
 
-def test_a_missing_digest_is_logged_with_its_cause(caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_to_get_the_state_digest_of_a_node_is_logged_with_its_cause(caplog: pytest.LogCaptureFixture) -> None:
     answers = {1: (5, b"\x01"), 2: StorageError("cannot pickle now")}
     group: Any = SimpleNamespace(name="g", _call_nodes=lambda *_: answers)
     assert GroupActors.digests(group) == {1: (5, "01")}
     assert "node 2: cannot pickle now" in caplog.text
 
 
-def test_a_backup_that_nobody_fetches_does_not_stay(node: Node, order: Order, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abandoned_backup_file_is_deleted_after_a_timeout(
+    node: Node, order: Order, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ticket = saved(node)
     look(node)
     assert len(files(order)) == 1, "its time is not over"
@@ -85,7 +87,7 @@ def test_a_backup_that_nobody_fetches_does_not_stay(node: Node, order: Order, mo
     assert node.backup_read(saved(node), 0), "the next one is not disturbed"
 
 
-def test_a_backup_that_was_under_way_when_the_node_ended_does_not_stay(node: Node, order: Order) -> None:
+def test_leftover_backup_file_is_deleted_on_restart(node: Node, order: Order) -> None:
     saved(node)
     assert files(order)
     node.stop()
@@ -94,7 +96,7 @@ def test_a_backup_that_was_under_way_when_the_node_ended_does_not_stay(node: Nod
         assert files(order) == []
 
 
-def test_a_backup_does_not_keep_a_node_from_coming_up(
+def test_leftover_backup_filling_the_disk_does_not_block_startup(
     node: Node, order: Order, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved(node)

@@ -67,14 +67,16 @@ def formatted(nodes: list[Node], directory: Path, cls: type, *args: Any, **kwarg
     return nodes[-1].format("a-cluster", (1,))
 
 
-def test_nodes_say_what_object_their_log_would_begin_with(nodes: list[Node], tmp_path: Path) -> None:
+def test_format_reports_a_digest_of_the_initial_state(nodes: list[Node], tmp_path: Path) -> None:
     one, other = (formatted(nodes, tmp_path / name, Journal).initial for name in "ab")
     assert one == other != b""
     one, other = (formatted(nodes, tmp_path / name, Counted).initial for name in "cd")
     assert one != other
 
 
-def test_the_object_that_was_compared_is_the_one_that_serves(nodes: list[Node], tmp_path: Path) -> None:
+def test_bootstrap_does_not_construct_the_object_again_after_computing_its_digest(
+    nodes: list[Node], tmp_path: Path
+) -> None:
     initial = formatted(nodes, tmp_path / "node", Counted).initial
     made = Counted.made
     assert nodes[0].seal().state is NodeState.RUNNING
@@ -83,9 +85,7 @@ def test_the_object_that_was_compared_is_the_one_that_serves(nodes: list[Node], 
     assert nodes[0]._machine.digest() == initial
 
 
-def test_an_object_that_could_never_be_saved_is_refused_before_anything_is_written(
-    nodes: list[Node], tmp_path: Path
-) -> None:
+def test_unpicklable_object_is_rejected_before_anything_is_written(nodes: list[Node], tmp_path: Path) -> None:
     report = formatted(nodes, tmp_path / "node", Locked)
     assert isinstance(report.error, rayraft.BadConfiguration)
     assert "the attribute 'lock' of Locked cannot be pickled" in str(report.error)
@@ -95,7 +95,7 @@ def test_an_object_that_could_never_be_saved_is_refused_before_anything_is_writt
 @pytest.mark.parametrize(
     ("args", "words"), [((-1,), "ValueError: no such size: -1"), ((), "missing 1 required positional argument: 'size'")]
 )
-def test_an_object_that_can_not_be_made_is_refused_in_one_sentence(
+def test_constructor_error_is_reported_without_a_traceback(
     nodes: list[Node], tmp_path: Path, args: tuple[int, ...], words: str
 ) -> None:
     report = formatted(nodes, tmp_path / "node", Strict, *args)
@@ -115,7 +115,9 @@ def elsewhere(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     return lambda: monkeypatch.delitem(sys.modules, "only_at_home")
 
 
-def test_a_report_swaps_no_modules_under_a_node_that_is_loading_its_class(nodes: list[Node], tmp_path: Path) -> None:
+def test_requesting_a_node_report_does_not_install_the_import_hook_for_stored_modules(
+    nodes: list[Node], tmp_path: Path
+) -> None:
     """A supervisor may ask for a report, on another thread, while the node joins."""
     spec = spec_of(tmp_path / "node", Counted)
     with restoring_overlay():
@@ -125,7 +127,7 @@ def test_a_report_swaps_no_modules_under_a_node_that_is_loading_its_class(nodes:
         assert Overlay.current is None
 
 
-def test_a_module_that_a_node_lacks_is_named_with_what_to_do(
+def test_missing_module_error_names_the_module_and_the_fix(
     nodes: list[Node], tmp_path: Path, elsewhere: Callable[[], None]
 ) -> None:
     spec = spec_of(tmp_path / "node", sys.modules["only_at_home"].Shy)
@@ -139,7 +141,7 @@ def test_a_module_that_a_node_lacks_is_named_with_what_to_do(
     assert not (tmp_path / "node").exists()
 
 
-def test_a_module_that_is_gone_when_a_node_comes_back_is_named_too(
+def test_module_missing_at_restart_fails_with_class_not_loadable(
     nodes: list[Node], tmp_path: Path, elsewhere: Callable[[], None]
 ) -> None:
     spec = spec_of(tmp_path / "node", sys.modules["only_at_home"].Shy)

@@ -74,7 +74,9 @@ def assert_nothing_lost(marker: Marker) -> None:
 
 
 @pytest.mark.parametrize("part", Part)
-def test_flipped_bits_are_found_at_open(ledger: rayraft.Handle, disks: Path, part: Part) -> None:
+def test_node_with_flipped_bits_is_detected_on_restart_and_rebuilt(
+    ledger: rayraft.Handle, disks: Path, part: Part
+) -> None:
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(2 * SNAPSHOT_ENTRIES)
         node = some_follower(ledger)
@@ -92,7 +94,9 @@ def test_flipped_bits_are_found_at_open(ledger: rayraft.Handle, disks: Path, par
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_directory_is_deleted_under_a_running_node(ledger: rayraft.Handle, disks: Path, role: str) -> None:
+def test_node_whose_directory_is_deleted_while_running_is_rebuilt(
+    ledger: rayraft.Handle, disks: Path, role: str
+) -> None:
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(SNAPSHOT_ENTRIES)
         node = ledger.cluster.leader() if role == "leader" else some_follower(ledger)
@@ -102,7 +106,9 @@ def test_a_directory_is_deleted_under_a_running_node(ledger: rayraft.Handle, dis
     assert_nothing_lost(marker)
 
 
-def test_a_damaged_snapshot_is_found_when_another_node_needs_it(start_group: Start, tmp_path: Path) -> None:
+def test_leader_with_a_corrupt_snapshot_is_rebuilt_after_sending_it_to_a_new_node(
+    start_group: Start, tmp_path: Path
+) -> None:
     """The leader's snapshot is refused, so it checks its own disk and is rebuilt. The next leader sends another one."""
     settings = dataclasses.replace(SETTINGS, snapshot_entries=1_000_000)
     ledger = start_group(Ledger, NAME, settings=settings, supervise=True, timeout_s=60)
@@ -126,7 +132,7 @@ def has_snapshot(ledger: rayraft.Handle, node: int) -> bool:
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_sync_fails(start_group: Start, role: str) -> None:
+def test_node_restarts_and_rejoins_after_a_failed_fsync(start_group: Start, role: str) -> None:
     """The node ends without another sync, reads its disk from the beginning, and gets its place back."""
     if reason := sync_errors.why_not():
         pytest.skip(reason)
@@ -151,7 +157,7 @@ def test_a_sync_fails(start_group: Start, role: str) -> None:
     ledger.close()
 
 
-def test_a_minority_of_two_disks_is_damaged_at_once(start_group: Start, tmp_path: Path) -> None:
+def test_two_of_five_nodes_damaged_at_once_are_rebuilt_without_loss(start_group: Start, tmp_path: Path) -> None:
     ledger = start_group(Ledger, NAME, nodes=5, settings=SETTINGS, supervise=True, timeout_s=60)
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(2 * SNAPSHOT_ENTRIES)

@@ -86,7 +86,7 @@ def test_a_node_whose_state_differs_is_rebuilt_and_serves_again(start_group: Sta
 
 
 @pytest.mark.slow
-def test_the_command_that_is_not_deterministic_is_named(start_group: Start) -> None:
+def test_divergence_report_names_the_nondeterministic_command(start_group: Start) -> None:
     odd = start_group(Odd, "odd-words", settings=SETTINGS, timeout_s=60)
     recorded = Recorded(odd)
     recorded.keep(1)
@@ -107,7 +107,7 @@ def test_the_command_that_is_not_deterministic_is_named(start_group: Start) -> N
     assert any(isinstance(error, rayraft.StateDiverged) for error in errors)
 
 
-def test_equal_is_said_only_of_equal_states(start_group: Start) -> None:
+def test_wait_until_equal_raises_after_a_nondeterministic_command(start_group: Start) -> None:
     odd = start_group(Odd, "odd-equal", timeout_s=60)
     odd.keep(1)
     found = report(odd, odd.cluster.leader())
@@ -119,7 +119,7 @@ def test_equal_is_said_only_of_equal_states(start_group: Start) -> None:
         odd.cluster.wait_until_equal(60)
 
 
-def test_nodes_that_are_silent_are_not_called_equal(start_group: Start) -> None:
+def test_wait_until_equal_times_out_on_an_unresponsive_node(start_group: Start) -> None:
     kv = start_group(rayraft.KeyValue, "silent-equal", nodes=1)
     kv.put("a", 1)
     assert len(kv.cluster.wait_until_equal()) == 1

@@ -29,14 +29,14 @@ from rayraft.ray.startup.launch import partition_into_hosts
 from tests.ray.support import wait_until
 
 
-def test_the_name_of_a_host_says_which_nodes_it_has() -> None:
+def test_host_actor_name_encodes_its_nodes() -> None:
     nodes = [("kv#0", 1), ("kv#12", 3)]
     assert nodes_in_host_name(host_name(nodes)) == nodes
     assert not nodes_in_host_name("kv#0:1")
     assert not nodes_in_host_name("kv:supervisor")
 
 
-def test_two_nodes_of_one_group_never_have_one_host() -> None:
+def test_nodes_of_one_group_never_share_a_host_actor() -> None:
     def spec(group: int, node: NodeId, place: str) -> NodeSpec:
         return NodeSpec(f"kv#{group}", node, "", b"", Settings().replica_config(node), home=Place("", place))
 
@@ -51,7 +51,7 @@ def test_two_nodes_of_one_group_never_have_one_host() -> None:
     assert all(len({each.group for each in host}) == len(host) <= 64 for host in hosts)
 
 
-def test_a_group_is_well_if_the_hosts_of_all_nodes_say_the_same() -> None:
+def test_group_is_healthy_only_if_all_members_are_healthy_and_in_the_same_term() -> None:
     host: Any = "a host"
     vitals = Vitals(3, 1, (1, 2), well=True)
 
@@ -67,7 +67,7 @@ def test_a_group_is_well_if_the_hosts_of_all_nodes_say_the_same() -> None:
     assert not Groups((), {("kv#0", 1): (host, None), ("kv#0", 2): (host, None)}).is_healthy("kv#0")
 
 
-def test_a_tombstone_is_of_one_node_and_one_host_and_stays(tmp_path: Path) -> None:
+def test_tombstone_of_a_stopped_node_is_readable_after_an_earlier_torn_write(tmp_path: Path) -> None:
     one, eleven = (
         NodeSpec("kv#1", node, str(tmp_path / f"shard-1/node-{node}"), b"", Settings().replica_config(node))
         for node in (1, 11)
@@ -103,7 +103,7 @@ class Ends:
             end.shutdown(socket.SHUT_RDWR)
 
 
-def test_calls_go_both_ways_and_errors_come_back() -> None:
+def test_pipe_calls_work_in_both_directions_and_propagate_errors() -> None:
     def divide(one: int, other: int) -> float:
         return one / other
 
@@ -116,7 +116,7 @@ def test_calls_go_both_ways_and_errors_come_back() -> None:
         ends.near.call("lock").result(60.0)  # it cannot be pickled
 
 
-def test_a_function_may_answer_later_with_a_future() -> None:
+def test_pipe_handler_can_reply_later_by_returning_a_future() -> None:
     later = Future[int]()
     ends = Ends(later=lambda: later, now=lambda: 1)
     waiting = ends.far.call("later")
@@ -125,7 +125,7 @@ def test_a_function_may_answer_later_with_a_future() -> None:
     assert waiting.result(60.0) == 2
 
 
-def test_a_process_that_does_not_read_blocks_no_caller() -> None:
+def test_pipe_call_does_not_block_if_the_peer_is_not_reading() -> None:
     near, far = multiprocessing.Pipe()
     end = PipeEnd(near, lambda _: (None, print))
     with ThreadPoolExecutor(1) as pool, far:
@@ -133,7 +133,7 @@ def test_a_process_that_does_not_read_blocks_no_caller() -> None:
     end.close()
 
 
-def test_who_waits_for_a_process_that_ends_is_told_so() -> None:
+def test_pending_and_new_calls_raise_when_the_pipe_closes() -> None:
     asked, forever = threading.Event(), threading.Event()
 
     def wait() -> None:
@@ -164,7 +164,7 @@ def processes(kv: rayraft.Handle) -> dict[tuple[int, NodeId], int]:
 
 
 @pytest.mark.cluster
-def test_the_life_of_nodes_with_hosts(ray_cluster: None, tmp_path: Path) -> None:
+def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_cluster: None, tmp_path: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="hosted", shards=3, data_dir=tmp_path, allow_colocated=True)
     kv.options(in_parts=True).put_many({f"key {number}": number for number in range(100)})
     assert sorted(name for name in actor_names() if name.startswith("hosted:nodes")) == [
@@ -201,7 +201,7 @@ def test_the_life_of_nodes_with_hosts(ray_cluster: None, tmp_path: Path) -> None
 
 @pytest.mark.cluster
 @pytest.mark.long
-def test_a_restarted_host_revives_no_node_whatever_became_of_it(ray_cluster: None, tmp_path: Path) -> None:
+def test_restarted_host_actor_does_not_revive_removed_shards(ray_cluster: None, tmp_path: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="ended", shards=3, nodes=1, data_dir=tmp_path, supervise=False)
     try:
         for shards in (1, 3, 1):  # a second host starts and ends groups 1 and 2
@@ -217,7 +217,7 @@ def test_a_restarted_host_revives_no_node_whatever_became_of_it(ray_cluster: Non
 
 @pytest.mark.cluster
 @pytest.mark.long
-def test_a_node_that_hangs_is_missed_although_nobody_asked_it(ray_cluster: None, tmp_path: Path) -> None:
+def test_hung_hosted_node_is_restarted_without_affecting_the_others(ray_cluster: None, tmp_path: Path) -> None:
     settings = rayraft.Settings(restart_after=2.0)
     kv: Any = rayraft.start(
         rayraft.KeyValue, name="hangs", shards=2, data_dir=tmp_path, allow_colocated=True, settings=settings

@@ -33,20 +33,20 @@ def is_marked(directory: Path) -> bool:
     return identity is not None and identity.removed
 
 
-def test_a_disk_that_is_not_sealed_is_marked(node: Node, tmp_path: Path) -> None:
+def test_cancelled_join_marks_a_partially_initialized_disk_as_removed(node: Node, tmp_path: Path) -> None:
     node.format("c", ())
     node.retire("c")
     assert is_marked(tmp_path)
     assert node.report().state is NodeState.REMOVED
 
 
-def test_a_join_that_comes_after_it_was_called_off_writes_nothing(node: Node, tmp_path: Path) -> None:
+def test_join_arriving_after_its_cancellation_writes_nothing(node: Node, tmp_path: Path) -> None:
     node.retire("c")
     assert node.join("c").state is NodeState.FAILED
     assert read_identity(tmp_path) is None
 
 
-def test_a_join_that_is_under_way_when_it_is_called_off_is_marked(
+def test_join_cancelled_in_progress_marks_the_disk_as_removed(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     formatting, go_on = threading.Event(), threading.Event()
@@ -71,7 +71,7 @@ def test_a_join_that_is_under_way_when_it_is_called_off_is_marked(
 
 
 @pytest.mark.parametrize(("number", "cluster"), [(3, "c"), (4, "older")])
-def test_a_directory_of_another_node_is_left_alone(
+def test_cancelled_join_does_not_retire_the_directory_of_another_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, cluster: str
 ) -> None:
     create_identity(tmp_path, group="g", cluster_id=cluster, node_id=number, voters=(1, 2, 3))

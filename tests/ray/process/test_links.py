@@ -56,7 +56,7 @@ def ledger(start_shared: Start) -> rayraft.Handle:
     return start_shared(Ledger, "linked")
 
 
-def test_calls_go_over_links(ledger: rayraft.Handle) -> None:
+def test_client_calls_use_direct_tcp_links(ledger: rayraft.Handle) -> None:
     count = wait_for_links(ledger)
     for number in range(300):
         assert ledger.mark(f"t{number}") == count + number + 1
@@ -66,7 +66,7 @@ def test_calls_go_over_links(ledger: rayraft.Handle) -> None:
     assert_equal_states(ledger)
 
 
-def test_a_handle_that_is_dropped_leaves_no_link(ledger: rayraft.Handle) -> None:
+def test_garbage_collected_handle_closes_its_links(ledger: rayraft.Handle) -> None:
     """Its links are looked at one by one: nodes link to each other, too, and when they do is their own affair."""
     wait_for_links(ledger)
     other = rayraft.connect("linked")
@@ -100,7 +100,7 @@ def test_threads_and_coroutines_share_a_link(ledger: rayraft.Handle) -> None:
 
 
 @pytest.mark.parametrize(("without", "nodes"), [("links", 3), ("channels", 1)])
-def test_a_group_may_do_without(start_group: Start, without: str, nodes: int) -> None:
+def test_group_serves_with_direct_links_disabled(start_group: Start, without: str, nodes: int) -> None:
     ledger = start_group(Ledger, f"no-{without}", nodes=nodes, settings=rayraft.Settings(**{without: False}))
     for number in range(50):
         ledger.mark(f"t{number}")
@@ -108,7 +108,7 @@ def test_a_group_may_do_without(start_group: Start, without: str, nodes: int) ->
     assert callers(ledger) == 0
 
 
-def test_nodes_listen_where_they_are_told(start_group: Start) -> None:
+def test_node_listens_within_the_configured_port_range(start_group: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     ledger = start_group(Ledger, "ports", nodes=1, settings=rayraft.Settings(link_ports=(port, port + 20)))
@@ -117,7 +117,7 @@ def test_nodes_listen_where_they_are_told(start_group: Start) -> None:
     assert offer.host == ray.util.get_node_ip_address()
 
 
-def test_large_answers_leave_room_for_small_ones(ledger: rayraft.Handle) -> None:
+def test_large_and_small_replies_interleave_correctly(ledger: rayraft.Handle) -> None:
     large = "x" * (4 << 20)
     ledger.mark(large)
     for number in range(1, 21):
@@ -128,7 +128,7 @@ def test_large_answers_leave_room_for_small_ones(ledger: rayraft.Handle) -> None
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
-def test_nothing_is_lost_or_doubled_when_the_leader_goes(start_group: Start, how: signal.Signals) -> None:
+def test_commands_apply_exactly_once_across_leader_failures(start_group: Start, how: signal.Signals) -> None:
     """Commands on their way to the old leader are sent again to the next one."""
     ledger = start_group(Ledger, f"gone-{how.name.lower()}", nodes=3)
     count = wait_for_links(ledger)
@@ -170,7 +170,7 @@ def test_nothing_is_lost_or_doubled_when_the_leader_goes(start_group: Start, how
 
 
 @pytest.mark.long
-def test_callers_that_are_killed_leave_the_others_alone(start_group: Start) -> None:
+def test_killed_clients_do_not_affect_other_clients(start_group: Start) -> None:
     @ray.remote(num_cpus=0)
     class Caller:
         def __init__(self, ledger: rayraft.Handle) -> None:
@@ -225,7 +225,7 @@ PROGRAM = """
 @pytest.mark.parametrize(
     "end", ["pass", *(pytest.param(end, marks=pytest.mark.slow) for end in ("ray.shutdown()", "raise SystemExit(0)"))]
 )
-def test_a_process_ends_quietly_while_calls_are_under_way(tmp_path: Path, end: str) -> None:
+def test_process_exits_without_a_traceback_while_calls_are_in_flight(tmp_path: Path, end: str) -> None:
     """The callers get an error, and nothing is printed about it."""
     program = textwrap.dedent(PROGRAM).format(end=end)
     found = subprocess.run(

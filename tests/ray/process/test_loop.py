@@ -20,7 +20,7 @@ from rayraft.links.round_trips import encode_round_trips
 from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.ray.process import loop as loop_module
 from rayraft.replica import locality
-from tests.ray.loops import PATIENCE, Caller, Loops
+from tests.ray.loops import WAIT_TIMEOUT, Caller, Loops
 
 Make = Callable[..., Loops]
 
@@ -38,13 +38,13 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
         loops.close()
 
 
-def test_commands_come_over_a_link(make: Make) -> None:
+def test_node_applies_commands_received_over_a_link(make: Make) -> None:
     caller = Caller(make().leader())
     assert [caller.command("increment", "n") for _ in range(20)] == list(range(1, 21))
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_three_nodes_agree_with_links_and_without(make: Make, links: bool) -> None:
+def test_three_nodes_elect_a_leader_with_and_without_direct_links(make: Make, links: bool) -> None:
     loops = make(nodes=3, links=links)
     leader = loops.leader()
     queries = encode_queries(pack_calls([]))
@@ -53,7 +53,7 @@ def test_three_nodes_agree_with_links_and_without(make: Make, links: bool) -> No
     assert bool(leader.link_count) == links
 
 
-def test_a_node_whose_process_ends_is_followed_at_once(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_followers_elect_a_new_leader_when_its_links_close(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """The others learn that from their links, long before the election timeout."""
     loops = make(nodes=3)
     leader = loops.put("a", 1)
@@ -63,11 +63,11 @@ def test_a_node_whose_process_ends_is_followed_at_once(make: Make, monkeypatch: 
         assert loop.offer is not None
         Link(loop.offer.connect()[0]).call(Kind.WATCH, leader.view.encode(), views.put)
     leader.stop()
-    assert View.decode(views.get(timeout=PATIENCE)).leader in survivors
+    assert View.decode(views.get(timeout=WAIT_TIMEOUT)).leader in survivors
     assert loops.put("b", 2) in survivors.values()
 
 
-def test_the_leader_surveys_its_links_and_moves_to_the_caller(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leadership_moves_to_the_node_closest_to_the_client(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node measures 5 ms on all its links, and the caller reports that it is next to one follower."""
     monkeypatch.setattr(hub, "min_round_trip", lambda _: 0.005)
     monkeypatch.setattr(locality, "WINDOW_ELECTION_TIMEOUTS", 0.05)
@@ -82,36 +82,36 @@ def test_the_leader_surveys_its_links_and_moves_to_the_caller(make: Make, monkey
     answers: SimpleQueue[Any] = SimpleQueue()
     while leader.is_leader:
         link.call(Kind.QUERY, encode_queries(pack_calls([])), answers.put)
-        answers.get(timeout=PATIENCE)
+        answers.get(timeout=WAIT_TIMEOUT)
     assert loops.put("b", 2) is loops.loops[near]
     assert f"transferring leadership to node {near} to follow the workload" in leader.events[0][1]
 
 
-def test_a_node_that_starts_again_does_not_take_an_old_election_for_news(make: Make) -> None:
+def test_restarted_node_does_not_count_an_already_known_leader_as_a_leader_change(make: Make) -> None:
     loops = make(nodes=3)
     loops.put("a", 1)
     view = loops.leader().view
     follower = next(node for node in loops.voters if node != view.leader)
-    known = loops.loops[follower].wait_for_view(0, 0, PATIENCE)
+    known = loops.loops[follower].wait_for_view(0, 0, WAIT_TIMEOUT)
     old = [told.term for told in loops.loops[follower].new_leaders]
     assert known.term in old
     loop = loops.restart(follower)
     while not loop.view.leader:
-        loop.wait_for_view(loop.view.term, 0, PATIENCE)
+        loop.wait_for_view(loop.view.term, 0, WAIT_TIMEOUT)
     new = [told.term for told in loop.new_leaders]
     assert sorted({*old, *new}) == old + new
     assert loop.leader_changes == len(new)
 
 
-def test_who_watches_is_told_at_once_what_he_does_not_know(make: Make) -> None:
+def test_waiting_for_a_leader_change_returns_at_once_if_the_caller_has_an_old_term(make: Make) -> None:
     loop = make().leader()
-    assert loop.wait_for_view(0, 0, PATIENCE) == loop.view
+    assert loop.wait_for_view(0, 0, WAIT_TIMEOUT) == loop.view
     assert loop.wait_for_view(loop.view.term, loop.view.leader, 0.01) == loop.view
     loop.run(lambda _: None)
     assert not loop._leader_watchers.waiting, "who has gone is forgotten"
 
 
-def test_what_comes_after_the_end_is_refused_at_once(make: Make) -> None:
+def test_requests_to_a_stopped_loop_fail_immediately(make: Make) -> None:
     loop = make().leader()
     caller = Caller(loop)
     loop.stop()
@@ -121,48 +121,48 @@ def test_what_comes_after_the_end_is_refused_at_once(make: Make) -> None:
         loop.run(lambda _: None)
     answers: SimpleQueue[Any] = SimpleQueue()
     while caller.link.call(Kind.SUBMIT, b"", answers.put) is not None:  # it may still be sent
-        assert isinstance(answers.get(timeout=PATIENCE), LinkLost)
+        assert isinstance(answers.get(timeout=WAIT_TIMEOUT), LinkLost)
 
 
-def test_a_step_that_is_refused_ends_nothing(make: Make) -> None:
+def test_exception_in_a_submitted_function_does_not_stop_the_loop(make: Make) -> None:
     loop = make().leader()
     with pytest.raises(ZeroDivisionError):
         loop.run(lambda _: 1 // 0)
     assert loop.run(lambda replica: replica.raft.id) == 1
 
 
-def test_a_step_that_is_broken_off_ends_the_process(make: Make) -> None:
+def test_system_exit_in_a_submitted_function_terminates_the_process(make: Make) -> None:
     loops = make()
     with pytest.raises(StorageError, match="SystemExit"):
         loops.leader().run(lambda _: sys.exit())
-    assert "SystemExit" in str(loops.failures.get(timeout=PATIENCE))
-    assert loops.ended.get(timeout=PATIENCE) == 1
+    assert "SystemExit" in str(loops.failures.get(timeout=WAIT_TIMEOUT))
+    assert loops.ended.get(timeout=WAIT_TIMEOUT) == 1
 
 
-def test_a_disk_that_failed_ends_the_process_and_everybody_hears_why(make: Make) -> None:
+def test_disk_failure_terminates_the_process_and_reports_the_cause(make: Make) -> None:
     loops = make()
     loop = loops.leader()
     link = Caller(loop).link
     loop.fail(DiskFailed("no space left"))
-    assert str(loops.failures.get(timeout=PATIENCE)) == "no space left"
-    assert loops.ended.get(timeout=PATIENCE) == 1
+    assert str(loops.failures.get(timeout=WAIT_TIMEOUT)) == "no space left"
+    assert loops.ended.get(timeout=WAIT_TIMEOUT) == 1
     assert loop.request("query", b"") == bytes([Status.FAILED]) + b"DiskFailed: no space left"
     answers: SimpleQueue[Any] = SimpleQueue()
     if link.call(Kind.SUBMIT, b"", answers.put) is not None:
-        assert isinstance(answers.get(timeout=PATIENCE), LinkLost)
+        assert isinstance(answers.get(timeout=WAIT_TIMEOUT), LinkLost)
 
 
-def test_who_sends_what_nobody_understands_is_cut_off_and_the_others_go_on(make: Make) -> None:
+def test_malformed_frame_disconnects_only_its_sender(make: Make) -> None:
     loop = make().leader()
     caller, other = Caller(loop), Caller(loop)
     answers: SimpleQueue[Any] = SimpleQueue()
     other.link.call(Kind.MESSAGES, b"\xc1 no messages", answers.put)
-    assert isinstance(answers.get(timeout=PATIENCE), LinkLost)
+    assert isinstance(answers.get(timeout=WAIT_TIMEOUT), LinkLost)
     assert caller.command("increment", "n") == 1
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this clock")
-def test_turns_go_by_a_clock_that_goes_on_while_the_machine_sleeps() -> None:
+def test_raft_clock_keeps_counting_during_system_suspend() -> None:
     earlier = time.clock_gettime(time.CLOCK_BOOTTIME)
     assert earlier <= loop_module.raft_time() <= time.clock_gettime(time.CLOCK_BOOTTIME)
     assert loop_module.raft_time.args == (time.CLOCK_BOOTTIME,)  # type: ignore[attr-defined]

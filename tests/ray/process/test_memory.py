@@ -13,8 +13,11 @@ from typing import Any
 import pytest
 
 from rayraft.ray.process.oom import LAST_PROCESS_FILE, MemoryPressureMonitor, record_clean_exit, record_oom_kill
-from rayraft.storage.event_log import EventLog, read_events
+from rayraft.storage.event_log import EventLog
+from tests.ray.process.support import container, events
 from tests.replica.containers import GB, Container
+
+__all__ = ["container"]  # fixtures
 
 LOWERED = """
 from pathlib import Path
@@ -26,16 +29,7 @@ print(score.read_text())
 """
 
 
-@pytest.fixture
-def container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Container:
-    return Container(tmp_path / "container", monkeypatch)
-
-
-def events(directory: Path) -> list[str]:
-    return [event.what for event in read_events(directory)]
-
-
-def test_pressure_is_noted_once_until_it_has_ended(container: Container, tmp_path: Path) -> None:
+def test_memory_pressure_is_logged_once_per_episode(container: Container, tmp_path: Path) -> None:
     watch = MemoryPressureMonitor(EventLog(tmp_path))
     for used, noted in ((8, 0), (14, 1), (15, 1), (13, 1), (14, 1), (8, 1), (15, 2)):
         container.write("cgroup/memory.current", used * GB)
@@ -45,7 +39,7 @@ def test_pressure_is_noted_once_until_it_has_ended(container: Container, tmp_pat
 
 
 @pytest.mark.parametrize(("kills", "stopped", "noted"), [(5, False, True), (4, False, False), (5, True, False)])
-def test_the_oom_killer_is_named_only_if_it_has_struck_and_the_process_ended_abruptly(
+def test_oom_kill_is_logged_only_if_the_cgroup_counted_one_and_the_node_exited_uncleanly(
     container: Container, tmp_path: Path, kills: int, stopped: bool, noted: bool
 ) -> None:
     container.write("cgroup/memory.events", "oom 9\noom_kill 4")
@@ -70,14 +64,14 @@ def test_a_node_takes_the_oom_score_of_its_raylet() -> None:
     assert int(lowered.stdout) == own
 
 
-def in_container(story: str) -> Any:
-    """Run a story of `tests.ray.cramped` where Ray and the nodes see cgroup files that the story writes."""
+def in_container(scenario: str) -> Any:
+    """Run one of `tests.ray.low_memory_scenarios` where Ray and the nodes see cgroup files that it writes."""
     private = ["unshare", "--mount", "--propagation=private"]
     if os.geteuid() or subprocess.run([*private, "true"], check=False).returncode:
         pytest.skip("a mount namespace needs root")
     with tempfile.TemporaryDirectory(prefix="rr") as directory:
         done = subprocess.run(
-            [*private, sys.executable, "-m", "tests.ray.cramped", story, directory],
+            [*private, sys.executable, "-m", "tests.ray.low_memory_scenarios", scenario, directory],
             # The Ray of other tests runs without a memory monitor, and leaves that setting in the environment.
             env={**os.environ, "RAY_TMPDIR": directory, "RAY_memory_monitor_refresh_ms": "250"},
             cwd=Path(__file__).parents[3],
@@ -91,11 +85,11 @@ def in_container(story: str) -> Any:
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_without_room_for_a_fork_a_group_saves_compares_and_backs_up_and_refuses_an_upgrade() -> None:
+def test_low_memory_allows_snapshots_and_backups_but_rejects_upgrades() -> None:
     in_container("no_room_to_fork")
 
 
 @pytest.mark.long
 @pytest.mark.cluster
-def test_a_kill_by_the_memory_monitor_is_in_the_events_and_another_kill_is_not_blamed_on_memory() -> None:
+def test_only_kills_by_the_ray_memory_monitor_are_blamed_on_memory() -> None:
     in_container("killed_by_ray")

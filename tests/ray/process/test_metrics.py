@@ -3,75 +3,21 @@
 from __future__ import annotations
 
 import logging
-import threading
-from collections import Counter
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from rayraft.errors import StorageError
 from rayraft.ray.process import metrics
-from rayraft.ray.process.metrics import FOLLOWER_LAG_METRIC, GAUGES, Metrics
-from rayraft.ray.process.runtime import RayRuntime
-from rayraft.replica import Replica
+from rayraft.ray.process.metrics import FOLLOWER_LAG_METRIC, GAUGES
 from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS
+from tests.ray.process.support import Heard, heard, reporter
 from tests.replica.support import Caller, Group
 
-Tags = tuple[tuple[str, str], ...]
+__all__ = ["heard"]  # fixtures
 
 
-class Heard:
-    """Stands for Ray's metrics: what was set, and what counters have by now."""
-
-    def __init__(self) -> None:
-        self.values: Counter[tuple[str, Tags]] = Counter()
-        self.calls = 0
-
-    def make(self, name: str, text: str, keys: tuple[str, ...]) -> Any:
-        def at(tags: dict[str, str]) -> tuple[str, Tags]:
-            assert set(tags) == set(keys)
-            assert text
-            self.calls += 1
-            return name, tuple(tags.items())
-
-        def set_to(value: float, tags: dict[str, str]) -> None:
-            self.values[at(tags)] = value  # type: ignore[assignment]
-
-        def inc(value: float, tags: dict[str, str]) -> None:
-            assert value > 0, "Ray refuses it"
-            self.values[at(tags)] += value  # type: ignore[assignment]
-
-        return SimpleNamespace(set=set_to, inc=inc)
-
-    def key_set(self, name: str, **more: str) -> float:
-        return self.values[name, (("group", "kv"), ("node", "1"), *more.items())]
-
-
-@pytest.fixture
-def heard(monkeypatch: pytest.MonkeyPatch) -> Heard:
-    found = Heard()
-    monkeypatch.setattr(RayRuntime, "gauge", staticmethod(found.make))
-    monkeypatch.setattr(RayRuntime, "counter", staticmethod(found.make))
-    return found
-
-
-def reporter(replica: Replica, directory: Path) -> Metrics:
-    stopped = threading.Event()
-    loop = SimpleNamespace(
-        run=lambda read: read(replica),
-        link_count=2,
-        timing=replica.latencies,
-        leader_changes=1,
-        stopped=stopped,
-        wait=stopped.wait,
-    )
-    spec = SimpleNamespace(group="kv", node_id=1, directory=str(directory))
-    return Metrics(spec, loop, RayRuntime())  # type: ignore[arg-type]
-
-
-def test_a_node_reports_what_it_has_done(heard: Heard, tmp_path: Path) -> None:
+def test_node_exports_its_gauges_counters_and_histograms(heard: Heard, tmp_path: Path) -> None:
     group = Group()
     leader = group.elect()
     caller = Caller(group, leader)
@@ -97,7 +43,7 @@ def test_a_node_reports_what_it_has_done(heard: Heard, tmp_path: Path) -> None:
     assert counts[-1] == leader.counters.requests, "each bucket has what is in the smaller ones"
 
 
-def test_nothing_new_is_no_call_of_a_counter(heard: Heard, tmp_path: Path) -> None:
+def test_unchanged_counters_are_not_exported_again(heard: Heard, tmp_path: Path) -> None:
     found = reporter(Group().elect(), tmp_path)
     found.report()
     before = heard.calls
@@ -105,7 +51,7 @@ def test_nothing_new_is_no_call_of_a_counter(heard: Heard, tmp_path: Path) -> No
     assert heard.calls - before == len(GAUGES) + 2  # and the lag of two followers
 
 
-def test_a_disk_that_hangs_for_a_while_is_not_the_end_of_the_metrics(
+def test_metrics_export_continues_after_transient_disk_errors(
     heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = reporter(Group()[1], tmp_path)
@@ -122,7 +68,7 @@ def test_a_disk_that_hangs_for_a_while_is_not_the_end_of_the_metrics(
     assert not errors
 
 
-def test_a_node_without_metrics_goes_on(
+def test_unexpected_metrics_error_stops_the_export_with_a_warning(
     heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Ray may change them: they are not a stable interface."""

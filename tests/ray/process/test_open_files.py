@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("wi
 LIMIT = 1024
 
 
-def test_storage_and_peers_keep_their_descriptors(start_group: Callable[..., rayraft.Handle]) -> None:
+def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group: Callable[..., rayraft.Handle]) -> None:
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 4 * LIMIT:
         pytest.skip("the test itself needs 4,096 open files")
     raise_open_files_limit()

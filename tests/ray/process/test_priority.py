@@ -47,16 +47,16 @@ def check_every_thread_has_it(before: str = "") -> None:
     assert run.stdout.split() == ["True", *["19"] * 5]
 
 
-def test_every_thread_has_it_and_those_that_they_start() -> None:
+def test_set_niceness_applies_to_existing_and_new_threads() -> None:
     check_every_thread_has_it()
 
 
-def test_threads_that_are_left_out_are_noticed() -> None:
+def test_planted_bug_that_renices_only_one_thread_is_caught() -> None:
     with pytest.raises(AssertionError):
         check_every_thread_has_it(ONLY_ONE)
 
 
-def test_where_the_system_does_not_allow_it_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_niceness_returns_false_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
 
     def refuse(which: int, who: int, niceness: int) -> None:
@@ -68,7 +68,7 @@ def test_where_the_system_does_not_allow_it_nothing_changes(monkeypatch: pytest.
     assert asked == [-20]
 
 
-def test_a_thread_that_ends_meanwhile_is_no_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_niceness_ignores_threads_that_have_exited(monkeypatch: pytest.MonkeyPatch) -> None:
     given: list[int] = []
 
     def give(which: int, who: int, niceness: int) -> None:
@@ -81,7 +81,7 @@ def test_a_thread_that_ends_meanwhile_is_no_trouble(monkeypatch: pytest.MonkeyPa
     assert os.getpid() in given
 
 
-def test_a_thread_gets_short_slices_and_keeps_its_niceness() -> None:
+def test_requesting_short_cpu_time_slices_preserves_the_niceness_of_the_thread() -> None:
     def slice_and_niceness() -> tuple[list[str], int]:
         os.nice(1)
         request_short_time_slices()
@@ -94,7 +94,7 @@ def test_a_thread_gets_short_slices_and_keeps_its_niceness() -> None:
 
 
 @pytest.mark.parametrize("niceness", [-21, 20, 0.5, 5.0, "low"])
-def test_what_is_no_niceness_is_refused(niceness: Any) -> None:
+def test_invalid_niceness_is_rejected(niceness: Any) -> None:
     with pytest.raises(BadConfiguration, match="niceness"):
         rayraft.Settings(niceness=niceness)
 
@@ -104,13 +104,13 @@ def niceness_of(handle: rayraft.Handle) -> list[int]:
 
 
 @pytest.mark.cluster
-def test_a_node_takes_what_the_settings_say(start_group: Start) -> None:
+def test_node_runs_with_the_configured_niceness(start_group: Start) -> None:
     assert niceness_of(start_group(rayraft.KeyValue, "behind", nodes=1, settings=rayraft.Settings(niceness=19))) == [19]
 
 
 @pytest.mark.cluster
 @pytest.mark.skipif(node_niceness() != NICENESS, reason="needs the right to raise a process's priority: run as root")
-def test_nodes_go_before_the_workers_of_ray(start_group: Start) -> None:
+def test_nodes_have_higher_priority_than_ray_workers_by_default(start_group: Start) -> None:
     left_alone = start_group(rayraft.KeyValue, "left", nodes=1, settings=rayraft.Settings(niceness=None))
     assert niceness_of(left_alone) == [ray.get(ray.remote(num_cpus=0)(lambda: os.nice(0)).remote())]
     assert niceness_of(start_group(rayraft.KeyValue, "before", nodes=1)) == [NICENESS]
@@ -118,7 +118,7 @@ def test_nodes_go_before_the_workers_of_ray(start_group: Start) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.skipif(os.geteuid() != 0, reason="raising a priority requires root")
-def test_worker_imports_nothing_at_low_priority_between_rayraft_and_the_constructor(ray_cluster: None) -> None:
+def test_ray_worker_imports_no_modules_between_loading_and_constructing_an_actor_class(ray_cluster: None) -> None:
     class Probe:
         """Pickled by value, so the worker imports rayraft while it loads the class, as it does for a node."""
 

@@ -28,7 +28,7 @@ def cut(handle: rayraft.Handle, node: int) -> int:
     return found.replica.snapshot if found is not None and found.replica is not None else 0
 
 
-def test_the_log_is_cut_and_a_killed_node_restarts_from_its_snapshot(start_group: Start) -> None:
+def test_log_is_compacted_and_a_killed_node_restarts_from_its_snapshot(start_group: Start) -> None:
     ledger = start_group(SmallLedger, "cut", settings=SETTINGS, timeout_s=60)
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(300)
@@ -60,7 +60,7 @@ class SlowToSave:
         return self.file
 
 
-def test_a_node_that_is_killed_while_its_copy_is_at_work_comes_back(start_group: Start, tmp_path: Path) -> None:
+def test_node_killed_during_a_forked_snapshot_restarts(start_group: Start, tmp_path: Path) -> None:
     """The copy must not keep its connections open, or nobody would notice that the node is gone."""
     file = tmp_path / "slow"
     machine = start_group(SlowToSave, "copied", args=(str(file),), timeout_s=60)

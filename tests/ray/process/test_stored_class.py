@@ -128,7 +128,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     uninstall_overlay()
 
 
-def test_a_log_is_applied_by_the_code_that_it_was_written_with(start: Start) -> None:
+def test_log_is_replayed_with_the_code_that_wrote_it(start: Start) -> None:
     assert start(tally(SCRIPT)).run("add", 5) == 5
     node = start(tally(EDITED))
     assert node.differs_from(tally(SCRIPT)) == []
@@ -151,7 +151,7 @@ def test_a_log_is_applied_by_the_code_that_it_was_written_with(start: Start) -> 
     assert node.differs_from(tally(MORE)) == []
 
 
-def test_a_class_that_is_not_kept_is_noticed(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_that_does_not_store_the_class_is_caught(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "founding_machine", lambda directory: None)
     monkeypatch.setattr(lifecycle, "store_initial_class", lambda directory, machine: machine)
     start(tally(SCRIPT)).run("add", 5)
@@ -168,7 +168,9 @@ def as_stored_by_an_older_release(directory: Path) -> None:
     rewrite_identity(directory, msgspec.structs.replace(identity, founding=founding))
 
 
-def test_an_old_node_keeps_its_class_as_soon_as_it_sees_it(start: Start, tmp_path: Path) -> None:
+def test_node_from_an_older_release_saves_its_class_only_when_given_the_original_code(
+    start: Start, tmp_path: Path
+) -> None:
     directory = tmp_path / "node"
     start(tally(SCRIPT)).run("add", 5)
     start(tally(SCRIPT)).node.stop()
@@ -193,7 +195,7 @@ def module_of(alone: Alone) -> str:
     return doc
 
 
-def test_an_old_keyvalue_goes_on_as_it_was_until_it_is_upgraded(start: Start, tmp_path: Path) -> None:
+def test_keyvalue_store_from_an_older_release_keeps_its_old_code_until_upgraded(start: Start, tmp_path: Path) -> None:
     start(KeyValue).run("put", "a", 1)
     start(KeyValue).node.stop()
     as_stored_by_an_older_release(tmp_path / "node")

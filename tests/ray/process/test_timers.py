@@ -31,7 +31,7 @@ class Offers:
         self.ended.append((name, rayraft.now()))
 
 
-def test_the_leader_dies_before_the_call_is_due(start_group: Callable[..., rayraft.Handle]) -> None:
+def test_timers_fire_in_order_after_the_leader_is_killed(start_group: Callable[..., rayraft.Handle]) -> None:
     offers = start_group(Offers, "offers")
     begun = {name: offers.offer(name, seconds) for name, seconds in (("fish", 3), ("bicycle", 2))}
     assert begun["fish"] == pytest.approx(time.time(), abs=600)  # a new group begins with the time of day

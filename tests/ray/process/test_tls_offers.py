@@ -34,7 +34,9 @@ def is_fully_linked(loop: RaftLoop) -> bool:
     return bool(loop.run(lambda _: len(peers) == 2 and all(peer.links and peer.deadman for peer in peers)))
 
 
-def test_a_version_without_tls_links_reads_no_offer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tls_connection_offer_unpickles_as_none_on_a_version_without_tls_support(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     pickled = pickle.dumps([TLS_OFFER, PLAIN_OFFER])
     assert pickle.loads(pickled) == [TLS_OFFER, PLAIN_OFFER]
     monkeypatch.delattr(Offer, "_load_tls")
@@ -48,7 +50,7 @@ def test_both_sides_must_agree_on_tls(monkeypatch: pytest.MonkeyPatch, value: st
         offer.connect()
 
 
-def test_an_unset_variable_is_named(
+def test_missing_tls_environment_variable_is_named_in_the_log(
     files: CertificateFiles, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delenv("RAY_TLS_CA_CERT")
@@ -59,7 +61,9 @@ def test_an_unset_variable_is_named(
 
 
 @pytest.mark.usefixtures("files")
-def test_peer_deadman_and_client_links_use_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_peer_client_and_crash_detection_connections_use_tls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with contextlib.closing(Loops(tmp_path, monkeypatch, nodes=3)) as group:
         group.put("small", 1)
         group.restart(2)

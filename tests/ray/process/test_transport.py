@@ -1,4 +1,4 @@
-"""Ray calls to a peer without a link are limited in number, whether it answers or not."""
+"""The transport between nodes: the limit on Ray calls, reconnecting, and deadman links."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from rayraft.ray.process.transport import (
     CALL_OVERDUE_SECONDS,
     FOREVER,
     MAX_CALLS_IN_FLIGHT,
+    MAX_DEADMAN_ATTEMPTS,
     MAX_LINKS_PER_PEER,
     MAX_PROBE_INTERVAL_SECONDS,
     RayTransport,
@@ -66,7 +67,7 @@ class Run:
         return self.actor.calls - before
 
 
-def test_a_peer_that_hangs_is_called_less_and_less(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_to_an_unresponsive_peer_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray keeps every open call in memory."""
     run = Run(monkeypatch)
     assert run.go_on(4.0) == MAX_CALLS_IN_FLIGHT
@@ -76,7 +77,7 @@ def test_a_peer_that_hangs_is_called_less_and_less(monkeypatch: pytest.MonkeyPat
     assert run.go_on(3600.0) <= 3600.0 / MAX_PROBE_INTERVAL_SECONDS + 1
 
 
-def test_a_peer_that_answers_is_called_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backed_off_ray_calls_resume_when_an_unresponsive_peer_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(monkeypatch)
     run.go_on(60.0)
     for call in list(run.peer.pending_calls):
@@ -84,7 +85,7 @@ def test_a_peer_that_answers_is_called_on(monkeypatch: pytest.MonkeyPatch) -> No
     assert run.go_on(1.0) >= 10
 
 
-def test_a_peer_that_calls_is_called_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incoming_call_from_a_peer_resets_its_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """The calls that it has not answered for long must have been lost."""
     run = Run(monkeypatch)
     run.go_on(600.0)
@@ -95,7 +96,7 @@ def test_a_peer_that_calls_is_called_again_at_once(monkeypatch: pytest.MonkeyPat
     assert run.go_on(1.0) >= 10
 
 
-# --- links that are of before a cut -----------------------------------------------------------------------------------
+# --- reconnecting after a partition -----------------------------------------------------------------------------------
 
 
 class Offered:
@@ -104,7 +105,7 @@ class Offered:
     def __init__(self, *outcomes: OSError | None) -> None:
         self.outcomes = list(outcomes)
 
-    def connect(self, *_: object) -> tuple[str, int]:
+    def connect(self, *_: object, **__: object) -> tuple[str, int]:
         if (outcome := self.outcomes.pop(0)) is not None:
             raise outcome
         return "a connection", 1
@@ -118,7 +119,7 @@ class Loop:
         self.made.append(sock)
 
 
-def test_who_says_nothing_for_long_while_it_is_spoken_to_is_silent() -> None:
+def test_peer_counts_as_unresponsive_only_after_a_continuous_run_of_unanswered_messages() -> None:
     peer = transport_of_first_node()._peer(2)
     assert not any(peer.record_send_and_check_overdue(0.1 * beat) for beat in range(4))
     assert peer.record_send_and_check_overdue(0.6)
@@ -128,7 +129,7 @@ def test_who_says_nothing_for_long_while_it_is_spoken_to_is_silent() -> None:
     assert not peer.record_send_and_check_overdue(100.6)
 
 
-def test_a_peer_that_is_cut_off_is_knocked_at_until_it_opens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reconnect_retries_until_a_partitioned_peer_accepts(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a cut, TCP would wait long on an old link, and Ray calls would wait as well.
 
     So new connections are tried.
@@ -145,7 +146,7 @@ def test_a_peer_that_is_cut_off_is_knocked_at_until_it_opens(monkeypatch: pytest
     assert loop.made == ["a connection"]
 
 
-def test_of_many_links_to_one_peer_the_oldest_go() -> None:
+def test_oldest_links_are_dropped_above_the_per_peer_limit() -> None:
     dropped: list[int] = []
     sender = transport_of_first_node()
     for number in range(4):
@@ -153,10 +154,11 @@ def test_of_many_links_to_one_peer_the_oldest_go() -> None:
         sender.add_link(link)
         if len(sender._peers[2].links) > MAX_LINKS_PER_PEER:
             sender.remove_link(sender._peers[2].links[0], 0.0)
+    sender.close()
     assert dropped == [0, 1]
 
 
-def test_a_peer_that_has_not_answered_yet_is_not_missing() -> None:
+def test_peer_with_a_recent_unanswered_send_is_not_disconnected() -> None:
     """A message was just sent to it, so another connection is not needed."""
     sender = transport_of_first_node()
     sender._members = frozenset({2})
@@ -166,19 +168,66 @@ def test_a_peer_that_has_not_answered_yet_is_not_missing() -> None:
     assert not sender._is_peer_disconnected(2, peer)
 
 
-def test_the_deadman_link_opens_if_the_peer_connects_during_the_greeting(monkeypatch: pytest.MonkeyPatch) -> None:
-    offer, opened = SimpleNamespace(), SimpleQueue[tuple[int, Any]]()
-    sender = transport_of_first_node(SimpleNamespace(), SimpleNamespace(post=lambda action: action(0.0)))
-    peer = sender._peer(2)
-    peer.actor.handle = Actor()
+# --- deadman links ----------------------------------------------------------------------------------------------------
 
-    def greet(*_: Any) -> Any:
-        sender.add_link(SimpleNamespace(node=2))
+
+class Greeter:
+    """A transport whose greetings to node 2 get ``replies`` in turn, and that records its deadman links."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *replies: Any) -> None:
+        self.replies, self.opened = list(replies), SimpleQueue[str]()
+        self.link: Any = SimpleNamespace(node=2)
+        self.transport = sender = transport_of_first_node(SimpleNamespace(), Loop())
+        self.peer = sender._peer(2)
+        self.peer.actor = SimpleNamespace(handle=Actor(), refresh=lambda: None, on_call_failed=lambda: None)
+        self.switch = sender._deadman_switch = SimpleNamespace(adopt=lambda node, sock: self.opened.put(sock))
+        monkeypatch.setattr(sender._runtime, "greet", lambda *_: self.replies.pop(0)())
+        monkeypatch.setattr(sender, "is_foreign", lambda _: False)
+        monkeypatch.setattr(transport, "FrameWriter", lambda _: SimpleNamespace(put=lambda *_: None))
+
+    def open_deadman_without_delays(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(self.transport._closed, "wait", lambda _: False)
+        self.peer.links.append(self.link)
+        self.transport._open_deadman(2, self.peer, self.link, self.switch)
+
+
+def test_deadman_link_opens_even_if_the_peer_connects_during_the_greeting(monkeypatch: pytest.MonkeyPatch) -> None:
+    offer = Offered(None)
+
+    def connect_first() -> Offered:
+        greeter.transport.add_link(greeter.link)
         return offer
 
-    monkeypatch.setattr(sender._runtime, "greet", greet)
-    monkeypatch.setattr(sender, "is_foreign", lambda _: False)
-    monkeypatch.setattr(transport, "DeadManSwitch", object)
-    monkeypatch.setattr(sender, "_open_deadman", lambda node, address, switch: opened.put((node, address)))
-    assert not sender._connect(2, peer, force_lookup=False)
-    assert opened.get(timeout=30) == (2, offer)
+    greeter = Greeter(monkeypatch, connect_first, lambda: offer)
+    assert not greeter.transport._connect(2, greeter.peer, force_lookup=False)
+    assert greeter.opened.get(timeout=30) == "a connection"
+
+
+@pytest.mark.parametrize("error", [ConnectionRefusedError(), TimeoutError()], ids=["stale offer", "timeout"])
+def test_failed_deadman_link_is_retried_with_a_fresh_offer(monkeypatch: pytest.MonkeyPatch, error: OSError) -> None:
+    current = Offered(None)
+    greeter = Greeter(monkeypatch, lambda: None, lambda: current)
+    greeter.peer.offer = Offered(error)
+    greeter.open_deadman_without_delays(monkeypatch)
+    assert greeter.opened.get_nowait() == "a connection"
+    assert greeter.peer.offer is current
+
+
+def test_deadman_link_is_given_up_after_a_limited_number_of_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    blocked = Offered(*[TimeoutError()] * (MAX_DEADMAN_ATTEMPTS + 1))
+    greeter = Greeter(monkeypatch, *[lambda: blocked] * MAX_DEADMAN_ATTEMPTS)
+    greeter.peer.offer = blocked
+    greeter.open_deadman_without_delays(monkeypatch)
+    assert len(blocked.outcomes) == 1
+
+
+def test_late_reply_from_a_previous_process_does_not_replace_the_new_offer(monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = Offered(ConnectionRefusedError()), Offered(None)
+
+    def restart_before_the_reply_arrives() -> Offered:
+        greeter.transport.on_greeting(2, new)
+        return old
+
+    greeter = Greeter(monkeypatch, restart_before_the_reply_arrives)
+    assert greeter.transport._connect(2, greeter.peer, force_lookup=False)
+    assert greeter.peer.offer is new

@@ -16,7 +16,7 @@ from rayraft.raft.types import NodeId, RequestVote
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.wire import encode_messages
 from rayraft.storage.recovery import plan_recovery, recover
-from tests.ray.loops import PATIENCE, Loops
+from tests.ray.loops import WAIT_TIMEOUT, Loops
 from tests.ray.support import wait_until
 
 
@@ -54,7 +54,7 @@ def roles(group: Group) -> tuple[NodeId, NodeId, NodeId]:
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_a_rolled_back_follower_is_refused_until_it_has_its_disk_back(
+def test_rolled_back_follower_is_rejected_until_its_current_disk_returns(
     links: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = Group(tmp_path, monkeypatch, nodes=3, links=links)
@@ -67,9 +67,9 @@ def test_a_rolled_back_follower_is_refused_until_it_has_its_disk_back(
     group.attach(node, "image")
     stale = group.restart(node)
     with pytest.raises(LostDisk, match=f"old copy of node {node}'s disk"):
-        raise group.failures.get(timeout=PATIENCE)
+        raise group.failures.get(timeout=WAIT_TIMEOUT)
     assert not stale.guard.is_active
-    group.ended.get(timeout=PATIENCE)
+    group.ended.get(timeout=WAIT_TIMEOUT)
     stale._replica.close()  # as the exit of its process would
     with pytest.raises(LostDisk, match="old copy"):  # even if no peer is left to say so
         group.restart(node)
@@ -79,7 +79,7 @@ def test_a_rolled_back_follower_is_refused_until_it_has_its_disk_back(
     group.close()
 
 
-def test_a_survivor_stops_when_a_majority_is_rolled_back(group: Group) -> None:
+def test_up_to_date_node_stops_serving_when_a_majority_is_rolled_back(group: Group) -> None:
     leader, *followers = roles(group)
     for node in followers:
         group.take_image(node)
@@ -89,8 +89,8 @@ def test_a_survivor_stops_when_a_majority_is_rolled_back(group: Group) -> None:
         group.attach(node, "image")
     for node in followers:
         group.restart(node)
-        assert isinstance(group.failures.get(timeout=PATIENCE), LostDisk)
-        group.ended.get(timeout=PATIENCE)
+        assert isinstance(group.failures.get(timeout=WAIT_TIMEOUT), LostDisk)
+        group.ended.get(timeout=WAIT_TIMEOUT)
         group.loops[node]._replica.close()
     survivor = group.loops[leader]
     wait_until(lambda: survivor.guard.error)
@@ -105,7 +105,7 @@ def test_a_survivor_stops_when_a_majority_is_rolled_back(group: Group) -> None:
 
 
 @pytest.mark.long
-def test_two_histories_stop_the_group_until_an_operator_chooses_one(group: Group) -> None:
+def test_conflicting_histories_stop_the_group_until_an_operator_picks_one(group: Group) -> None:
     leader, behind, rolled_back = roles(group)
     group.take_image(rolled_back)
     group.loops[behind].stop()
@@ -126,7 +126,7 @@ def test_two_histories_stop_the_group_until_an_operator_chooses_one(group: Group
     assert group.restart(leader).guard.error is None
 
 
-def test_a_node_of_another_group_gets_no_key_and_no_vote(group: Group) -> None:
+def test_handshake_and_vote_request_from_a_node_of_another_group_are_ignored(group: Group) -> None:
     _, first, second = roles(group)
     target, sender = group.loops[first], group.loops[second]
     assert sender.offer is not None

@@ -46,7 +46,7 @@ def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
     return made
 
 
-def test_a_resharding_that_stands_still_is_finished(whole: Whole) -> None:
+def test_balancer_finishes_a_stalled_reshard(whole: Whole) -> None:
     keeper = Balancer("kv", Rules())
     whole.now = whole.now.resized(3)
     keeper.reconcile(0.0)
@@ -57,7 +57,7 @@ def test_a_resharding_that_stands_still_is_finished(whole: Whole) -> None:
     assert whole.done == ["reshard 3"]
 
 
-def test_nodes_move_when_machines_have_come_for_a_while(whole: Whole) -> None:
+def test_balancer_rebalances_after_a_delay_when_a_machine_joins(whole: Whole) -> None:
     keeper = Balancer("kv", Rules())
     at = 0.0
 
@@ -81,7 +81,7 @@ def test_nodes_move_when_machines_have_come_for_a_while(whole: Whole) -> None:
     )
 
 
-def test_nodes_stay_where_lost_ones_are_not_replaced_either(whole: Whole) -> None:
+def test_balancer_does_not_rebalance_if_replacement_is_disabled(whole: Whole) -> None:
     keeper = Balancer("kv", Rules(replace_after=None))
     keeper.reconcile(0.0)
     keeper.reconcile(1.0)

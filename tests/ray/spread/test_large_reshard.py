@@ -49,7 +49,7 @@ def value_of(key: str) -> bytes:
         pytest.param(2_000, marks=[pytest.mark.slow, pytest.mark.timeout(3600)]),
     ],
 )
-def test_every_key_survives(start_group: Callable[..., Any], megabytes: int) -> None:
+def test_every_key_survives_interrupted_reshards_under_load(start_group: Callable[..., Any], megabytes: int) -> None:
     kv = start_group(rayraft.DiskKeyValue, "large", shards=1, nodes=1, timeout_s=600)
     # A tenth of the data has one hash tag, and so moves as one batch.
     keys = [f"{'{a}/' * (number % 10 == 0)}key-{number}" for number in range(megabytes * 10**6 // VALUE_BYTES)]

@@ -21,7 +21,7 @@ from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.spread import balancer, resharding
 from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.startup import launch
-from tests.ray.spread.test_sharding import Bank, options
+from tests.ray.spread.support import Bank, options
 from tests.ray.support import wait_until
 from tests.spread.support import side_by_side
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.cluster
 KEYS = [f"key-{number}" for number in range(200)]
 
 
-def test_a_new_group_is_started_again_if_its_nodes_fail_meanwhile(
+def test_reshard_retries_the_bootstrap_of_a_new_shard_after_a_failure(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kv = rayraft.start(KeyValue, shards=1, **options)
@@ -50,7 +50,7 @@ def test_a_new_group_is_started_again_if_its_nodes_fail_meanwhile(
     assert kv.get("a") == 1
 
 
-def test_programs_go_on_while_the_number_of_groups_changes(options: dict[str, Any]) -> None:
+def test_clients_keep_working_during_a_reshard(options: dict[str, Any]) -> None:
     kv = rayraft.start(KeyValue, shards=2, **options)
     kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
     passed = ray.put([kv])
@@ -108,7 +108,7 @@ def backup_of_three(start_shared: Any, tmp_path_factory: pytest.TempPathFactory)
     return where / "three"
 
 
-def test_a_backup_is_restored_to_another_number_of_groups(options: dict[str, Any], backup_of_three: Path) -> None:
+def test_backup_can_be_restored_with_a_different_shard_count(options: dict[str, Any], backup_of_three: Path) -> None:
     kv = rayraft.restore(backup_of_three, shards=2, **options)
     assert shard_numbers_in(list_groups(), "spread") == [0, 1]
     assert kv.count() == len(KEYS) + 2
@@ -119,7 +119,7 @@ def test_a_backup_is_restored_to_another_number_of_groups(options: dict[str, Any
 
 
 @pytest.mark.long
-def test_the_first_shard_alone_is_refused_under_any_name(
+def test_restore_rejects_a_renamed_backup_of_only_the_first_shard(
     options: dict[str, Any], backup_of_three: Path, tmp_path: Path
 ) -> None:
     renamed = tmp_path / "all.backup"
@@ -129,7 +129,9 @@ def test_the_first_shard_alone_is_refused_under_any_name(
     assert "spread" not in list_groups()
 
 
-def test_an_object_in_one_group_is_used_as_any(options: dict[str, Any], backup_of_three: Path) -> None:
+def test_single_shard_object_supports_watches_and_group_operations(
+    options: dict[str, Any], backup_of_three: Path
+) -> None:
     rayraft.restore(backup_of_three, shards=1, **options).cluster.shutdown()
     kv = rayraft.start(KeyValue, **options)
     kv.put_many({"model/a": 3, "other": 4})
@@ -144,7 +146,7 @@ def test_an_object_in_one_group_is_used_as_any(options: dict[str, Any], backup_o
         assert [changes.next(10).kind for _ in range(3)] == ["reset", "put", "put"]
 
 
-def test_a_class_says_what_it_has_by_key(options: dict[str, Any]) -> None:
+def test_custom_class_can_be_resharded_only_with_by_key(options: dict[str, Any]) -> None:
     bank = rayraft.start(Bank, shards=2, args=(100,), **options)
     people = [f"person-{number}" for number in range(20)]
     for who in people:
@@ -169,7 +171,7 @@ rayraft.connect("spread").cluster.reshard(4, on_progress=lambda table: print("mo
     [("format", KeyValue, False), ("seal", KeyValue, False), ("seal", rayraft.DiskKeyValue, True)],
     ids=["format", "seal", "seal, on disk and archived"],
 )
-def test_a_reshard_restarts_a_shard_whose_bootstrap_was_abandoned(
+def test_retried_reshard_completes_after_its_caller_died_while_bootstrapping_a_new_shard(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, phase: str, cls: type, is_archived: bool
 ) -> None:
     kv = rayraft.start(cls, shards=1, archive=tmp_path / "archive" if is_archived else None, **options)
@@ -194,7 +196,7 @@ def test_a_reshard_restarts_a_shard_whose_bootstrap_was_abandoned(
 
 
 @pytest.mark.long
-def test_the_supervisor_finishes_what_was_interrupted(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_supervisor_finishes_an_interrupted_reshard(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     kv = rayraft.start(KeyValue, shards=2, **{**options, "supervise": True})
     kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
     address = ray.get_runtime_context().gcs_address
@@ -216,7 +218,7 @@ def test_the_supervisor_finishes_what_was_interrupted(options: dict[str, Any], m
 
 
 @pytest.mark.long
-def test_nodes_that_replay_their_logs_hide_no_group_and_have_none_ended(
+def test_outdated_routing_table_seen_during_log_replay_does_not_change_the_running_shards(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="replay", shards=1, nodes=1, data_dir=tmp_path, supervise=False)
@@ -233,7 +235,7 @@ def test_nodes_that_replay_their_logs_hide_no_group_and_have_none_ended(
 
 
 @pytest.mark.long
-def test_a_refused_or_interrupted_reshard_leaves_every_key_served(
+def test_all_keys_stay_readable_after_a_reshard_is_rejected_or_interrupted(
     start_group: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(*_: object) -> None:
@@ -285,7 +287,7 @@ def test_repeating_an_interrupted_upgrade_migrates_each_shard_once(start_group: 
 
 
 @pytest.mark.long
-def test_a_reshard_does_not_change_what_its_process_imports(options: dict[str, Any]) -> None:
+def test_reshard_does_not_install_a_module_overlay_in_the_caller(options: dict[str, Any]) -> None:
     kv = rayraft.start(KeyValue, shards=1, **options)
     uninstall_overlay()
     kv.cluster.reshard(2)

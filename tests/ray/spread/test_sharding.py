@@ -14,26 +14,12 @@ import rayraft
 from rayraft import BadConfiguration, DamagedBackup, KeyValue
 from rayraft.ray.names import find_supervisor, list_groups, shard_numbers_in
 from rayraft.ray.spread.backups import backup_files
-from rayraft.ray.spread.cluster import ShardedCluster
 from tests.ray.machines import alone, machines
+from tests.ray.spread.support import Bank, options
 from tests.ray.support import wait_until
 
+__all__ = ["options"]  # fixtures
 pytestmark = pytest.mark.cluster
-
-
-class Bank:
-    def __init__(self, gift: int = 0) -> None:
-        self.gift = gift
-        self.money: dict[str, int] = {}
-
-    @rayraft.command(key="who")
-    def deposit(self, who: str, amount: int) -> int:
-        self.money[who] = self.money.get(who, self.gift) + amount
-        return self.money[who]
-
-    @rayraft.query(merge=sum)
-    def total(self) -> int:
-        return sum(self.money.values())
 
 
 def _richest(answers: list[list[tuple[str, int]]], count: int) -> list[tuple[str, int]]:
@@ -44,13 +30,6 @@ class RicherBank(Bank):
     @rayraft.query(merge=_richest)
     def richest(self, count: int) -> list[tuple[str, int]]:
         return _richest([list(self.money.items())], count)
-
-
-@pytest.fixture
-def options(ray_cluster: None, tmp_path: Path) -> Iterator[dict[str, Any]]:
-    yield {"name": "spread", "nodes": 1, "data_dir": tmp_path / "data", "supervise": False}
-    if shard_numbers_in(list_groups(), "spread"):
-        ShardedCluster("spread").shutdown()
 
 
 @pytest.fixture
@@ -66,7 +45,7 @@ def silent(ray_cluster: None) -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_the_life_of_a_spread_store(options: dict[str, Any]) -> None:
+def test_sharded_store_keeps_its_data_across_a_restart_and_a_restore_from_backup(options: dict[str, Any]) -> None:
     kv = rayraft.start(KeyValue, shards=3, **options)
     for number in range(30):
         kv.put(f"key-{number}", number)
@@ -107,7 +86,7 @@ def test_the_life_of_a_spread_store(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.long
-def test_one_supervisor_looks_after_all_groups(options: dict[str, Any]) -> None:
+def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
     kv = rayraft.start(KeyValue, shards=2, **{**options, "nodes": 3, "supervise": True, "allow_colocated": True})
     supervisor = find_supervisor("spread")
     assert supervisor is not None
@@ -146,7 +125,7 @@ def grow(path: Path) -> None:
         kv.cluster.shutdown()
 
 
-def test_a_class_of_ones_own(silent: None, options: dict[str, Any]) -> None:
+def test_custom_class_can_be_sharded_and_upgraded(silent: None, options: dict[str, Any]) -> None:
     options |= {"nodes": 3, "allow_colocated": True}
     bank = rayraft.start(Bank, shards=2, args=(100,), **options)
     for who in ("ann", "bob", "cid", "dan"):
@@ -168,7 +147,7 @@ def test_a_backup_without_one_of_its_files_is_refused(tmp_path: Path) -> None:
         backup_files(tmp_path)
 
 
-def test_one_group_is_not_started_as_many(options: dict[str, Any], start_group: Any) -> None:
+def test_unsharded_group_cannot_be_started_with_shards_or_resharded(options: dict[str, Any], start_group: Any) -> None:
     data_dir = options["data_dir"]
     handle = start_group(KeyValue, "whole", nodes=1, data_dir=data_dir)
     handle.put("a", 1)
@@ -182,7 +161,7 @@ def test_one_group_is_not_started_as_many(options: dict[str, Any], start_group: 
         rayraft.start(KeyValue, shards=2, **{**options, "name": "whole"})
 
 
-def test_a_wrong_number_of_groups_is_refused_at_once(options: dict[str, Any]) -> None:
+def test_start_rejects_an_invalid_shard_count_or_name(options: dict[str, Any]) -> None:
     for shards in (0, -1, 2000, "8"):
         with pytest.raises(BadConfiguration, match="shards must be an integer from 1 to 1024"):
             rayraft.start(KeyValue, shards=shards, **options)  # type: ignore[arg-type]

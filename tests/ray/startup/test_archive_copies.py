@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 Start = Callable[..., Any]
 
 
-def test_a_shard_from_a_lagging_archive_is_refused_every_time(start_group: Start, tmp_path: Path) -> None:
+def test_start_rejects_a_shard_whose_archive_predates_the_last_reshard(start_group: Start, tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     kv = start_group(rayraft.KeyValue, "lagging", shards=2, nodes=1, archive=archive)
     kv.put("key", 1)
@@ -35,7 +35,9 @@ def test_a_shard_from_a_lagging_archive_is_refused_every_time(start_group: Start
         assert not shard_numbers_in(list_groups(), "lagging")
 
 
-def test_a_restored_backup_takes_its_runs_from_a_live_process(start_group: Start, tmp_path: Path) -> None:
+def test_workflow_that_was_running_during_a_backup_resumes_in_the_restored_group(
+    start_group: Start, tmp_path: Path
+) -> None:
     coord = start_group(rayraft.Coordinator, "original", nodes=1)
     backup, executed = tmp_path / "coord.backup", list[str]()
 
@@ -60,7 +62,7 @@ def test_a_restored_backup_takes_its_runs_from_a_live_process(start_group: Start
     assert executed == ["first", "second", "second"]
 
 
-def test_a_copy_pauses_its_runs_and_the_original_continues(
+def test_workflows_are_paused_in_a_copy_restored_from_an_archive_but_not_in_the_original(
     start_group: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def approval() -> Any:

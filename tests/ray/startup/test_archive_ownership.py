@@ -18,7 +18,7 @@ from rayraft.ray.startup import resumed
 from rayraft.storage.files import write_file
 from rayraft.storage.json_records import encode_record
 from rayraft.storage.provenance import PROVENANCE_FILE, Provenance
-from tests.ray.startup.test_archived import Start, archive, chain_of, start
+from tests.ray.startup.support import Start, archive, chain_of, start
 from tests.ray.support import wait_until
 
 __all__ = ["archive", "start"]
@@ -37,7 +37,9 @@ def stopped_after(jobs: Any, job: str) -> Any:
 
 
 @pytest.mark.long
-def test_a_copy_writes_to_the_archive_only_when_told_to(start: Start, archive: Path, tmp_path: Path) -> None:
+def test_group_on_copied_disks_needs_the_takeover_option_to_write_to_the_original_archive(
+    start: Start, archive: Path, tmp_path: Path
+) -> None:
     stopped_after(start(), "a")
     copy, before = shutil.copytree(tmp_path / "jobs", tmp_path / "copy"), objects(archive)
     for setting in (None, archive):
@@ -57,7 +59,7 @@ def test_a_copy_writes_to_the_archive_only_when_told_to(start: Start, archive: P
 
 
 @pytest.mark.long
-def test_settings_and_the_epoch_survive_a_restore_and_a_late_volume(
+def test_archive_settings_persist_after_a_restore_and_while_the_archive_is_unreachable(
     start: Start, archive: Path, tmp_path: Path
 ) -> None:
     def settings(jobs: Any) -> tuple[float, int, float, int]:
@@ -86,7 +88,7 @@ def test_a_scaled_down_group_resumes_from_its_only_disk(start: Start, tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_minority_of_a_scaled_up_group_is_restored(start: Start, tmp_path: Path) -> None:
+def test_group_is_restored_from_the_archive_if_most_disks_are_lost(start: Start, tmp_path: Path) -> None:
     jobs = start()
     jobs.cluster.scale(3)
     stopped_after(jobs, "a")
@@ -97,7 +99,7 @@ def test_a_minority_of_a_scaled_up_group_is_restored(start: Start, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_new_and_restarted_nodes_of_a_resumed_group_upload(start: Start) -> None:
+def test_new_and_restarted_nodes_of_a_resumed_group_keep_archiving(start: Start) -> None:
     stopped_after(start(nodes=3), "a")
     jobs = start(nodes=3, archive=None)
     jobs.cluster.restart_nodes()
@@ -108,7 +110,7 @@ def test_new_and_restarted_nodes_of_a_resumed_group_upload(start: Start) -> None
 
 
 @pytest.mark.slow
-def test_a_group_that_resumes_stuck_uploads_after_its_repair(start: Start) -> None:
+def test_group_restarted_while_stuck_on_a_command_resumes_archiving_once_it_is_skipped(start: Start) -> None:
     jobs = start(timeout_s=60)
     jobs.finish.remote("poison")
     wait_until(lambda: any(getattr(getattr(r, "replica", None), "stuck", None) for r in jobs.cluster.status().values()))
@@ -120,7 +122,7 @@ def test_a_group_that_resumes_stuck_uploads_after_its_repair(start: Start) -> No
 
 
 @pytest.mark.slow
-def test_a_snapshot_of_a_live_disk_does_not_displace_the_writer(
+def test_start_on_a_cloned_disk_is_rejected_while_the_original_still_writes_the_archive(
     start: Start, archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start().cluster._terminate()
@@ -137,7 +139,9 @@ def test_a_snapshot_of_a_live_disk_does_not_displace_the_writer(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"nodes": 3}, {"shards": 5}])
-def test_one_start_restores_over_old_disks(start: Start, tmp_path: Path, options: dict[str, int]) -> None:
+def test_start_restores_from_the_archive_over_outdated_disks(
+    start: Start, tmp_path: Path, options: dict[str, int]
+) -> None:
     start(rayraft.KeyValue, **options).cluster.shutdown()
     copy = shutil.copytree(tmp_path / "jobs", tmp_path / "copy")
     with pytest.raises(rayraft.WrongArchive, match="are a copy"):
@@ -154,7 +158,7 @@ def test_one_start_restores_over_old_disks(start: Start, tmp_path: Path, options
 
 
 @pytest.mark.long
-def test_an_archive_that_its_group_has_left_is_complete_and_outdated(
+def test_restoring_from_an_archive_that_the_group_stopped_using_needs_the_takeover_option(
     start: Start, archive: Path, tmp_path: Path
 ) -> None:
     start(nodes=1).finish("a")

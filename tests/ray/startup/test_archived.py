@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import time
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,36 +11,19 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.archive.chain import Chain
 from rayraft.archive.ownership import take_over
 from rayraft.archive.records import RecordKind, record_name
-from rayraft.archive.urls import open_bucket
 from rayraft.raft.types import Configuration
 from rayraft.ray.cluster import Origin
 from rayraft.ray.names import list_groups
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup.archive_hooks import _warn_about_followers
 from rayraft.storage.identity import new_cluster_id
+from tests.ray.startup.support import Jobs, Start, archive, chain_of, start
 from tests.ray.support import wait_until
 
+__all__ = ["archive", "start"]  # fixtures
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
-Start = Callable[..., Any]
-
-
-class Jobs:
-    def __init__(self, first: int = 0) -> None:
-        self.done = [first]
-
-    @rayraft.command
-    def finish(self, job: Any) -> int:
-        if job == "poison":
-            os._exit(139)
-        self.done.append(job)
-        return rayraft.new_token()
-
-    @rayraft.query
-    def finished(self) -> list[Any]:
-        return self.done
 
 
 class CountedJobs(Jobs):
@@ -51,30 +32,13 @@ class CountedJobs(Jobs):
         return len(self.done)
 
 
-@pytest.fixture
-def archive(tmp_path: Path) -> Path:
-    return tmp_path / "archive"
-
-
-@pytest.fixture
-def start(start_group: Start, archive: Path) -> Start:
-    def start(cls: type = Jobs, **options: Any) -> Any:
-        return start_group(cls, "jobs", **{"archive": archive, "nodes": 1, **options})
-
-    return start
-
-
-def chain_of(archive: Path) -> Chain:
-    return Chain(open_bucket(str(archive)))
-
-
 def destroy(handle: Any, data_dir: Path) -> None:
     """End the nodes without a final upload, and delete their disks."""
     handle.cluster._terminate()
     shutil.rmtree(data_dir)
 
 
-def test_a_group_continues_without_its_disks(start: Start, tmp_path: Path) -> None:
+def test_group_is_restored_from_its_archive_after_losing_all_disks(start: Start, tmp_path: Path) -> None:
     jobs = start(nodes=3, args=(7,))
     jobs.finish("a")
     assert not jobs.cluster.take_snapshot()
@@ -97,7 +61,7 @@ def test_a_group_continues_without_its_disks(start: Start, tmp_path: Path) -> No
     assert jobs.count() == 4
 
 
-def test_a_live_writer_is_awaited_refused_or_taken_over(start: Start, tmp_path: Path) -> None:
+def test_start_needs_takeover_while_the_archive_lease_is_held(start: Start, tmp_path: Path) -> None:
     jobs = start()
     jobs.options(durability="archive").finish("a")
     destroy(jobs, tmp_path / "jobs")
@@ -106,7 +70,9 @@ def test_a_live_writer_is_awaited_refused_or_taken_over(start: Start, tmp_path: 
     assert start(takeover=True).finished() == [0, "a"]
 
 
-def test_a_fenced_group_says_why_and_its_disks_are_set_aside(start: Start, archive: Path, tmp_path: Path) -> None:
+def test_group_rejects_calls_after_another_cluster_takes_over_its_archive(
+    start: Start, archive: Path, tmp_path: Path
+) -> None:
     jobs = start()
     jobs.options(durability="archive").finish("archived")
     chain = chain_of(archive)
@@ -134,7 +100,9 @@ def test_a_fenced_group_says_why_and_its_disks_are_set_aside(start: Start, archi
     assert start(data_dir=stale, archive=False).finished() == [0, "archived", "lost"]
 
 
-def test_an_old_copy_of_the_disks_is_never_served(start: Start, tmp_path: Path) -> None:
+def test_start_on_an_outdated_copy_of_the_disks_restores_newer_data_from_the_archive(
+    start: Start, tmp_path: Path
+) -> None:
     jobs = start()
     jobs.finish("a")
     jobs.cluster.shutdown()
@@ -148,7 +116,7 @@ def test_an_old_copy_of_the_disks_is_never_served(start: Start, tmp_path: Path) 
     assert list((tmp_path / "copy").glob("stale-*/node-1/identity"))
 
 
-def test_an_outage_stops_nothing_and_local_disks_that_are_ahead_win(
+def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
     start: Start, archive: Path, tmp_path: Path
 ) -> None:
     limited = rayraft.Archive(archive, max_backlog_bytes=2_000)
@@ -184,7 +152,7 @@ def test_an_outage_stops_nothing_and_local_disks_that_are_ahead_win(
     assert start(takeover=True).finished() == [0, "a", "x" * 5_000, "waits"]
 
 
-def test_an_existing_group_is_archived_and_restored_to_a_point_in_time(
+def test_archive_added_to_a_running_group_supports_point_in_time_restore(
     start: Start, start_group: Any, archive: Path, tmp_path: Path
 ) -> None:
     jobs = start(archive=None, settings=rayraft.Settings(snapshot_trailing=0))
@@ -214,7 +182,7 @@ def test_an_existing_group_is_archived_and_restored_to_a_point_in_time(
     jobs.options(durability="archive").finish("the original is not fenced")
 
 
-def test_other_groups_archives_and_damage_are_refused(
+def test_start_rejects_an_archive_that_is_damaged_or_belongs_to_another_group(
     start: Start, start_group: Start, archive: Path, tmp_path: Path
 ) -> None:
     jobs = start()
@@ -243,7 +211,7 @@ def test_other_groups_archives_and_damage_are_refused(
         start_group(Jobs, "other", archive=tmp_path / "mistyped", nodes=1, create=False)
 
 
-def test_a_skipped_command_stays_skipped(start: Start, tmp_path: Path) -> None:
+def test_skipped_command_stays_skipped_after_an_archive_restore(start: Start, tmp_path: Path) -> None:
     jobs = start(timeout_s=60)
     jobs.finish("a")
     jobs.finish.remote("poison")

@@ -22,7 +22,7 @@ Start = Callable[..., rayraft.Handle]
 
 
 @pytest.mark.long
-def test_a_new_disk_at_the_path_of_an_old_one_is_found_again(start_group: Start, tmp_path: Path) -> None:
+def test_new_node_at_the_path_of_a_removed_node_survives_a_cold_start(start_group: Start, tmp_path: Path) -> None:
     """A group that served with such a disk must also start again."""
     ledger = start_group(Ledger, "mounted")
     ledger.deposit("ann", 1)
@@ -43,7 +43,7 @@ def test_a_new_disk_at_the_path_of_an_old_one_is_found_again(start_group: Start,
 
 
 @pytest.mark.long
-def test_the_emptied_directory_of_a_running_node_is_used_again(start_group: Start, tmp_path: Path) -> None:
+def test_replacement_node_can_reuse_an_emptied_directory(start_group: Start, tmp_path: Path) -> None:
     ledger = start_group(Ledger, "emptied", supervise=False)
     ledger.deposit("ann", 1)
     path = tmp_path / "emptied" / "node-2"
@@ -69,7 +69,9 @@ except rayraft.DirectoryInUse as error:
 
 
 @pytest.mark.long
-def test_the_same_script_in_a_second_terminal_says_where_the_group_runs(start_group: Start, tmp_path: Path) -> None:
+def test_start_on_a_data_dir_used_by_another_ray_cluster_reports_that_cluster_address(
+    start_group: Start, tmp_path: Path
+) -> None:
     """RocksDB's error about a lock file would not help the user."""
     start_group(rayraft.KeyValue, "terminals", nodes=1)
     command = [sys.executable, "-c", SECOND_TERMINAL, str(tmp_path / "terminals")]
@@ -78,7 +80,7 @@ def test_the_same_script_in_a_second_terminal_says_where_the_group_runs(start_gr
     assert f"ray.init(address=\"{address}\") and rayraft.connect('terminals')" in said
 
 
-def test_all_that_a_node_writes_is_for_its_owner_alone(start_group: Start, tmp_path: Path) -> None:
+def test_node_files_are_accessible_only_to_their_owner(start_group: Start, tmp_path: Path) -> None:
     start_group(rayraft.KeyValue, "private", nodes=1).put("a", 1)
     modes = {path: stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "private").rglob("*")}
     assert (tmp_path / "private" / "node-1" / "log" / "rocksdb" / "CURRENT") in modes
@@ -86,7 +88,7 @@ def test_all_that_a_node_writes_is_for_its_owner_alone(start_group: Start, tmp_p
 
 
 @pytest.mark.long
-def test_a_restored_copy_is_equal_to_its_original(start_group: Start, tmp_path: Path) -> None:
+def test_restored_group_has_the_same_digest_as_the_original(start_group: Start, tmp_path: Path) -> None:
     """The digests leave the clients' sessions out, because a copy has none."""
     old = start_group(Ledger, "original", nodes=1)
     old.deposit("ann", 1)
@@ -101,7 +103,7 @@ def test_a_restored_copy_is_equal_to_its_original(start_group: Start, tmp_path: 
         old.cluster.upgrade(Ledger)
 
 
-def test_a_second_start_beside_folders_that_were_swapped_connects(start_group: Start, tmp_path: Path) -> None:
+def test_start_succeeds_after_the_directories_of_two_nodes_are_swapped(start_group: Start, tmp_path: Path) -> None:
     start_group(Ledger, "mixed").cluster.shutdown()
     data = tmp_path / "mixed"
     for old, new in (("node-1", "aside"), ("node-2", "node-1"), ("aside", "node-2")):

@@ -51,7 +51,9 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> StandIn:
 
 
 @pytest.mark.parametrize("find", [rayraft.connect, cluster.shut_down])
-def test_no_ray_is_started_to_look_for_a_group_in_it(ray: StandIn, find: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_and_shutdown_never_start_a_new_ray_cluster(
+    ray: StandIn, find: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Starting one would take seconds, and no group could run in it."""
     monkeypatch.setattr(sharded, "list_groups", lambda: pytest.fail("Ray starts a cluster if it is asked"))
     with pytest.raises(rayraft.NoSuchGroup, match=r"not connected to a Ray cluster.*'bank'.*call ray\.init\(address="):
@@ -59,16 +61,14 @@ def test_no_ray_is_started_to_look_for_a_group_in_it(ray: StandIn, find: Any, mo
     assert ray.asked == ["auto"]
 
 
-def test_an_address_that_asks_for_a_new_ray_is_none_to_connect_to(
-    ray: StandIn, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_connect_rejects_ray_address_local(ray: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "local")
     with pytest.raises(rayraft.NoSuchGroup, match="RAY_ADDRESS=local"):
         rayraft.connect("bank")
     assert ray.asked == []
 
 
-def test_an_address_where_nothing_listens_is_named_at_once(ray: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_fails_fast_if_nothing_listens_at_ray_address(ray: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))  # and does not listen
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -78,19 +78,19 @@ def test_an_address_where_nothing_listens_is_named_at_once(ray: StandIn, monkeyp
     assert ray.asked == []
 
 
-def test_a_ray_that_runs_is_found(ray: StandIn) -> None:
+def test_running_ray_cluster_is_discovered_once(ray: StandIn) -> None:
     ray.runs = True
     assert cluster.find_cluster("bank").nodes == [1]
     assert cluster.find_cluster("bank").nodes == [1]
     assert ray.asked == ["auto"]
 
 
-def test_to_start_a_group_a_ray_is_started_where_none_runs(ray: StandIn) -> None:
+def test_ensure_ray_starts_ray_if_none_is_running(ray: StandIn) -> None:
     session.ensure_ray()
     assert ray.asked == [None]
 
 
-def test_a_ray_is_the_program_s_own_if_it_has_begun_it_and_no_other_machine_came(ray: StandIn) -> None:
+def test_program_owns_only_a_single_machine_ray_cluster_that_it_started(ray: StandIn) -> None:
     assert not session.owns_ray_cluster()
     ray.session = f"session_2026-01-02_03-04-05_678901_{os.getpid()}"
     assert session.owns_ray_cluster()
@@ -98,7 +98,7 @@ def test_a_ray_is_the_program_s_own_if_it_has_begun_it_and_no_other_machine_came
     assert not session.owns_ray_cluster()
 
 
-def test_good_news_is_one_line_unless_the_program_logs(
+def test_notices_are_printed_to_stderr_only_if_logging_is_not_configured(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notices.announce("all is well")

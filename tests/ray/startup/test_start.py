@@ -33,7 +33,7 @@ class Other:
     def change(self) -> None: ...
 
 
-def test_a_group_serves_and_resumes_from_its_directory(start_group: Start, tmp_path: Path) -> None:
+def test_group_keeps_all_writes_when_restarted_from_its_data_directory(start_group: Start, tmp_path: Path) -> None:
     """At its end every disk has every command, also the last one, which needed only two of three."""
     ledger = start_group(Ledger, "resumes")
     bank = Recorded(ledger)
@@ -58,7 +58,7 @@ def test_a_group_serves_and_resumes_from_its_directory(start_group: Start, tmp_p
 
 
 @pytest.mark.slow
-def test_a_group_of_one_and_of_five(start_group: Start) -> None:
+def test_groups_of_one_and_five_nodes_start_and_serve(start_group: Start) -> None:
     for nodes in (1, 5):
         ledger = start_group(Ledger, f"of-{nodes}", nodes=nodes)
         assert ledger.deposit("ann", nodes) == nodes
@@ -81,7 +81,7 @@ def test_shutdown_ends_open_calls_and_leaves_no_actor_thread_or_lock(start_group
     wait_until(lambda: not new_threads(), what="the end of every thread")
 
 
-def test_a_dropped_handle_of_a_group_that_another_one_shut_down_leaves_no_thread(start_group: Start) -> None:
+def test_dropped_handle_of_a_shut_down_group_leaks_no_thread(start_group: Start) -> None:
     new_threads = threads_since(threading.enumerate(), "gone")
     ledger = start_group(Ledger, "gone", nodes=1)
     other = rayraft.connect("gone", timeout_s=1)
@@ -151,7 +151,7 @@ class Needs:
     def change(self) -> None: ...
 
 
-def test_a_constructor_that_raises_is_told_and_the_next_attempt_founds_the_group(start_group: Start) -> None:
+def test_constructor_error_fails_start_and_a_retry_can_bootstrap(start_group: Start) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=r"Needs cannot be created .*missing 1 required .*'what'"):
         start_group(Needs, "needs", nodes=1)
     assert names_of("needs") == []
@@ -166,7 +166,7 @@ class Rolled:
     def change(self) -> None: ...
 
 
-def test_nodes_whose_first_objects_differ_do_not_found_a_group(start_group: Start, tmp_path: Path) -> None:
+def test_bootstrap_rejects_a_nondeterministic_constructor(start_group: Start, tmp_path: Path) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=r"Rolled\.__init__ is not deterministic"):
         start_group(Rolled, "rolled")
     sealed = [
@@ -201,7 +201,7 @@ def purse(edited: bool = False) -> type:
 
 
 @pytest.mark.long
-def test_edited_code_is_taken_over_once_and_nothing_is_done_anew_by_it(
+def test_restart_with_edited_code_upgrades_the_class_but_replays_the_log_with_old_code(
     start_group: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     start_group(purse(), "edited", nodes=1).add()
@@ -227,7 +227,7 @@ def test_edited_code_is_taken_over_once_and_nothing_is_done_anew_by_it(
     assert "(version 2; edited: add)" in caplog.text
 
 
-def test_who_starts_a_group_that_runs_finds_it_or_is_refused(start_group: Start, tmp_path: Path) -> None:
+def test_start_attaches_to_a_running_group_only_if_the_arguments_match(start_group: Start, tmp_path: Path) -> None:
     ledger = start_group(Ledger, "taken", nodes=1)
     ledger.deposit("ann", 3)
     assert start_group(Ledger, "taken", nodes=1).balance_of("ann") == 3
@@ -244,7 +244,7 @@ def test_who_starts_a_group_that_runs_finds_it_or_is_refused(start_group: Start,
             start_group(machine, "taken", **{"nodes": 1, **options})
 
 
-def test_two_starts_at_once_give_one_group(start_group: Start) -> None:
+def test_concurrent_starts_create_one_group(start_group: Start) -> None:
     handles: list[rayraft.Handle] = []
     errors: list[BaseException] = []
 
@@ -287,7 +287,7 @@ class Mapping(dict):  # type: ignore[type-arg]
 
 
 @pytest.mark.parametrize("name", ["replace_after", "rebuild_after", "restart_after"])
-def test_a_supervisor_s_patience_is_a_span_or_none(name: str) -> None:
+def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
     for wrong in (0, -1.0, float("nan")):
         with pytest.raises(rayraft.BadConfiguration, match=name):
             rayraft.Settings(**{name: wrong})
@@ -324,7 +324,7 @@ def test_a_supervisor_s_patience_is_a_span_or_none(name: str) -> None:
         (Mapping, {}, "Mapping is a subclass of dict"),
     ],
 )
-def test_bad_arguments_are_named_before_anything_starts(
+def test_start_rejects_invalid_arguments_before_writing_anything(
     tmp_path: Path, machine: Any, options: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=words):
@@ -332,12 +332,12 @@ def test_bad_arguments_are_named_before_anything_starts(
     assert not list(tmp_path.iterdir())
 
 
-def test_an_unknown_group_is_named(ray_cluster: None) -> None:
+def test_connect_to_an_unknown_group_raises_no_such_group(ray_cluster: None) -> None:
     with pytest.raises(rayraft.NoSuchGroup, match="nobody"):
         rayraft.connect("nobody")
 
 
-def test_a_directory_is_for_its_own_group_alone(start_group: Start, tmp_path: Path) -> None:
+def test_start_rejects_a_data_dir_that_does_not_match_the_group(start_group: Start, tmp_path: Path) -> None:
     start_group(Ledger, "mine", nodes=1).cluster.shutdown()
     with pytest.raises(rayraft.WrongDirectory, match="mine"):
         start_group(Ledger, "yours", nodes=1, data_dir=tmp_path / "mine")
@@ -359,7 +359,7 @@ def sealed_disk(directory: Path, group: str, node: int) -> None:
     seal(directory)
 
 
-def test_a_founding_that_was_interrupted_between_two_seals_is_completed(start_group: Start, tmp_path: Path) -> None:
+def test_start_completes_a_partially_finished_bootstrap(start_group: Start, tmp_path: Path) -> None:
     sealed_disk(tmp_path / "halfway" / "node-1", "halfway", 1)
     for node in (2, 3):
         create_identity(tmp_path / f"halfway/node-{node}", group="halfway", node_id=node, **FOUNDERS)
@@ -369,7 +369,7 @@ def test_a_founding_that_was_interrupted_between_two_seals_is_completed(start_gr
 
 
 @pytest.mark.slow
-def test_swapped_directories_are_told_apart(start_group: Start, tmp_path: Path) -> None:
+def test_group_resumes_from_swapped_node_directories(start_group: Start, tmp_path: Path) -> None:
     start_group(Ledger, "swapped").deposit("ann", 1)
     rayraft.connect("swapped").cluster.shutdown()
     root = tmp_path / "swapped"
@@ -389,7 +389,7 @@ def test_a_directory_with_other_data_is_refused(start_group: Start, tmp_path: Pa
 
 
 @pytest.mark.long
-def test_one_lost_disk_never_votes_and_the_others_go_on(start_group: Start, tmp_path: Path) -> None:
+def test_node_with_a_lost_disk_fails_and_the_majority_keeps_serving(start_group: Start, tmp_path: Path) -> None:
     ledger = start_group(Ledger, "one-lost")
     bank = Recorded(ledger)
     bank.deposit("ann", 7)
@@ -411,14 +411,14 @@ def test_one_lost_disk_never_votes_and_the_others_go_on(start_group: Start, tmp_
     assert "node-2" in str(lost.error)
 
 
-def test_a_majority_of_lost_disks_is_refused(start_group: Start, tmp_path: Path) -> None:
+def test_start_raises_if_a_majority_of_disks_is_lost(start_group: Start, tmp_path: Path) -> None:
     sealed_disk(tmp_path / "two-lost" / "node-3", "two-lost", 3)
     with pytest.raises(rayraft.LostDisk, match="node-1"):
         start_group(Ledger, "two-lost")
 
 
 @pytest.mark.long
-def test_a_damaged_log_is_refused_by_name_and_the_others_go_on(start_group: Start, tmp_path: Path) -> None:
+def test_node_with_a_corrupt_log_fails_and_the_majority_keeps_serving(start_group: Start, tmp_path: Path) -> None:
     ledger = start_group(Ledger, "damaged")
     bank = Recorded(ledger)
     for _ in range(50):

@@ -14,7 +14,9 @@ from rayraft.ray.workflows.actors import was_restarted
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
-def test_detecting_a_restart_emits_no_warning(monkeypatch: pytest.MonkeyPatch, restarts: int) -> None:
+def test_checking_whether_an_actor_was_restarted_emits_no_python_warning(
+    monkeypatch: pytest.MonkeyPatch, restarts: int
+) -> None:
     worker = SimpleNamespace(mode=ray.WORKER_MODE, actor_id=ray.ActorID(b"a" * ray.ActorID.size()))
     monkeypatch.setattr(ray, "get_runtime_context", lambda: RuntimeContext(worker))
     for module in ("ray.runtime_context", "ray._private.state", "ray.state"):  # it depends on Ray's version

@@ -33,7 +33,7 @@ from rayraft.ray.workflows.environment import (
 )
 from tests.ray.machines import alone, machines
 from tests.ray.support import wait_until
-from tests.ray.workflows.test_flows import PATIENCE, die_until, workflow_actors
+from tests.ray.workflows.support import WAIT_TIMEOUT, die_until, workflow_actors
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -84,17 +84,17 @@ def finish(coord: rayraft.Handle, name: str) -> Any:
     """Wake a run of `JOB`, and return what its step in place, its remote step and its child have all seen."""
     run = rayraft.Flow(coord, name)
     run.send("go")
-    in_place, remote, child = run.result(PATIENCE)
+    in_place, remote, child = run.result(WAIT_TIMEOUT)
     assert in_place == remote == child
     return in_place
 
 
 def wait_until_idle() -> None:
-    wait_until(lambda: not live_workers("coord"), timeout_s=PATIENCE, what="the exit of idle workers")
+    wait_until(lambda: not live_workers("coord"), timeout_s=WAIT_TIMEOUT, what="the exit of idle workers")
 
 
 @pytest.mark.long
-def test_each_run_wakes_in_the_environment_of_its_job(start_group: Start, tmp_path: Path) -> None:
+def test_each_workflow_resumes_in_the_runtime_env_of_its_job(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run_job(tmp_path, "first", {"STAGE": "first", "TOKEN": SECRET}, with_files=True)
     run_job(tmp_path, "second", {"STAGE": "second"}, with_files=True)
@@ -106,14 +106,14 @@ def test_each_run_wakes_in_the_environment_of_its_job(start_group: Start, tmp_pa
     assert finish(coord, "bare") == (None, False, None, [])
     assert finish(coord, "first") == ("first", True, "first", ["first_module"])
     assert not any(run["environment"] for run in coord.runs().values()), "finished runs hold no pool"
-    wait_until(lambda: not workflow_actors(), timeout_s=PATIENCE, what="the exit of the dispatcher")
+    wait_until(lambda: not workflow_actors(), timeout_s=WAIT_TIMEOUT, what="the exit of the dispatcher")
     assert not pools_with_saved_environment("coord")
     stored = [path for path in (tmp_path / "coord").rglob("*") if path.is_file()]
     assert not any(SECRET.encode() in path.read_bytes() for path in stored)
 
 
 @pytest.mark.long
-def test_a_lost_environment_is_replaced_with_a_warning(
+def test_workflow_whose_runtime_env_is_lost_resumes_in_the_current_one_with_a_warning(
     start_group: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
@@ -132,7 +132,9 @@ def test_a_lost_environment_is_replaced_with_a_warning(
 
 
 @pytest.mark.long
-def test_a_message_restores_killed_actors_without_a_supervisor(start_group: Start, tmp_path: Path) -> None:
+def test_sending_a_message_to_a_workflow_recreates_its_killed_dispatcher_actor(
+    start_group: Start, tmp_path: Path
+) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run_job(tmp_path, "first", {"STAGE": "first"}, with_files=True)
     wait_until_idle()
@@ -143,20 +145,20 @@ def test_a_message_restores_killed_actors_without_a_supervisor(start_group: Star
 
 
 @pytest.mark.long
-def test_workers_hold_an_environment_that_cannot_be_recreated(start_group: Start, tmp_path: Path) -> None:
+def test_workers_stay_alive_if_their_runtime_env_cannot_be_recreated(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run_job(tmp_path, "other", {})
     run_job(tmp_path, "hooked", {})
-    wait_until(lambda: rayraft.Flow(coord, "hooked").status()["state"] == "resting", PATIENCE, "a suspended run")
+    wait_until(lambda: rayraft.Flow(coord, "hooked").status()["state"] == "resting", WAIT_TIMEOUT, "a suspended run")
     run_job(tmp_path, "later", {})
     pool = rayraft.Flow(coord, "hooked").status()["environment"]
-    wait_until(lambda: all(pool in name for name in live_workers("coord")), PATIENCE, "the exit of other workers")
+    wait_until(lambda: all(pool in name for name in live_workers("coord")), WAIT_TIMEOUT, "the exit of other workers")
     assert live_workers("coord")
     assert finish(coord, "hooked")[0] == "hooked"
 
 
 @pytest.mark.long
-def test_a_run_fails_if_its_environment_cannot_be_set_up(start_group: Start, tmp_path: Path) -> None:
+def test_workflow_fails_if_ray_cannot_set_up_its_runtime_env(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     runtime_env = {"working_dir": f"file://{tmp_path}/missing.zip", "env_vars": {"TOKEN": SECRET}}
     assert preserve_environment("coord", "broken", Environment(runtime_env, [], None))
@@ -164,9 +166,9 @@ def test_a_run_fails_if_its_environment_cannot_be_set_up(start_group: Start, tmp
     coord.begin_run("run", b"code", time.time(), 0.0, "broken")
     start_group(rayraft.Coordinator, "coord", nodes=1)
     with pytest.raises(rayraft.FlowStopped, match="Ray cannot set it up") as caught:
-        rayraft.Flow(coord, "run").result(PATIENCE)
+        rayraft.Flow(coord, "run").result(WAIT_TIMEOUT)
     assert SECRET not in str(caught.value)
-    assert rayraft.Flow(coord, "run", len, "four").start().result(PATIENCE) == 4
+    assert rayraft.Flow(coord, "run", len, "four").start().result(WAIT_TIMEOUT) == 4
 
 
 @pytest.mark.long
@@ -182,8 +184,8 @@ def test_workers_leave_the_placement_group_of_their_creator(start_group: Start) 
 
     bundles = ray.util.placement_group([{"CPU": 1}])
     strategy = PlacementGroupSchedulingStrategy(bundles, placement_group_capture_child_tasks=True)
-    ray.get(trial.options(scheduling_strategy=strategy).remote(), timeout=PATIENCE)
-    assert rayraft.Flow(coord, "run").result(PATIENCE) is None
+    ray.get(trial.options(scheduling_strategy=strategy).remote(), timeout=WAIT_TIMEOUT)
+    assert rayraft.Flow(coord, "run").result(WAIT_TIMEOUT) is None
     ray.util.remove_placement_group(bundles)
 
 
@@ -206,7 +208,7 @@ def stay_within_the_placement(path: Path) -> None:
         allowed = {"m1", "m2", "m3"}
         coord = rayraft.start(rayraft.Coordinator, name="coord", data_dir=path, placement=[*allowed], supervise=False)
         waiting = rayraft.Flow(coord, "waiting", lambda: rayraft.receive()).start()
-        found = wait_until(machines_of_actors, PATIENCE)
+        found = wait_until(machines_of_actors, WAIT_TIMEOUT)
         assert {*found.values()} <= allowed
 
         lost = next(where for name, where in found.items() if "dispatcher" in name)
@@ -216,18 +218,18 @@ def stay_within_the_placement(path: Path) -> None:
             found = machines_of_actors()
             return any("dispatcher" in name for name in found) and {*found.values()} <= allowed - {lost}
 
-        wait_until(are_back, PATIENCE, "actors on the remaining machines of the placement")
+        wait_until(are_back, WAIT_TIMEOUT, "actors on the remaining machines of the placement")
         waiting.send("hello")
-        assert waiting.result(PATIENCE) == "hello"
-        assert rayraft.Flow(coord, "suspect", suspect).start().result(PATIENCE) in allowed
+        assert waiting.result(WAIT_TIMEOUT) == "hello"
+        assert rayraft.Flow(coord, "suspect", suspect).start().result(WAIT_TIMEOUT) in allowed
 
 
 @pytest.mark.slow
-def test_workflow_actors_stay_within_the_placement(tmp_path: Path) -> None:
+def test_workflow_actors_run_only_on_machines_allowed_by_the_placement_option(tmp_path: Path) -> None:
     alone(stay_within_the_placement, tmp_path)
 
 
-def test_the_key_of_an_environment_is_the_same_in_every_cluster() -> None:
+def test_runtime_env_key_does_not_depend_on_the_ray_session() -> None:
     def key(session: str, stage: str) -> str:
         path = f"/tmp/ray/{session}/runtime_resources/working_dir_files/package"
         return Environment({"env_vars": {"STAGE": stage}}, [path], None).key("coord")
@@ -235,7 +237,7 @@ def test_the_key_of_an_environment_is_the_same_in_every_cluster() -> None:
     assert key("session_1", "live") == key("session_2", "live") != key("session_1", "test")
 
 
-def test_nothing_is_preserved_without_rays_private_store(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runtime_env_is_not_saved_if_ray_lacks_the_internal_kv_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.experimental.internal_kv", object)
     assert not preserve_environment("coord", "a", Environment({}, [], None))
     assert environment.find_environment("coord", "a") is None
@@ -243,6 +245,6 @@ def test_nothing_is_preserved_without_rays_private_store(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("setting", ["0", "-1", "soon", "nan", "inf"])
-def test_a_bad_idle_timeout_is_refused(setting: str) -> None:
+def test_invalid_worker_idle_timeout_setting_is_rejected(setting: str) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=f"{IDLE_VARIABLE} is '{setting}'"):
         idle_timeout(setting)

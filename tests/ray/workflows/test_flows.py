@@ -18,16 +18,12 @@ import ray
 
 import rayraft
 from rayraft.ray.flows import ISOLATE_RUN_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
-from rayraft.ray.names import NAMESPACE, actor_names, is_worker_of
+from rayraft.ray.names import NAMESPACE
 from tests.ray.support import wait_until
+from tests.ray.workflows.support import WAIT_TIMEOUT, die_until, workflow_actors
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
-PATIENCE = 120.0
-
-
-def workflow_actors() -> list[str]:
-    return [name for name in actor_names() if is_worker_of("coord", name)]
 
 
 @rayraft.step
@@ -43,7 +39,7 @@ def die_once() -> int:
     return attempt
 
 
-def test_workers_take_over_and_come_back_with_the_group(start_group: Start) -> None:
+def test_workflow_survives_a_worker_crash_and_a_group_restart(start_group: Start) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
 
     def main() -> Any:
@@ -53,14 +49,18 @@ def test_workers_take_over_and_come_back_with_the_group(start_group: Start) -> N
         return first, attempt, where(5), beside, rayraft.receive()
 
     run = rayraft.Flow(coord, "survive", main).start()
-    wait_until(lambda: run.status()["state"] == "resting", timeout_s=PATIENCE, what="a run that waits for a message")
+    wait_until(
+        lambda: run.status()["state"] == "resting", timeout_s=WAIT_TIMEOUT, what="a run that waits for a message"
+    )
     coord.cluster.shutdown()
     assert not workflow_actors()
 
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run = rayraft.Flow(coord, "survive")
     run.send("hello")
-    wait_until(lambda: run.status()["state"] == "done", timeout_s=PATIENCE, what="the end, without anybody who asks")
+    wait_until(
+        lambda: run.status()["state"] == "done", timeout_s=WAIT_TIMEOUT, what="the end, without anybody who asks"
+    )
     first, attempt, last, beside, message = run.result()
     assert (first[0], first[2], attempt, message) == (1, 1, 2, "hello")
     assert first[1] != last[1], "another process has gone on"
@@ -70,23 +70,17 @@ def test_workers_take_over_and_come_back_with_the_group(start_group: Start) -> N
 
 @rayraft.step
 def wait_for(path: Path) -> int:
-    wait_until(path.exists, timeout_s=PATIENCE, what="the file")
+    wait_until(path.exists, timeout_s=WAIT_TIMEOUT, what="the file")
     return rayraft.this_step().attempt
 
 
-@rayraft.step
-def die_until(attempt: int) -> None:
-    if rayraft.this_step().attempt < attempt:
-        os.kill(os.getpid(), signal.SIGKILL)
-
-
 @pytest.mark.long
-def test_no_run_keeps_others_from_their_end(start_group: Start, tmp_path: Path) -> None:
+def test_crashing_or_waiting_workflows_do_not_block_other_workflows(start_group: Start, tmp_path: Path) -> None:
     coord = start_group(rayraft.Coordinator, "coord", supervise=True)
     others = [rayraft.Flow(coord, f"other {number}", wait_for, tmp_path / "go").start() for number in range(2)]
-    rayraft.Flow(coord, "deadly", die_until, ISOLATE_RUN_FROM_ATTEMPT + 3).start().result(PATIENCE)
+    rayraft.Flow(coord, "deadly", die_until, ISOLATE_RUN_FROM_ATTEMPT + 3).start().result(WAIT_TIMEOUT)
     (tmp_path / "go").touch()
-    assert max(run.result(PATIENCE) for run in others) <= ISOLATE_RUN_FROM_ATTEMPT
+    assert max(run.result(WAIT_TIMEOUT) for run in others) <= ISOLATE_RUN_FROM_ATTEMPT
 
     def parent() -> Any:
         return rayraft.Flow(coord, "child").result()
@@ -94,11 +88,11 @@ def test_no_run_keeps_others_from_their_end(start_group: Start, tmp_path: Path) 
     child = rayraft.Flow(coord, "child", lambda: rayraft.receive()).start()
     parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * MAX_CONCURRENT_RUNS + 1)]
     # A parent with no steps is suspended as soon as it waits, so a poll may never see it working.
-    wait_until(lambda: parents[-1].status()["state"] == "resting", timeout_s=PATIENCE, what="more runs than slots")
+    wait_until(lambda: parents[-1].status()["state"] == "resting", timeout_s=WAIT_TIMEOUT, what="more runs than slots")
     for name in workflow_actors():
         ray.kill(ray.get_actor(name, namespace=NAMESPACE))  # for good: the supervisor makes new ones
     child.send("hello")
-    assert {run.result(PATIENCE) for run in parents} == {"hello"}
+    assert {run.result(WAIT_TIMEOUT) for run in parents} == {"hello"}
 
 
 PROGRAM = """
@@ -122,7 +116,7 @@ PROGRAM = """
 """
 
 
-def test_a_program_goes_on_when_it_is_started_again(start_group: Start, tmp_path: Path) -> None:
+def test_killed_program_resumes_its_workflow_without_repeating_steps(start_group: Start, tmp_path: Path) -> None:
     start_group(rayraft.Coordinator, "coord", nodes=1)
     program, notes = tmp_path / "program.py", tmp_path / "notes"
     program.write_text(textwrap.dedent(PROGRAM))
@@ -162,7 +156,7 @@ def test_remote_steps_behave_as_ray_tasks(start_group: Start) -> None:
 
     @rayraft.step(timeout=0.2, retries=1)
     def hang() -> None:
-        threading.Event().wait(PATIENCE)
+        threading.Event().wait(WAIT_TIMEOUT)
 
     def main() -> Any:
         batch = numpy.ones(50_000)
@@ -177,12 +171,14 @@ def test_remote_steps_behave_as_ray_tasks(start_group: Start) -> None:
                 found.append(str(error)[:9])
         return found
 
-    assert rayraft.Flow(coord, "main", main).result(PATIENCE) == [50_000, 50_003, 6, 5, "1", "attempt 2"]
+    assert rayraft.Flow(coord, "main", main).result(WAIT_TIMEOUT) == [50_000, 50_003, 6, 5, "1", "attempt 2"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("interruption", ["timeout", "cancellation"])
-def test_the_worker_of_an_interrupted_step_exits(start_group: Start, tmp_path: Path, interruption: str) -> None:
+def test_worker_process_exits_when_its_remote_step_times_out_or_is_cancelled(
+    start_group: Start, tmp_path: Path, interruption: str
+) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     started = tmp_path / "started"
 
@@ -197,14 +193,14 @@ def test_the_worker_of_an_interrupted_step_exits(start_group: Start, tmp_path: P
 
     run = rayraft.Flow(coord, "main", main)
     run.start()
-    wait_until(started.is_symlink, timeout_s=PATIENCE, what="the step")
+    wait_until(started.is_symlink, timeout_s=WAIT_TIMEOUT, what="the step")
     if interruption == "timeout":
         with pytest.raises(rayraft.StepTimeout):
-            run.result(PATIENCE)
+            run.result(WAIT_TIMEOUT)
     else:
         run.cancel()
     worker = int(os.readlink(started))
-    wait_until(lambda: not os.path.exists(f"/proc/{worker}"), timeout_s=PATIENCE, what="the exit of the worker")
+    wait_until(lambda: not os.path.exists(f"/proc/{worker}"), timeout_s=WAIT_TIMEOUT, what="the exit of the worker")
 
 
 EDITED = """
@@ -249,7 +245,7 @@ def test_each_run_imports_its_own_version_of_a_module(start_group: Start, tmp_pa
         subprocess.run([sys.executable, program, str(version)], env=environment, check=True)
     for version in (1, 20):
         (run := rayraft.Flow(coord, str(version))).send("go")
-        assert run.result(PATIENCE) == [(version, version, True)]
+        assert run.result(WAIT_TIMEOUT) == [(version, version, True)]
 
 
 @pytest.mark.long
@@ -265,5 +261,5 @@ def test_waiting_runs_starve_no_other_run(start_group: Start) -> None:
 
     pollers = [rayraft.Flow(coord, f"poll {number}", poll).start() for number in range(2 * MAX_CONCURRENT_RUNS + 2)]
     parties = [rayraft.Flow(coord, f"meet {number}", meet).start() for number in range(2 * MAX_CONCURRENT_RUNS + 2)]
-    assert sorted(run.result(PATIENCE) for run in parties) == [*range(2 * MAX_CONCURRENT_RUNS + 2)]
+    assert sorted(run.result(WAIT_TIMEOUT) for run in parties) == [*range(2 * MAX_CONCURRENT_RUNS + 2)]
     assert all(run.terminate() for run in pollers)

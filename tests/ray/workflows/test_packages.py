@@ -15,7 +15,7 @@ import ray
 
 import rayraft
 
-PATIENCE = 180.0
+WAIT_TIMEOUT = 180.0
 CONTEXT = """
     import contextvars, sqlite3, threading
 
@@ -116,4 +116,4 @@ def test_a_package_that_cannot_be_pickled_is_shipped_as_source(
     shutil.rmtree(root)
     for name in styles:
         (run := rayraft.Flow(coord, name)).send("go")
-        assert run.result(PATIENCE) == ((name, 7), ("none", 7), "none", False, ("started", 7), ("inline", 7))
+        assert run.result(WAIT_TIMEOUT) == ((name, 7), ("none", 7), "none", False, ("started", 7), ("inline", 7))

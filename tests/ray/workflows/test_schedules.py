@@ -14,7 +14,9 @@ from tests.ray.support import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
-def test_every_tick_runs_once_across_a_restart(start_group: Callable[..., Any]) -> None:
+def test_cron_schedule_runs_each_occurrence_exactly_once_across_a_group_restart(
+    start_group: Callable[..., Any],
+) -> None:
     pytest.importorskip("cronsim")
 
     def timestamp(tick: datetime) -> float:

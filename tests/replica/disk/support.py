@@ -13,15 +13,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import rayraft
 from rayraft.errors import StorageError
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, pack_calls
+from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
-from rayraft.replica import Replica, ReplicaConfig
+from rayraft.replica import Replica, ReplicaConfig, compaction_policy
 from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.disk_state import DiskState
 from rayraft.storage.crash_marker import CrashMarker
@@ -32,7 +35,7 @@ from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
 from rayraft.storage.state_db import StateDatabase
 from tests.replica.support import NODES, STEP, Caller, Group, ask, result_of, start_replica
 
-PATIENCE = 60.0  # seconds of real time, for threads and forked children
+WAIT_TIMEOUT = 60.0  # seconds of real time, for threads and forked children
 
 
 def value_of(number: int) -> bytes:
@@ -167,7 +170,7 @@ class DiskGroup(Group):
 
     def until(self, condition: Callable[[], Any], seconds: float = 60.0) -> None:
         """Like `Group.until`, but the simulated clock nearly stops while a node waits for a thread."""
-        deadline, real_deadline = self.now + seconds, time.monotonic() + PATIENCE
+        deadline, real_deadline = self.now + seconds, time.monotonic() + WAIT_TIMEOUT
         while not condition():
             assert self.now < deadline, "the condition never held"
             assert time.monotonic() < real_deadline, "a thread never finished"
@@ -240,3 +243,23 @@ def counts_in(stream: bytes, meta: SnapshotMeta, directory: Path) -> tuple[int, 
         return counts
     finally:
         database.close()
+
+
+NewGroup = Callable[..., DiskGroup]
+
+
+def fill(group: DiskGroup, keys: int = 600) -> None:
+    for first in range(0, keys, 100):
+        group.write(range(first, first + 100))
+
+
+def with_an_empty_follower(new_group: NewGroup) -> tuple[DiskGroup, int, int]:
+    """Return the group, the follower and the size of the snapshot, which takes about a second to send."""
+    group = new_group(snapshot_bytes_per_second=600_000)
+    group.stop(node := group.follower())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(compaction_policy, "first_index_for_followers", lambda *_: UNBOUNDED_INDEX)
+        fill(group)
+        meta = group.snapshot()
+    group.start(node)
+    return group, node, group.stores[group.elect().raft.id].size(meta)

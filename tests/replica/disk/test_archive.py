@@ -19,8 +19,7 @@ from rayraft.storage.backup import BackupHeader, BackupWriter
 from rayraft.storage.memory import MemoryLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.archive.leader import ScriptedLeader
-from tests.replica.disk.support import DiskGroup, counts_in, flip_byte
-from tests.replica.disk.test_cost import fill
+from tests.replica.disk.support import DiskGroup, counts_in, fill, flip_byte
 
 NewGroup = Callable[..., DiskGroup]
 
@@ -89,17 +88,19 @@ def check_shared_parts(new_group: NewGroup) -> None:
     assert not leader.progress.error
 
 
-def test_only_new_files_are_uploaded_and_retention_keeps_shared_ones(new_group: NewGroup) -> None:
+def test_files_shared_between_snapshots_are_uploaded_once_and_kept_while_still_needed(new_group: NewGroup) -> None:
     check_shared_parts(new_group)
 
 
-def test_planted_deletion_of_shared_parts_is_caught(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_deleting_archived_files_that_a_newer_snapshot_needs_is_caught(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(retention, "shared_part_names", lambda chain, oldest: set())
     with pytest.raises(AssertionError, match="is missing"):
         check_shared_parts(new_group)
 
 
-def test_a_deleted_part_is_reported_and_uploaded_again(new_group: NewGroup) -> None:
+def test_file_deleted_from_the_archive_is_uploaded_again_with_the_next_snapshot(new_group: NewGroup) -> None:
     group, leader, first = archived(new_group)
     lost = next(part.name for part in leader.chain.parts(first) if part.content_id)
     leader.bucket.delete([lost])

@@ -18,7 +18,7 @@ from rayraft.replica.checkpointer import Checkpointer
 from rayraft.storage import manifest
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.storage.state_db import StateDatabase
-from tests.replica.disk.support import PATIENCE, DiskGroup, counts_in
+from tests.replica.disk.support import WAIT_TIMEOUT, DiskGroup, counts_in
 from tests.replica.support import result_of
 
 NewGroup = Callable[..., DiskGroup]
@@ -100,7 +100,9 @@ def check_power_losses(group: DiskGroup, patch: pytest.MonkeyPatch, share: float
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
 class TestPowerLoss:
     @pytest.mark.parametrize("share", [0.1, pytest.param(1.0, marks=pytest.mark.long)])
-    def test_at_syncs_and_renames(self, new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, share: float) -> None:
+    def test_snapshot_survives_power_loss_at_any_sync_or_rename(
+        self, new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, share: float
+    ) -> None:
         check_power_losses(new_group(), monkeypatch, share)
 
     def test_planted_unsynced_files_are_caught(self, new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,7 +116,7 @@ class TestPowerLoss:
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
-def test_crashes_under_load_lose_nothing_and_repeat_nothing(new_group: NewGroup, seed: int) -> None:
+def test_crashes_under_load_neither_lose_nor_duplicate_commands(new_group: NewGroup, seed: int) -> None:
     rng, group = random.Random(seed), new_group(snapshot_entries=7, forks=seed % 2 == 0)
     for _ in range(50):
         group.write(rng.sample(range(80), rng.randrange(1, 12)))
@@ -134,7 +136,7 @@ def test_crashes_under_load_lose_nothing_and_repeat_nothing(new_group: NewGroup,
     group.assert_matches_model()
 
 
-def test_a_put_costs_one_sync_per_node(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_write_costs_exactly_one_fsync_per_node(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     group, other_syncs = new_group(), list[int]()
     group.write(range(20))
     group.catch_up()
@@ -154,7 +156,7 @@ def check_commands_during_checkpoints(group: DiskGroup, patch: pytest.MonkeyPatc
     group.before_close = proceed.set
 
     def held(self: StateDatabase, target: Path) -> None:
-        proceed.wait(PATIENCE)
+        proceed.wait(WAIT_TIMEOUT)
         checkpoint(self, target)
 
     patch.setattr(StateDatabase, "checkpoint", held)
@@ -192,7 +194,7 @@ def test_planted_writes_during_a_checkpoint_are_caught(new_group: NewGroup, monk
         check_commands_during_checkpoints(new_group(voters=(1,), forks=True), monkeypatch)
 
 
-def test_a_frozen_copy_does_not_see_later_writes(tmp_path: Path) -> None:
+def test_frozen_database_copy_does_not_see_later_writes(tmp_path: Path) -> None:
     database = StateDatabase(tmp_path)
     database.write({b"a": b"1", b"b": b"2", b"d": b"3"})
     frozen = database.frozen_copy()

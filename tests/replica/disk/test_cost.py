@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -16,17 +15,10 @@ from rayraft.storage import manifest, snapshot_inbox
 from rayraft.storage.reclaiming import SpaceReclaimer
 from rayraft.storage.state_db import RowReader, StateDatabase
 from tests.ray.support import wait_until
-from tests.replica.disk.support import DiskGroup
-
-NewGroup = Callable[..., DiskGroup]
+from tests.replica.disk.support import DiskGroup, NewGroup, fill, with_an_empty_follower
 
 
-def fill(group: DiskGroup, keys: int = 600) -> None:
-    for first in range(0, keys, 100):
-        group.write(range(first, first + 100))
-
-
-def test_a_snapshot_reads_only_new_files_and_a_digest_no_rows(
+def test_snapshots_and_state_digests_do_not_reread_unchanged_data(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group, read, checksum = new_group(voters=(1,)), list[str](), manifest.checksum
@@ -69,20 +61,10 @@ class Link:
         return self._rng.random() < self._loss
 
 
-def with_an_empty_follower(new_group: NewGroup) -> tuple[DiskGroup, int, int]:
-    """Return the group, the follower and the size of the snapshot, which takes about a second to send."""
-    group = new_group(snapshot_bytes_per_second=600_000)
-    group.stop(node := group.follower())
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(compaction_policy, "first_index_for_followers", lambda *_: UNBOUNDED_INDEX)
-        fill(group)
-        meta = group.snapshot()
-    group.start(node)
-    return group, node, group.stores[group.elect().raft.id].size(meta)
-
-
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_transfer_is_throttled_and_survives_lost_and_duplicated_chunks(new_group: NewGroup, seed: int) -> None:
+def test_rate_limited_snapshot_transfer_completes_despite_lost_and_duplicated_chunks(
+    new_group: NewGroup, seed: int
+) -> None:
     group, node, size = with_an_empty_follower(new_group)
     link = Link(group, node, seed, loss=0.15 * (seed - 1))
     group.assert_matches_model()
@@ -112,17 +94,19 @@ def check_resuming(new_group: NewGroup, *, newer: bool) -> None:
 
 
 @pytest.mark.parametrize("newer", [False, True], ids=["the same snapshot", "a newer snapshot"])
-def test_a_restarted_receiver_keeps_what_it_has(new_group: NewGroup, newer: bool) -> None:
+def test_restarted_follower_resumes_a_transfer_without_resending_files(new_group: NewGroup, newer: bool) -> None:
     check_resuming(new_group, newer=newer)
 
 
-def test_planted_discarding_of_received_files_is_caught(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_discarding_the_files_of_a_partly_received_snapshot_is_caught(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(snapshot_inbox, "unusable_files", lambda manifest, directory: list(directory.glob("*")))
     with pytest.raises(AssertionError, match="sent twice"):
         check_resuming(new_group, newer=True)
 
 
-def test_a_slow_leader_finishes_a_transfer_before_it_steps_down(new_group: NewGroup) -> None:
+def test_slow_leader_finishes_a_snapshot_transfer_before_it_steps_down(new_group: NewGroup) -> None:
     group, node, size = with_an_empty_follower(new_group)
     link, leader = Link(group, node), group.elect()
     group.until(lambda: link.bytes > 0.2 * size)
@@ -134,7 +118,7 @@ def test_a_slow_leader_finishes_a_transfer_before_it_steps_down(new_group: NewGr
 
 
 @pytest.mark.parametrize("is_flushing", [False, True], ids=["idle", "flushing"])
-def test_slow_turns_cost_the_leader_its_term_only_if_rocksdb_is_idle(new_group: NewGroup, is_flushing: bool) -> None:
+def test_slow_leader_steps_down_unless_rocksdb_is_flushing(new_group: NewGroup, is_flushing: bool) -> None:
     group = new_group()
     group.write(range(20))
     leader = group.elect()
@@ -150,7 +134,7 @@ def test_slow_turns_cost_the_leader_its_term_only_if_rocksdb_is_idle(new_group: 
     group.assert_matches_model()
 
 
-def test_a_new_leader_sends_its_own_files_of_the_same_entry_once(new_group: NewGroup) -> None:
+def test_snapshot_transfer_interrupted_by_a_leader_change_resends_at_most_one_snapshot(new_group: NewGroup) -> None:
     group, node, size = with_an_empty_follower(new_group)
     link = Link(group, node)
     group.until(lambda: link.bytes > 0.5 * size)
@@ -177,11 +161,13 @@ def check_transfer_under_load(new_group: NewGroup) -> None:
     assert group[node].counters.snapshots_installed == 1, "it needed another snapshot"
 
 
-def test_a_transfer_that_outlasts_snapshots_is_followed_by_the_log(new_group: NewGroup) -> None:
+def test_follower_catches_up_from_the_log_after_a_long_snapshot_transfer(new_group: NewGroup) -> None:
     check_transfer_under_load(new_group)
 
 
-def test_planted_compaction_during_a_transfer_is_caught(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_compacting_the_log_during_a_snapshot_transfer_is_caught(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(compaction_policy, "first_index_for_followers", lambda *_: UNBOUNDED_INDEX)
     with pytest.raises(AssertionError, match="another snapshot"):
         check_transfer_under_load(new_group)
@@ -209,11 +195,15 @@ def check_stall(new_group: NewGroup, patch: pytest.MonkeyPatch) -> None:
     assert (leader.raft.is_leader, leader.raft.term, all(answers)) == (True, term, True)
 
 
-def test_a_stall_pauses_applying_but_not_leading(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rocksdb_write_stall_pauses_apply_but_keeps_leadership(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     check_stall(new_group, monkeypatch)
 
 
-def test_planted_applying_during_a_stall_is_caught(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_applying_entries_during_a_rocksdb_write_stall_is_caught(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(DiskState, "throttle", lambda *_: None)
     with pytest.raises(AssertionError, match="not bounded"):
         check_stall(new_group, monkeypatch)
@@ -232,7 +222,9 @@ def settled_bytes(group: DiskGroup) -> int:
 
 
 @pytest.mark.parametrize("is_planted", [False, True], ids=["reclaimed", "planted"])
-def test_a_dropped_dict_frees_its_space(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, is_planted: bool) -> None:
+def test_dropping_a_disk_dict_frees_its_disk_space(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, is_planted: bool
+) -> None:
     monkeypatch.setattr("rayraft.storage.state_db.MIN_ROWS_TO_RECLAIM", 100)
     if is_planted:
         monkeypatch.setattr(SpaceReclaimer, "add_ranges", lambda *_: None)
@@ -248,7 +240,7 @@ def test_a_dropped_dict_frees_its_space(new_group: NewGroup, monkeypatch: pytest
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_planted", [False, True], ids=["reclaimed", "planted"])
-def test_overwritten_values_are_collected(
+def test_disk_space_of_overwritten_values_is_reclaimed(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, is_planted: bool
 ) -> None:
     if is_planted:

@@ -19,8 +19,7 @@ from rayraft.storage.snapshots import NoSnapshot
 from rayraft.storage.state_db import StateDatabase
 from tests.disks.support import small_disk
 from tests.ray.support import wait_until
-from tests.replica.disk.support import DiskGroup, flip_byte
-from tests.replica.disk.test_cost import fill, with_an_empty_follower
+from tests.replica.disk.support import DiskGroup, fill, flip_byte, with_an_empty_follower
 from tests.replica.support import ask
 
 NewGroup = Callable[..., DiskGroup]
@@ -59,11 +58,11 @@ def check_damage_under_a_command(group: DiskGroup, suffix: str) -> None:
 
 
 @pytest.mark.parametrize("suffix", [".sst", ".blob"])
-def test_damage_under_a_command_stops_only_that_node(new_group: NewGroup, suffix: str) -> None:
+def test_corrupt_file_read_by_a_command_stops_only_that_node(new_group: NewGroup, suffix: str) -> None:
     check_damage_under_a_command(with_cold_files(new_group), suffix)
 
 
-def test_a_planted_fault_that_a_command_can_hide_is_caught(
+def test_planted_disk_fault_swallowed_by_a_command_is_caught(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(RowStore, "_failed", lambda self, error: RowFault())
@@ -71,7 +70,7 @@ def test_a_planted_fault_that_a_command_can_hide_is_caught(
         check_damage_under_a_command(with_cold_files(new_group), ".blob")
 
 
-def test_damage_under_a_query_stops_the_node(new_group: NewGroup) -> None:
+def test_corrupt_file_read_by_a_query_stops_the_node(new_group: NewGroup) -> None:
     group, answers = with_cold_files(new_group, voters=(1,)), list[list[bytes]]()
     damage(group, 1, ".blob")
     group.guarded(1, lambda replica: answers.append(ask(replica, "counts")))
@@ -91,7 +90,7 @@ def test_a_file_damaged_before_its_first_snapshot_causes_no_crash_loop(new_group
     assert isinstance(group.failures[1], DamagedLog)
 
 
-def test_a_file_missing_from_the_working_copy_stops_the_node_until_it_restarts(new_group: NewGroup) -> None:
+def test_missing_database_file_stops_the_node_and_a_restart_recovers(new_group: NewGroup) -> None:
     group = with_cold_files(new_group, voters=(1,))
     assert group.databases[1]._path is not None
     next(group.databases[1]._path.glob("*.sst")).unlink()
@@ -133,7 +132,7 @@ class FailingDatabase:
     ("method", "message", "kind"),
     [("get", "IO error: Input/output error", DiskFailed), ("write", "IO error: No space left on device", DiskFull)],
 )
-def test_repeated_disk_errors_do_not_poison_a_command(
+def test_repeated_disk_errors_during_apply_are_not_blamed_on_the_command(
     new_group: NewGroup, method: str, message: str, kind: type
 ) -> None:
     group = with_cold_files(new_group)
@@ -150,7 +149,7 @@ def test_repeated_disk_errors_do_not_poison_a_command(
     assert group[node].stuck is None
 
 
-def test_a_flush_that_fills_the_disk_is_reported_as_such(tmp_path: Path) -> None:
+def test_flush_that_fills_the_disk_raises_disk_full(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 2 << 20) as disk:
         database = StateDatabase(disk / "state")
         assert database.write({bytes([key]): os.urandom(100_000) for key in range(40)})
@@ -177,7 +176,9 @@ def monitor_of(group: DiskGroup, node: int, patch: pytest.MonkeyPatch) -> disk_m
 
 
 @pytest.mark.parametrize("suffix", [".sst", ".blob", "CURRENT"])
-def test_the_scrub_finds_silent_damage(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, suffix: str) -> None:
+def test_background_disk_scrub_detects_a_silently_corrupted_snapshot_file(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, suffix: str
+) -> None:
     monkeypatch.setattr(disk_monitor, "SNAPSHOT_SCRUB_SECONDS", 0.0)
     group = with_cold_files(new_group, voters=(1,))
     monitor = monitor_of(group, 1, monkeypatch)
@@ -195,14 +196,18 @@ def test_the_scrub_finds_silent_damage(new_group: NewGroup, monkeypatch: pytest.
     assert isinstance(group.failures[1], DamagedSnapshot)
 
 
-def test_the_monitor_finds_a_missing_file_at_once(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_monitor_detects_a_missing_snapshot_file_at_once(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     group = with_cold_files(new_group, voters=(1,))
     next(group.files(1)[0].glob("*.blob")).unlink()
     with pytest.raises(DamagedLog, match=r"saved state in .* is damaged: .* is missing\. Replace the node"):
         monitor_of(group, 1, monkeypatch).check_disk()
 
 
-def test_the_scrub_stops_a_node_with_an_unreadable_file(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_background_disk_scrub_stops_the_node_if_a_snapshot_file_is_unreadable(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def unreadable(*_: object) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
@@ -227,17 +232,21 @@ def check_damage_on_the_leader(new_group: NewGroup, patch: pytest.MonkeyPatch) -
     group.assert_matches_model()
 
 
-def test_damage_on_the_leader_does_not_reach_a_follower(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_snapshot_file_on_the_leader_does_not_reach_a_follower(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     check_damage_on_the_leader(new_group, monkeypatch)
 
 
-def test_planted_unverified_receiving_is_caught(new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_skip_of_received_snapshot_verification_is_caught(
+    new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(incoming, "verify_content", lambda *_: None)
     with pytest.raises(AssertionError, match="spread"):
         check_damage_on_the_leader(new_group, monkeypatch)
 
 
-def test_a_receiver_needs_space_only_for_the_files_it_lacks(
+def test_receiving_a_snapshot_needs_free_disk_space_only_for_files_the_node_lacks(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = new_group(voters=(1,))

@@ -7,8 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from rayraft.replica.durations import ReplicaLatencies
-from tests.replica.disk.support import DiskGroup
-from tests.replica.disk.test_cost import with_an_empty_follower
+from tests.replica.disk.support import DiskGroup, with_an_empty_follower
 
 NewGroup = Callable[..., DiskGroup]
 APPLY_SECONDS = 10.0  # far more than a snapshot takes on the simulated clock
@@ -26,7 +25,7 @@ def write_and_settle(group: DiskGroup, commands: int) -> None:
 
 
 @pytest.mark.parametrize("limit", [5 * APPLY_SECONDS, None])
-def test_the_log_to_replay_stays_within_the_limit(new_group: NewGroup, limit: float | None) -> None:
+def test_snapshots_keep_log_replay_within_max_replay_time(new_group: NewGroup, limit: float | None) -> None:
     group = new_group(voters=(1,), max_replay_time=limit)
     write_and_settle(group, 22)
     replica = group[1]
@@ -40,7 +39,7 @@ def test_the_log_to_replay_stays_within_the_limit(new_group: NewGroup, limit: fl
     group.assert_matches_model()
 
 
-def test_an_early_snapshot_never_replaces_an_unverified_one(new_group: NewGroup) -> None:
+def test_snapshot_taken_to_limit_replay_time_is_not_used_before_its_digest_is_verified(new_group: NewGroup) -> None:
     group = new_group(max_replay_time=APPLY_SECONDS, digest_entries=1000)
     group.lose = lambda message: type(message).__name__ == "StateDigest"
     write_and_settle(group, 10)
@@ -48,7 +47,7 @@ def test_an_early_snapshot_never_replaces_an_unverified_one(new_group: NewGroup)
     assert all(r.recorded_snapshot.index <= r.divergence_check.verified_index for r in group.replicas.values())
 
 
-def test_no_early_snapshot_is_taken_during_a_transfer(new_group: NewGroup) -> None:
+def test_snapshot_to_limit_replay_time_is_postponed_while_the_leader_sends_a_snapshot(new_group: NewGroup) -> None:
     group, _, _ = with_an_empty_follower(lambda **settings: new_group(max_replay_time=100 * APPLY_SECONDS, **settings))
     leader = group.elect()
     group.until(lambda: leader.snapshot_sender.transfers_by_follower)
@@ -63,7 +62,7 @@ def test_no_early_snapshot_is_taken_during_a_transfer(new_group: NewGroup) -> No
 
 
 @pytest.mark.parametrize("is_large", [False, True], ids=["small attributes", "large attributes"])
-def test_a_leader_that_cannot_fork_steps_down_only_for_a_large_state_in_memory(
+def test_leader_steps_down_for_a_snapshot_without_fork_only_if_in_memory_state_is_large(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, is_large: bool
 ) -> None:
     if is_large:

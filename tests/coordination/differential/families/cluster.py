@@ -16,7 +16,7 @@ from rayraft.machine.coordination.runs import RUNS, Run
 from rayraft.testing import Sandbox
 from rayraft.testing.node import replica_execution_context
 
-PATIENCE = 60.0  # seconds without any progress after which a case counts as stuck
+WAIT_TIMEOUT = 60.0  # seconds without any progress after which a case counts as stuck
 REPLY_TIMEOUT = 600.0
 MAX_POINTS = 5000  # a case has a few hundred
 POLL_SECONDS = 0.002
@@ -180,7 +180,7 @@ class Cluster:
                     return
                 self._correct_clock()
                 idle_polls += 1  # unlike a clock, this stands still while the process is stalled
-                assert idle_polls * POLL_SECONDS < PATIENCE, "a run that only waits is suspended, and none hangs"
+                assert idle_polls * POLL_SECONDS < WAIT_TIMEOUT, "a run that only waits is suspended, and none hangs"
 
     def _correct_clock(self) -> None:
         """Undo the effect of a command that was held while time passed, as the next request of a Ray worker does."""

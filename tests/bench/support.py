@@ -1,0 +1,295 @@
+"""Example results and a fake store, shared by the benchmark tests."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Callable, Collection, Generator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from rich.console import Console
+
+from rayraft.client.trace import STEPS
+from rayraft.lab.bench.load import baselines
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.open_loop import OfferedLoadResult
+from rayraft.lab.bench.load.verifier import Verification
+from rayraft.lab.bench.peers.systems import LoadShape
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.metrics import Latency, Metric, Unit
+from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.sections.archive.restore import RestoreTimes
+from rayraft.lab.bench.sections.archive.section import HistoryCost, RoundSamples, WriteCost, archive_results
+from rayraft.lab.bench.sections.breakdown import SpanBreakdown, breakdown_results
+from rayraft.lab.bench.sections.coordination import coordination_results
+from rayraft.lab.bench.sections.curve import Curve, curve_results
+from rayraft.lab.bench.sections.disk.table import DiskColumn, disk_results
+from rayraft.lab.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
+from rayraft.lab.bench.sections.flows import workflow_rows
+from rayraft.lab.bench.sections.gateway import gateway_results
+from rayraft.lab.bench.sections.imports import import_results
+from rayraft.lab.bench.sections.latency import ReadModeResult, open_loop_results, read_mode_results, sequential_results
+from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
+from rayraft.lab.bench.sections.peer_comparison import SystemResult, results_by_system, scenarios
+from rayraft.lab.bench.sections.processes import CombinedResult, process_results
+from rayraft.lab.bench.sections.sharding import ScalingPoint, resharding_results, scaling_results
+from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results
+from rayraft.lab.bench.sections.tls import tls_results
+from rayraft.lab.bench.sections.workflow_scaling import scaling_rows
+from rayraft.lab.bench.sections.workflows import workflow_results
+from rayraft.lab.bench.sections.workloads import workload_results
+from rayraft.machine.steps import FOLLOWER_SPANS
+
+GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
+FAILOVER = GAPS.results(Verification(keys=10))
+
+
+def named(results: Results) -> dict[str, float]:
+    return {figure.name: figure.value for figure in results.figures()}
+
+
+def text(shown: object) -> str:
+    console = Console(file=io.StringIO(), width=120)
+    console.print(shown)
+    printed = console.file
+    assert isinstance(printed, io.StringIO)
+    return printed.getvalue()
+
+
+def example_archive_results(speed: float = 1.0, size: int = 10**9) -> Results:
+    archived, plain = RoundSamples([0.001 / speed], [9e4 * speed], [9.5e4]), RoundSamples([0.001], [1e5], [1e5])
+    cost = WriteCost(archived, plain, Latency.from_samples([0.01] * 100), 1.1 / speed, 1.7 / speed)
+    history = HistoryCost(10**6, (2.0, 2.0), (25 if speed >= 1 else 26, 25))
+    return archive_results("a store", cost, RestoreTimes(size, 12 / speed, (9.0, 11.0), 2.0), history, True)
+
+
+def quiet_stage() -> ProgressDisplay:
+    return ProgressDisplay(Console(file=io.StringIO(), width=120))
+
+
+def column_of(name: str, *, has_targets: bool = True, is_filled: bool = True, **values: float) -> DiskColumn:
+    return DiskColumn(name, name, quiet_stage(), has_targets, values=values, is_filled=is_filled)
+
+
+def example_disk_results(speed: float = 1.0) -> Results:
+    ours = column_of("2gb", fill=30_000 * speed, fill_of_memory=1.2, snapshot=1.0, equal=1.0, replace_put=0.1)
+    larger = column_of("10gb", fill=25_000 * speed, fill_of_memory=0.9, snapshot=1.5, equal=2.5)
+    return disk_results([ours, larger, column_of("memory", has_targets=False, snapshot=100.0)])
+
+
+def example_gateway_results(speed: float = 1.0, missing: Collection[str] = ()) -> Results:
+    p50s = {
+        "sequential": {"in the cluster": 0.001, "gateway": 0.002 / speed, "Ray Client": 0.02, "etcd": 0.0016},
+        "batched": {"in the cluster": 0.04, "gateway": 0.05 / speed},
+    }
+    measured = [
+        SystemResult.from_rounds(scenario, system, LoadShape(1), [CallStats.from_latencies([p50] * 100, 100 * p50, {})])
+        for scenario, systems in p50s.items()
+        for system, p50 in systems.items()
+        if system not in missing
+    ]
+    return gateway_results(256, measured, dict.fromkeys(missing, "install it"))
+
+
+def rounds_of(*latencies: float, samples: int = 2000, errors: int = 0) -> list[CallStats]:
+    return [CallStats.from_latencies([each] * samples, each, {"failed": errors}) for each in latencies]
+
+
+def metrics(results: Results) -> dict[str, float]:
+    return {metric.name: metric.value for metric in results.figures()}
+
+
+SURROUNDINGS = {
+    "command": "rayraft bench --only all", "commit": "abc", "rayraft": "1", "ray": "2", "rocksdict": "3", "python": "3",
+    "cores": 2, "processor": "one <of> them", "memory_bytes": 1 << 30, "system": "Linux", "load_average": 0.1,
+    "niceness": -5, "RAY_worker_niceness": "15",
+}  # fmt: skip
+
+
+def latency(seconds: float) -> Latency:
+    return Latency.from_samples(seconds * (1 + step / 50) for step in range(100))
+
+
+def throughput(rate: float, size: int = 256) -> ThroughputResult:
+    put = {"update": latency(0.01)}
+    return ThroughputResult(
+        "put", "packed", 8, 100, size, 10, 100, 100, 1.0, rate, put, {}, 0, Verification(), rate * 1.25
+    )
+
+
+def kills(*gaps: float, lost: int = 0) -> Results:
+    line = [(step / 50, 0.0 if 0 <= step < 5 else 400.0) for step in range(-25, 100)]
+    events = [(0.0, "leader killed"), (0.1, "node 2 leads")]
+    return FailoverTimes([*gaps], [2.0] * len(gaps), 500, line, events).results(Verification(lost=lost))
+
+
+def plain(name: str, value: float, unit: Unit = Unit.SECONDS) -> Results:
+    return Results(name, [Row("a row", {"p50": Metric(name, value, unit, False)})])
+
+
+def everything(speed: float) -> dict[str, Results]:
+    steps = [
+        OfferedLoadResult(load, min(load, 70_000), latency(0.005 * (1 + load / 30_000)), 0, {})
+        for load in (1e4, 5e4, 9e4)
+    ]
+    entrants = [
+        SystemResult(
+            contest,
+            system,
+            str(shape),
+            [speed * (30_000 if system == "rayraft" else 10_000)],
+            latency(0.02),
+            0,
+            [0.02],
+            [0.04],
+        )
+        for contest, shapes in scenarios(Plan()).items()
+        for system, shape in shapes.items()
+    ]
+    kinds = [ReadModeResult(name, latency(0.002), 60_000, 300_000 * speed, 0) for name in Plan().read_kinds]
+    one, good, versions = latency(0.001), Verification(), {"rayraft": "this", "etcd": "3.4", "PySyncObj": "0.3"}
+    cut = {name: factor * 0.0001 / speed for name, factor in (("p50", 1.0), ("p99", 4.0))}
+    around = {
+        name: SpanBreakdown(
+            {step: each * place for place, step in enumerate(STEPS, 1)}, dict.fromkeys(FOLLOWER_SPANS, each)
+        )
+        for name, each in cut.items()
+    }
+    locks = coordination_results(
+        one, one, latency(0.004), "ZooKeeper 3", one, [0.02] * 2, 0.003, 0.004, 6_000, 7_000, (0.2, 0.3), (0.1, 0.1)
+    )
+    grown = [ScalingPoint(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
+    return {
+        "sequential": sequential_results(256, [latency(0.0012 / speed), *[one] * 5]),
+        "anatomy": breakdown_results(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
+        "links": plain("links.one.p50", 0.002 / speed),
+        "packed": throughput(90_000 * speed).results(),
+        "single": throughput(60_000 * speed).results(),
+        "callers": throughput(9_000 * speed).results(),
+        "coroutines": throughput(9_500 * speed).results(),
+        "offered": open_loop_results(256, 70_000, one, steps, good),
+        "curve": curve_results(256, 2.0, [Curve(name, 3, steps) for name in ("rayraft", "etcd")], {}),
+        "processes": process_results(
+            256, [CombinedResult(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]
+        ),
+        "sizes": Results(
+            "Sizes",
+            [Row("1 MiB", throughput(300.0).batched_put_table_cells("1048576"))],
+            [baselines.PIPE_BASELINE_FOOTNOTE],
+        ),
+        "nodes": group_size_results({3: throughput(90_000), 5: throughput(60_000)}),
+        "shards": scaling_results(256, grown),
+        "reshard": resharding_results(4, 1_000_000, 30.0, (3e3, 2e3), (one, one), 0, good),
+        "idle": plain("cores", 0.03 / speed),
+        "reads": read_mode_results(256, 100, latency(0.002), 60_000, 400_000, kinds),
+        "workload": workload_results(
+            {name: replace(throughput(speed * 5e4), workload=name) for name in ("A", "D", "put")}
+        ),
+        "writes": plain("packed.amplification", 1.1, Unit.BYTES),
+        "snapshots": snapshot_results(1000, 256, [1.0], [(0.03, 0.02)], 5e4, True),
+        "recovery": recovery_results(256, 100, [RecoverySample(1000, 2.0, 0.1), RecoverySample(401_000, 3.0, 1.1)]),
+        "kills": kills(0.1, 0.1),
+        "memory": memory_results(
+            256, 10, [ResourceUsageSample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
+        ),
+        "peers": results_by_system(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
+        "gateway": example_gateway_results(speed),
+        "imports": import_results({"ray": [0.5, 1.0], "import": [0.05, 0.1], "help": [0.35, 0.7]}),
+        "network": plain("1.p50", 0.01),
+        "locality": plain("puts.rayraft.p50", 0.005),
+        "coordination": replace(
+            locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05] * 2, 0.5, [1.5] * 2)]
+        ),
+        "workflows": workflow_results(
+            500,
+            {"rayraft": [0.001], "DBOS": [0.002]},
+            {"rayraft": [400], "DBOS": [100]},
+            "DBOS 3",
+            bulk_rates={"rayraft": [800], "DBOS": [200]},
+            scaling=scaling_rows(100, [(0.1, 1.2, 0.3)], 1000, [(0.5, 0), (5.0, 0)], "rayraft"),
+        ),
+        "archive": example_archive_results(speed),
+        "disk": example_disk_results(speed),
+        "tls": tls_results(256, {"plain": [one], "tls": [latency(0.0011)]}, {"plain": [9e4], "tls": [8e4 * speed]}),
+    }
+
+
+@dataclass
+class Answer:
+    future: Future[Any]
+
+    def result(self) -> Any:
+        return self.future.result()
+
+    def done(self) -> bool:
+        return self.future.done()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return asyncio.wrap_future(self.future).__await__()
+
+
+@dataclass
+class Call:
+    """A method of the handle. Calling it waits for the result; ``remote`` returns one to wait for."""
+
+    function: Callable[..., Any]
+    pool: ThreadPoolExecutor
+
+    def remote(self, *args: Any) -> Answer:
+        return Answer(self.pool.submit(self.function, *args))
+
+    def __call__(self, *args: Any) -> Any:
+        return self.remote(*args).result()
+
+
+@dataclass
+class Batch:
+    store: Store
+    puts: list[tuple[str, bytes]] = field(default_factory=list)
+
+    def __enter__(self) -> Batch:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for key, value in self.puts:
+            self.store.write(key, value)
+
+    def put(self, key: str, value: bytes) -> None:
+        self.puts.append((key, value))
+
+    @property
+    def results(self) -> list[None]:
+        return [None for _ in self.puts]
+
+
+class Store:
+    """A handle on a dictionary, with the methods of `rayraft.KeyValue` that the load uses."""
+
+    def __init__(self) -> None:
+        self.data: dict[str, bytes] = {}
+        self.pool = ThreadPoolExecutor(1)  # a single thread: calls take effect in the order in which they were made
+        self.get = Call(self.read, self.pool)
+        self.put = Call(self.write, self.pool)
+        self.scan_range = Call(
+            lambda start, end, limit: sorted(item for item in self.data.items() if item[0] >= start)[:limit], self.pool
+        )
+        self.get_many = Call(lambda keys: {key: self.data[key] for key in keys if key in self.data}, self.pool)
+        self.commands: list[list[str]] = []  # of many puts: their keys
+        self.put_many = Call(self.write_all, self.pool)
+
+    def read(self, key: str) -> bytes | None:
+        return self.data.get(key)
+
+    def write(self, key: str, value: bytes) -> None:
+        self.data[key] = value
+
+    def write_all(self, items: dict[str, bytes]) -> None:
+        self.commands.append(list(items))
+        for key, value in items.items():
+            self.write(key, value)
+
+    def batch(self) -> Batch:
+        return Batch(self)

@@ -1,0 +1,33 @@
+"""The measured floors leave nothing behind."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+import pytest
+from rocksdict import Rdict
+
+from rayraft.lab.bench.load.baselines import DurableWriteActor, replicated_write_baseline
+from rayraft.storage.rocks_open import options
+
+
+def test_baseline_store_close_waits_for_writes_in_flight(tmp_path: Path) -> None:
+    for turn in range(20):
+        directory = tmp_path / str(turn)
+        store = DurableWriteActor(str(directory), threads=2)
+        writer = threading.Thread(target=store.store, args=(bytes(1_000_000),))
+        writer.start()
+        while store._free_call_slots._value == 2 and writer.is_alive():
+            pass  # until the write has begun
+        store.close()
+        Rdict(str(directory / "rocksdb"), options(create=False)).close()
+        writer.join()
+
+
+@pytest.mark.cluster
+def test_closing_the_replicated_write_baseline_releases_its_database_locks(ray_cluster: None, tmp_path: Path) -> None:
+    with replicated_write_baseline(tmp_path, nodes=3, threads=2) as flow:
+        flow.put(b"payload")
+    for node in (1, 2, 3):  # each database lets itself be opened: its lock is free
+        Rdict(str(tmp_path / f"pipe-{node}" / "rocksdb"), options(create=False)).close()

@@ -1,0 +1,26 @@
+"""A class to upgrade from, and an upgrade of it that fails."""
+
+from __future__ import annotations
+
+from rayraft.machine.marks import command
+
+
+class Purse:
+    def __init__(self) -> None:
+        self.coins: list[int] = []
+
+    @command
+    def put(self, coin: int) -> int:
+        self.coins.append(coin)
+        return len(self.coins)
+
+    @command
+    def count(self) -> int:
+        return len(self.coins)
+
+
+class Clumsy(Purse):
+    @classmethod
+    def __rayraft_migrate__(cls, old: Purse) -> Clumsy:
+        old.coins.clear()
+        raise ValueError("butterfingers")

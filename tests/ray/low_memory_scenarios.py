@@ -1,0 +1,90 @@
+"""Scenarios for `test_memory`. Each runs in its own mount namespace, and sets the usage that Ray and nodes see."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import ray
+
+import rayraft
+from rayraft.errors import UpgradeFailed
+from tests.ray.support import report, signal_node, wait_until
+
+CGROUP = Path("/sys/fs/cgroup")
+LIMIT = 2000 << 20
+
+
+def use(share: float) -> None:
+    used = int(share * LIMIT)
+    stat = f"anon {used}\nfile 0\nshmem 0\ninactive_file 0\nactive_file 0"
+    for name, content in {"memory.max": LIMIT, "memory.stat": stat, "memory.current": used}.items():
+        (CGROUP / "new").write_text(f"{content}\n")
+        (CGROUP / "new").replace(CGROUP / name)
+
+
+def events(data: Path) -> str:
+    return "".join(file.read_text() for file in data.glob("node-*/events"))
+
+
+class Blobs:
+    def __init__(self) -> None:
+        self.blobs: list[bytes] = []
+
+    @rayraft.command
+    def grow(self, count: int) -> int:
+        self.blobs += [bytes([number]) * (1 << 20) for number in range(count)]
+        return len(self.blobs)
+
+
+class MoreBlobs(Blobs):
+    @rayraft.query
+    def count(self) -> int:
+        return len(self.blobs)
+
+
+def no_room_to_fork(data: Path) -> None:
+    group = rayraft.start(Blobs, name="blobs", data_dir=str(data), settings=rayraft.Settings(snapshot_entries=8))
+    group.grow(100)
+    use(0.9)
+    for _ in range(12):
+        group.grow(0)
+    wait_until(lambda: all(each.replica and each.replica.snapshot for each in group.cluster.reports().values()))
+    wait_until(lambda: events(data).count("too little free memory to fork") == 3)
+    wait_until(lambda: len(set(group.cluster.digests().values())) == 1)
+    group.cluster.backup(data.with_name("backup"))
+    with pytest.raises(UpgradeFailed, match="too little memory for an upgrade"):
+        group.cluster.upgrade(MoreBlobs)
+    use(0.1)
+    group.cluster.upgrade(MoreBlobs)
+    assert events(data).count("started on") == 3
+    assert rayraft.restore(data.with_name("backup"), name="copy", nodes=1, data_dir=f"{data}-copy").grow(0) == 100
+
+
+def killed_by_ray(data: Path) -> None:
+    group = rayraft.start(Blobs, name="blobs", nodes=1, data_dir=str(data))
+    first = signal_node(group, 1)
+    second = wait_until(lambda: (found := report(group, 1)) and found.replica and found.pid != first and found.pid)
+    assert "memory" not in events(data)
+    assert Path(f"/proc/{second}/oom_score_adj").read_text() == Path("/proc/self/oom_score_adj").read_text()
+    use(0.99)
+    wait_until(lambda: not Path(f"/proc/{second}").exists())
+    use(0.1)
+    wait_until(lambda: f"killed by Ray's memory monitor (process {second})" in events(data))
+
+
+if __name__ == "__main__":
+    if os.readlink("/proc/self/ns/mnt") == os.readlink(f"/proc/{os.getppid()}/ns/mnt"):
+        sys.exit(
+            "this hides the cgroups, so it needs a mount namespace of its own: run tests/ray/process/test_memory.py"
+        )
+    subprocess.run(["mount", "-t", "tmpfs", "none", str(CGROUP)], check=True)
+    use(0.1)
+    ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 << 20)
+    try:
+        globals()[sys.argv[1]](Path(sys.argv[2]) / "data")
+    finally:
+        ray.shutdown()

@@ -1,0 +1,130 @@
+"""The rooms of the package: which may import from which, and that only one touches Ray."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+PACKAGE = Path(__file__).parents[1] / "rayraft"
+ALWAYS = {"backoff", "errors", "lazy", "parameters", "versions"}
+OLD_PLACES = {  # for stored pickles
+    "client/sharded.py",
+    "machine/attributes.py",
+    "machine/class_state.py",
+    "machine/classes.py",
+    "machine/former.py",
+    "machine/travelling.py",
+    "ray/connecting.py",
+    "ray/hosting/handle.py",
+    "ray/hosting/host.py",
+    "ray/sharding.py",
+}
+MAY_IMPORT = {
+    "backoff": set[str](),
+    "procfs": set[str](),
+    "errors": set[str](),
+    "lazy": set[str](),
+    "parameters": set[str](),
+    "versions": set[str](),
+    "raft": set[str](),
+    "links": set[str](),
+    "storage": {"raft"},
+    "machine": {"raft"},
+    "archive": {"raft", "storage", "machine"},
+    "replica": {"raft", "storage", "machine", "archive"},
+    "client": {"raft", "machine", "procfs"},
+    "coordination": {"storage", "machine", "archive", "client"},
+    "spread": {"machine", "client"},
+    "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "spread"},
+    "gateway": {"raft", "links", "machine", "client"},
+    "console": set[str](),
+    "lab": set[str](),
+    "chaos": {"lab"},  # an old place, for the tests of users
+}
+MAY_IMPORT["ray"] |= {"gateway", "procfs"}
+MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
+MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
+MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "console", "rayraft"}
+
+
+def imported(source: str) -> Iterator[str]:
+    """Yield the modules that this text imports when it runs. Imports for type checkers may go in circles."""
+    waiting: list[ast.AST] = [ast.parse(source)]
+    while waiting:
+        node = waiting.pop()
+        if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
+            continue
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module == "rayraft":
+            yield from (f"rayraft.{alias.name}" if alias.name in MAY_IMPORT else "rayraft" for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield node.module or ""
+        waiting += ast.iter_child_nodes(node)
+
+
+def wrong_imports(room: str, source: str) -> list[str]:
+    allowed = MAY_IMPORT[room] | ALWAYS | {room}
+    wrong = []
+    for module in imported(source):
+        package, _, rest = module.partition(".")
+        if package == "rayraft" and (rest.partition(".")[0] or "rayraft") not in allowed:
+            wrong.append(module)
+        if package == "ray" and room not in ("ray", "lab"):
+            wrong.append(module)
+    return wrong
+
+
+def named(file: Path) -> str:
+    return file.relative_to(PACKAGE).as_posix()
+
+
+@pytest.mark.parametrize("room", MAY_IMPORT)
+def test_each_package_imports_only_from_lower_layers(room: str) -> None:
+    files = sorted((PACKAGE / room).rglob("*.py")) or [PACKAGE / f"{room}.py"]
+    wrong = {name: wrong_imports(room, file.read_text()) for file in files if (name := named(file)) not in OLD_PLACES}
+    assert not {name: found for name, found in wrong.items() if found}
+
+
+@pytest.mark.parametrize("name", sorted(OLD_PLACES))
+def test_compatibility_module_contains_only_imports(name: str) -> None:
+    tree = ast.parse((PACKAGE / name).read_text())
+    assert all(isinstance(node, ast.ImportFrom) for node in tree.body[1:])
+
+
+def test_every_package_has_a_layering_rule() -> None:
+    rooms = {path.stem for path in PACKAGE.iterdir() if path.suffix == ".py" or (path / "__init__.py").exists()}
+    assert rooms - {"__init__", "cli"} == MAY_IMPORT.keys()
+
+
+def test_status_command_does_not_import_the_lab_package() -> None:
+    program = (
+        "import sys; from rayraft.cli import app; app(['status', '--help'], standalone_mode=False); "
+        "print(*[name for name in sys.modules if name.startswith('rayraft.lab.')])"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).splitlines()[-1]
+    assert not loaded.split()
+
+
+def test_layering_check_detects_an_import_from_a_higher_layer() -> None:
+    source = (
+        "import ray.exceptions\ndef f():\n    from rayraft.client import lane\nfrom rayraft.raft.log import RaftLog"
+    )
+    assert sorted(wrong_imports("replica", source)) == ["ray.exceptions", "rayraft.client"]
+
+
+def test_no_two_classes_have_the_same_name() -> None:
+    """The lab may use the words of the product for what it simulates and measures."""
+    places = defaultdict[str, list[str]](list)
+    for file in PACKAGE.rglob("*.py"):
+        if "lab" not in file.parts and file.name != "keyvalue_1.py":  # the text of the first KeyValue
+            for node in ast.walk(ast.parse(file.read_text())):
+                if isinstance(node, ast.ClassDef):
+                    places[node.name].append(named(file))
+    assert not {name: files for name, files in places.items() if len(files) > 1}
