@@ -25,8 +25,9 @@ def command_for(name: str, command: str, options: list[str]) -> list[str]:
 
 
 def remove_local_paths(results: Path) -> None:
-    """Replace the home and temporary directories in stored command lines, because the results are published."""
-    text = results.read_text(encoding="utf-8").replace(f"{Path.home()}/", "~/")
+    """Replace the local directories in stored command lines, because the results are published."""
+    text = results.read_text(encoding="utf-8").replace(sys.executable, "python").replace(f"{HERE.parent}/", "")
+    text = text.replace(f"{Path.home()}/", "~/")
     text = re.sub(r"/tmp/[\w-]+/home/", "~/", text)  # that of an emulated machine
     results.write_text(re.sub(r"/tmp/[\w/-]*(rayraft-\w+|data)", "DATA_DIR", text), encoding="utf-8")
 

@@ -5,28 +5,12 @@ curve:
   command: rayraft bench --only curve --nodes 3,5,7 --seconds 4
 
 peers:
-  table: "README and Comparison with etcd: one machine"
+  table: "README and Comparison with etcd"
   command: rayraft bench --only peers --seconds 4
 
-peers-three-machines:
-  table: "Comparison with etcd: three machines"
-  command: rayraft bench --only peers --machines 3 --seconds 4
-
-network-0ms:
-  table: "Network delay: none"
-  command: rayraft bench --only network --machines 4 --delay-ms 0 --seconds 3
-
-network-1ms:
-  table: "Network delay: 1 ms round trip"
-  command: rayraft bench --only network --machines 4 --delay-ms 1 --seconds 3
-
 network-5ms:
-  table: "Network delay: 5 ms round trip"
+  table: "Network delay"
   command: rayraft bench --only network --machines 4 --delay-ms 5
-
-network-50ms:
-  table: "Network delay: 50 ms round trip"
-  command: rayraft bench --only network --machines 4 --delay-ms 50 --seconds 4
 
 quick:
   table: "Throughput and latency"
@@ -41,13 +25,13 @@ breakdown:
   command: rayraft bench --only breakdown
 
 kills:
-  table: "README: downtime after a leader crash"
+  table: "Failover: recovery of a killed node"
   command: rayraft bench --only failover
 
 failover:
-  table: "Failover without links"
-  command: rayraft chaos --seed 20261130 --repeats 20 --no-links --faults
-    'leader process killed,rolling restart,leader machine killed,scaled,leader cut off,leader paused'
+  table: "Failover"
+  command: rayraft chaos --seed 1 --machines 3 --repeats 5 --faults
+    'leader process killed,leader machine killed,leader cut off,leader paused,rolling restart'
 
 coordination:
   table: "Locks, queues and watches; workflow recovery"
@@ -91,11 +75,7 @@ archive:
 
 disk:
   table: "State on disk"
-  command: rayraft bench --only disk
-
-disk-chaos:
-  table: "State on disk: power losses"
-  command: rayraft chaos --disk --minutes 10 --seed 1 --faults 'power,blackout,member'
+  command: rayraft bench --only disk --disk-references memory
 
 locality:
   table: "Leader locality"
